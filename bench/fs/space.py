@@ -291,7 +291,7 @@ async def _upload(session: MaintenanceSession) -> None:
     bandwidth, data = _default_bandwidth(session), os.urandom(OBJECT_SIZE)
     for number in range(CHUNK_SIZE // OBJECT_SIZE):
         await asyncio.sleep(bandwidth.take(OBJECT_SIZE, session.metadata.clock.monotonic()))
-        await session.store.put(f"{session.metadata.session:016x}/{ROOT_INO}_{number}_0_0", data)
+        await session.stores.client(0).put(f"{session.metadata.session:016x}/{ROOT_INO}_{number}_0_0", data)
 
 
 async def _collect_paced(session: MaintenanceSession) -> None:
@@ -318,7 +318,7 @@ async def _stored_mib(session: MaintenanceSession) -> float:
     """Collect the garbage, and return the size of the objects that the store then lists plus that of inline data."""
     await _collect(session)
     total, after = (await space.read_partition(session.metadata, ROOT_INO)).usage.inline, ""
-    while page := await session.store.listing(after):
+    while page := await session.stores.client(0).listing(after):
         total, after = total + sum(size for name, size in page if name != MARKER_NAME), page[-1][0]
     return total / MiB
 

@@ -24,6 +24,7 @@ from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.playground.layout import DAEMON_MODULES, PlaygroundLayout
 from curve_storage.playground.processes import MARK, kill, spawn
 from curve_storage.proto import mds_pb2, volumehost_pb2
+from curve_storage.units import BLOCK_SIZE
 
 T = TypeVar("T")
 TIMEOUT = 180.0
@@ -84,14 +85,25 @@ def cold_mount(layout: PlaygroundLayout, filesystem: str, path: Path) -> Iterato
 
 
 @contextmanager
-def volume_store(layout: PlaygroundLayout, name: str, size: int) -> Iterator[str]:
+def volume_store(
+    layout: PlaygroundLayout,
+    name: str,
+    size: int,
+    allocation_unit: int = BLOCK_SIZE,
+    on_started: Callable[[int], None] = lambda pid: None,
+) -> Iterator[str]:
     """Run one object server on a new volume of `size` bytes that does not grow, and yield the store's location."""
     request = mds_pb2.CreateVolumeRequest(path=f"/{name}", size=size, labels={VOLUME_LABEL: name})
     on_cluster(layout, lambda cluster: cluster.mds.namespace.CreateVolume(request))
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     config = {
-        "volume": {"path": request.path, "mds": layout.mds_addresses, "service": address},
+        "volume": {
+            "path": request.path,
+            "mds": layout.mds_addresses,
+            "service": address,
+            "allocation_unit": allocation_unit,
+        },
         "listen": address,
         "advertise": address,
         "http": "127.0.0.1:0",
@@ -105,6 +117,7 @@ def volume_store(layout: PlaygroundLayout, name: str, size: int) -> Iterator[str
     server = spawn([sys.executable, "-m", DAEMON_MODULES["objectserver"], "--config", str(file)], log, environment)
     try:
         wait_until(lambda: is_listening(address), f"the object server; see {log}")
+        on_started(server.pid)
         yield f"curve://{address}"
     finally:
         kill([server])

@@ -124,9 +124,24 @@ def worker_name(cluster: str) -> str:
     return f"{cluster}-{FS_WORKER}"
 
 
+def added_store(filesystem: str, number: int) -> str:
+    """Return what stands for the file system's name in the names and labels of one of its further stores.
+
+    It cannot be the name of a CurveFilesystem, which contains no dot.
+    """
+    return f"{filesystem}.{number}"
+
+
+def parse_added_store(name: str) -> tuple[str, int]:
+    """Return the arguments of `added_store`. For any other name, return it with the number 0."""
+    match = re.fullmatch(r"(.+)\.([1-9][0-9]*)", name)
+    return (match[1], int(match[2])) if match else (name, 0)
+
+
 def store_name(filesystem: str) -> str:
     """Return the name of the object servers' Deployment or StatefulSet, Service and ConfigMap."""
-    return f"{filesystem}-objects"
+    name, number = parse_added_store(filesystem)
+    return f"{name}-objects-{number}" if number else f"{name}-objects"
 
 
 def store_claim(filesystem: str) -> str:

@@ -82,6 +82,30 @@ class ObjectServer(Daemon):
         description="Size up to which the volume grows automatically while its pool has space. A value that does not "
         "exceed size disables the growth. A PersistentVolumeClaim does not grow automatically",
     )
+    stores: int = Field(
+        default=1,
+        ge=1,
+        le=16,
+        description="Number of stores, each with its own volume and two object servers. size and maxSize apply to "
+        "each. Lowering it moves the data of the newest stores to the others, and then deletes their volumes",
+    )
+    allocation_unit: Literal["4Ki", "8Ki", "16Ki", "32Ki", "64Ki", "128Ki", "256Ki", "512Ki", "1Mi"] | None = Field(
+        default=None,
+        description="Each object occupies a multiple of this size on the volume. Defaults to 4Ki. A change applies "
+        "only to stores that are added afterwards",
+    )
+
+
+class Tiering(ApiModel):
+    """A bucket to which files move when they have not changed for some time."""
+
+    s3: S3
+    after_days: int = Field(
+        default=30,
+        ge=1,
+        le=36500,
+        description="Days since its last modification after which a file of 1Mi or more moves",
+    )
 
 
 class Quota(ApiModel):
@@ -107,6 +131,12 @@ class FilesystemSpec(ApiModel):
                 "clusterName cannot change because the file system is stored in that cluster. Revert the change",
             ),
             rule(
+                "!has(self.objectServer) || !has(self.objectServer.stores) || self.objectServer.stores == 1 || "
+                "!(has(self.s3) || has(self.objectServer.storageClassName))",
+                "objectServer.stores must be 1 if s3 or objectServer.storageClassName is set, because further stores "
+                "are volumes of the cluster",
+            ),
+            rule(
                 "has(self.s3) == has(oldSelf.s3)",
                 "a file system cannot move between S3 and its own object store: the data would be left behind. "
                 "Revert the change to s3",
@@ -129,6 +159,7 @@ class FilesystemSpec(ApiModel):
     object_server: ObjectServer = Field(
         default=ObjectServer(), description="The object servers that store the file data if s3 is not set"
     )
+    tiering: Tiering | None = Field(default=None, description="Move unchanged files to an S3 bucket")
     quota: Quota | None = Field(
         default=None,
         description="Quota of the whole file system. PersistentVolumeClaims in it also have their own quotas",
@@ -153,6 +184,15 @@ class SpaceStatus(ApiModel):
     free: str = ""
 
 
+class StoreStatus(ApiModel):
+    """One object store of a file system."""
+
+    id: int
+    location: str
+    phase: str = Field(description="open, draining or moved")
+    cold: bool = Field(default=False, description="Whether the store receives only unchanged files")
+
+
 class FilesystemStatus(ApiModel):
     """The observed state of a shared file system."""
 
@@ -166,6 +206,7 @@ class FilesystemStatus(ApiModel):
     )
     cluster_id: str = Field(default="", description="ID of the cluster in which the file system was created")
     store: str = ""
+    stores: list[StoreStatus] = Field(default=[], description="All object stores that may hold data")
     volume_id: int = Field(
         default=0, description="ID of the block volume that holds the data, if any", json_schema_extra=_INT64
     )

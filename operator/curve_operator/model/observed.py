@@ -315,7 +315,8 @@ class ObservedCluster(ObservedResource):
     @property
     def store_volumes(self) -> set[str]:
         """The paths of the object store volumes that are deleted together with their CurveFilesystems."""
-        return {names.store_volume(item.name) for item in self.filesystems}.intersection(self.mds.store_volumes)
+        first = {names.store_volume(item.name) for item in self.filesystems}
+        return {path for path in self.mds.store_volumes if names.parse_added_store(path)[0] in first}
 
     def pods_of(self, daemon: str) -> list[Manifest]:
         return self._pods_by_daemon.get(daemon, [])

@@ -77,7 +77,10 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
         @kopf.on.event(group, version, plural, registry=found, id=f"owned-{plural}", labels=ours)
         async def owned(namespace: str | None, labels: Mapping[str, str], plural: str = plural, **_: Any) -> None:
             WATCH_EVENTS.labels(plural).inc()
-            wake_all(labels.get(names.LABEL_NAME), namespace, labels.get(names.LABEL_INSTANCE))
+            application, instance = labels.get(names.LABEL_NAME), labels.get(names.LABEL_INSTANCE)
+            if instance and application == names.STORE_APPLICATION:
+                instance = names.parse_added_store(instance)[0]
+            wake_all(application, namespace, instance)
 
     @kopf.on.login(registry=found, id="login")
     def login(settings: kopf.OperatorSettings, **_: Any) -> kopf.ConnectionInfo | None:

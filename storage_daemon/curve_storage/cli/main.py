@@ -32,6 +32,7 @@ from curve_storage.cli.commands import (
     filesystem,
     filesystem_snapshot,
     filesystem_space,
+    filesystem_stores,
     filesystem_tools,
     filesystem_trash,
     metadata,
@@ -61,6 +62,7 @@ app.add_typer(snapshot.app, name="snapshot")
 app.add_typer(backup.app, name="backup")
 filesystem_tools.register(filesystem.app)
 filesystem.app.command("warmup")(warmup.warmup)
+filesystem.app.add_typer(filesystem_stores.app, name="store")
 filesystem.app.add_typer(filesystem_trash.app, name="trash")
 filesystem.app.add_typer(filesystem_snapshot.app, name="snapshot")
 filesystem.app.command("clone")(filesystem_snapshot.clone)

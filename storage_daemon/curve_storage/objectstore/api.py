@@ -6,10 +6,14 @@ that may be temporary (network, credentials, an unmounted disk), all methods rai
 
 from __future__ import annotations
 
+import re
+from collections.abc import AsyncIterator
 from typing import Final, NamedTuple, Protocol
 
 MARKER_NAME: Final = "filesystem"
 """The name of the marker object that identifies the file system. A store without it is not the right store."""
+OBJECT_NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
+"""The form of the names of a file system's other objects. The first part is the session that wrote them."""
 RELEASED_SUFFIX: Final = "/released"
 """The name suffix of an object that marks a mount as released. An object server refuses that mount's token."""
 VOLUME_LABEL: Final = "object-store"
@@ -78,3 +82,11 @@ class ObjectStore(Protocol):
     async def clear(self) -> None:
         """Delete all objects of the file system, and its directory or namespace if the store has one."""
         ...
+
+
+async def list_pages(store: ObjectStore) -> AsyncIterator[list[tuple[str, int]]]:
+    """Yield pages of the names and sizes of all objects, in the order of the names."""
+    after = ""
+    while page := await store.listing(after):
+        yield page
+        after = page[-1][0]

@@ -109,14 +109,17 @@ class Filesystem(_message.Message):
     MOUNTS_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     PENDING_PARTITIONS_FIELD_NUMBER: _builtins.int
+    STORE_TABLE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     status: Global___FilesystemStatus.ValueType
     store: _builtins.str
-    """The object store: s3://bucket[/path], curve://host:port or a directory."""
+    """The first object store: s3://bucket[/path], curve://host:port or a directory."""
     prefix: _builtins.str
     """The common prefix of its object names."""
     created_ms: _builtins.int
+    store_table: _builtins.bytes
+    """All of its object stores, as an encoded `StoreTable`."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Partition]: ...
     @_builtins.property
@@ -142,14 +145,55 @@ class Filesystem(_message.Message):
         mounts: _abc.Iterable[Global___Mount] | None = ...,
         nodes: _abc.Iterable[_builtins.str] | None = ...,
         pending_partitions: _abc.Iterable[Global___Partition] | None = ...,
+        store_table: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "id", b"id", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "status", b"status", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "id", b"id", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "status", b"status", "store", b"store", "store_table", b"store_table"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Filesystem: _TypeAlias = Filesystem  # noqa: Y015
+
+@_typing.final
+class StoreOptions(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class OptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreOptions: _TypeAlias = StoreOptions  # noqa: Y015
 
 @_typing.final
 class Access(_message.Message):
@@ -177,10 +221,32 @@ class Access(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AddedStoreOptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___StoreOptions: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___StoreOptions | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     FILESYSTEM_FIELD_NUMBER: _builtins.int
     STORE_OPTIONS_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     TOKEN_TTL_MS_FIELD_NUMBER: _builtins.int
+    ADDED_STORE_OPTIONS_FIELD_NUMBER: _builtins.int
     token: _builtins.bytes
     token_ttl_ms: _builtins.int
     @_builtins.property
@@ -191,6 +257,10 @@ class Access(_message.Message):
     def store_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Includes the credentials."""
 
+    @_builtins.property
+    def added_store_options(self) -> _containers.MessageMap[_builtins.str, Global___StoreOptions]:
+        """The same for the other stores, by location."""
+
     def __init__(
         self,
         *,
@@ -198,10 +268,11 @@ class Access(_message.Message):
         store_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         token: _builtins.bytes = ...,
         token_ttl_ms: _builtins.int = ...,
+        added_store_options: _abc.Mapping[_builtins.str, Global___StoreOptions] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem", "store_options", b"store_options", "token", b"token", "token_ttl_ms", b"token_ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_store_options", b"added_store_options", "filesystem", b"filesystem", "store_options", b"store_options", "token", b"token", "token_ttl_ms", b"token_ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -311,7 +382,10 @@ class StoreOptionsRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     STORE_OPTIONS_FIELD_NUMBER: _builtins.int
+    LOCATION_FIELD_NUMBER: _builtins.int
     id: _builtins.int
+    location: _builtins.str
+    """If empty, the first store."""
     @_builtins.property
     def store_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Replaces all existing options."""
@@ -321,14 +395,37 @@ class StoreOptionsRequest(_message.Message):
         *,
         id: _builtins.int = ...,
         store_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        location: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "store_options", b"store_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "location", b"location", "store_options", b"store_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StoreOptionsRequest: _TypeAlias = StoreOptionsRequest  # noqa: Y015
+
+@_typing.final
+class StoreTableRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    STORE_TABLE_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    store_table: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        store_table: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "store_table", b"store_table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreTableRequest: _TypeAlias = StoreTableRequest  # noqa: Y015
 
 @_typing.final
 class PublishRequest(_message.Message):

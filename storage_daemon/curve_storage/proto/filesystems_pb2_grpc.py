@@ -76,6 +76,11 @@ class FilesystemsStub:
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.StoreOptionsRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
                 _registered_method=True)
+        self.SetStoreTable = channel.unary_unary(
+                '/curve.filesystems.v1.Filesystems/SetStoreTable',
+                request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.StoreTableRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+                _registered_method=True)
         self.Get = channel.unary_unary(
                 '/curve.filesystems.v1.Filesystems/Get',
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.NameRequest.SerializeToString,
@@ -164,6 +169,13 @@ class FilesystemsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetStoreTable(self, request, context):
+        """Does nothing unless the table is newer.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Get(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -241,6 +253,11 @@ def add_FilesystemsServicer_to_server(servicer, server):
             'SetStoreOptions': grpc.unary_unary_rpc_method_handler(
                     servicer.SetStoreOptions,
                     request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.StoreOptionsRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
+            ),
+            'SetStoreTable': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetStoreTable,
+                    request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.StoreTableRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
             ),
             'Get': grpc.unary_unary_rpc_method_handler(
@@ -491,6 +508,33 @@ class Filesystems:
             target,
             '/curve.filesystems.v1.Filesystems/SetStoreOptions',
             curve__storage_dot_proto_dot_filesystems__pb2.StoreOptionsRequest.SerializeToString,
+            curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetStoreTable(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.filesystems.v1.Filesystems/SetStoreTable',
+            curve__storage_dot_proto_dot_filesystems__pb2.StoreTableRequest.SerializeToString,
             curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
             options,
             channel_credentials,

@@ -48,6 +48,8 @@ class FilesystemsStub:
     """Fails while the file system is mounted."""
     FinishDeletion: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Empty]
     SetStoreOptions: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.StoreOptionsRequest, _filesystems_pb2.Empty]
+    SetStoreTable: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.StoreTableRequest, _filesystems_pb2.Empty]
+    """Does nothing unless the table is newer."""
     Get: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Filesystem]
     List: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.ListRequest, _filesystems_pb2.ListReply]
     Administer: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]
@@ -73,6 +75,8 @@ class FilesystemsAsyncStub(FilesystemsStub):
     """Fails while the file system is mounted."""
     FinishDeletion: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
     SetStoreOptions: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.StoreOptionsRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
+    SetStoreTable: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.StoreTableRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
+    """Does nothing unless the table is newer."""
     Get: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Filesystem]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.ListRequest, _filesystems_pb2.ListReply]  # type: ignore[assignment]
     Administer: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]  # type: ignore[assignment]
@@ -143,6 +147,14 @@ class FilesystemsServicer(metaclass=_abc_1.ABCMeta):
         request: _filesystems_pb2.StoreOptionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def SetStoreTable(
+        self,
+        request: _filesystems_pb2.StoreTableRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]:
+        """Does nothing unless the table is newer."""
 
     @_abc_1.abstractmethod
     def Get(

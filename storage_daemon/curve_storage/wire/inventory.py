@@ -36,6 +36,7 @@ class PartitionInventory(msgspec.Struct, array_like=True):
         dropped: Its file system has been deleted.
         mounts: The IDs of its live sessions.
         ended: The IDs of the sessions that were closed.
+        store_table: Its encoded list of object stores.
     """
 
     filesystem: int
@@ -43,6 +44,7 @@ class PartitionInventory(msgspec.Struct, array_like=True):
     dropped: bool
     mounts: list[int]
     ended: list[int]
+    store_table: bytes = b""
 
 
 class Allocations(msgspec.Struct):

@@ -453,7 +453,7 @@ async def test_s3_credentials_are_read_from_secret_and_follow_its_updates(
         await lifecycle.create(cluster, "dedicated", store="s3://bucket", options=access.store_options)
         grant = AccessGrant(access, lambda: cluster.mds.filesystems.Administer(request))
         # Hold the object store open, as a mount does.
-        opened = grant.store(cluster)
+        opened = grant.stores(cluster).client(0)
         await opened.put("object", b"data")
         await keys("wrong-secret")
         await site.until(FILESYSTEM, "far", says("change the object store options of file system"))

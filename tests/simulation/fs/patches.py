@@ -155,7 +155,7 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(state_machine.MetadataStateMachine, "apply", watched)
         patch.setattr(state_machine.MetadataStateMachine, "_install", counted)
         patch.setattr(disk_cache, "ThreadPoolExecutor", OneThread)
-        patch.setattr(access_grant, "open_store", lambda *_: world.store)
+        patch.setattr(access_grant, "open_store", lambda location, *_: world.open_store(location))
         patch.setattr(access_grant, "ObjectServerClient", lambda *given: RecordedRemoteStore(world.store, *given))
         patch_servers(patch)
         patch_maintenance(patch, world)

@@ -32,6 +32,7 @@ from tests.simulation.fs.maintenance_races import MaintenanceRaceWorkload
 from tests.simulation.fs.object_servers import SERVICE, ObjectServers
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.quotas import QuotaWorkload
+from tests.simulation.fs.several_stores import SeveralStores
 from tests.simulation.fs.snapshots import SnapshotWorkload
 from tests.simulation.fs.space import orphaned_objects
 from tests.simulation.fs.stale_lease import StaleLeaseWorkload
@@ -309,8 +310,10 @@ class FilesLife(ClusterRun):
         rng = random.Random(f"files {seed}")
         patient = focus == "open files" or (seed % 3 == 2 and not focus)
         quotas = focus == "quotas"
+        several_stores = focus == "stores"
         workload = _WORKLOADS.get(focus, Workload)
-        scarce = focus == "scarce space" or (seed % 7 in (3, 6) and focus != OBJECT_SERVERS)
+        scarce = focus == "scarce space" or (seed % 7 in (3, 6) and focus not in (OBJECT_SERVERS, "stores"))
+        focus = "node cut off" if several_stores and seed % 2 else "takeover" if several_stores else focus
         focus = "" if patient or focus == "scarce space" or workload is not Workload else focus
         # In a busy run the mounts hold leases, which requires a cluster that works most of the time.
         busy = rng.random() < 0.5 or workload is not Workload or focus in _OF_NODES
@@ -352,6 +355,9 @@ class FilesLife(ClusterRun):
         self.director.trash_seconds = rng.choice((3, 10)) if seed % 11 in (4, 7, 9) else 0
         if quotas:
             self.director.also = HostileClient(world, self.director.persist).run
+        self.stores = SeveralStores(world, self.director.persist) if several_stores else None
+        if self.stores is not None:
+            self.director.also = self.stores.run
         if focus == "locks":
             self.load.crowd_locks()
         self.faults = FileFaults(world, self.director, "" if focus == "locks" else focus, busy)
@@ -402,6 +408,8 @@ class FilesLife(ClusterRun):
         world.calm = True
         self._until(lambda: director.idle and self._all_mounts(load.idle), _WITHIN, "calls do not end")
         self._until(lambda: not any(node.unsaved for node in world.nodes), _WITHIN, "a lost mount is not saved")
+        if self.stores is not None:
+            self._until(lambda: self.stores.finished, _WITHIN, "a drain does not finish")
         world.counts["verify"] = 1
         self._until(lambda: director.verified and self._all_mounts(load.verified), _WITHIN, "not all can be looked at")
         if load.patient:
@@ -467,6 +475,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "quotas": a quota directory is kept full while a hostile client attacks.
     - "scarce space": the store has so little free space that garbage is collected early and writes have to wait.
     - "snapshots": snapshots are taken, restored and deleted while the mounts write.
+    - "stores": stores are added and drained, and unchanged files move to a cold store.
     - "stale lease", "maintenance races": the scenario in the module of that name runs first.
 
     Raises:

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Aborted, CurveError, DeadlineExceeded, Fenced
 from curve_storage.fs.admin import lifecycle, paths, quotas
-from curve_storage.fs.client.data.object_io import object_names
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.metadata import keys
@@ -180,7 +179,7 @@ class _SnapshotTaker(ClientMachine):
         for directory in await entries((await paths.resolve(metadata, path)).ino):
             for ino in [each.inode.ino for each in await entries(directory.inode.ino) if each.name != b"new"]:
                 for _, newest in (await metadata.query(ino, r.GetSlices(ino, 0))).slices[-1:]:
-                    data = newest.data or self.world.store.objects[object_names([(ino, newest)])[0]]
+                    data = newest.data or self.world.store.objects[newest.objects.name(ino, 0)]
                     assert data == _content(number := int.from_bytes(data[:8]))
                     seen.found.setdefault(int(directory.name), set()).add(number)
 

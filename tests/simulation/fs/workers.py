@@ -11,7 +11,7 @@ import pytest
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import dump, fsck
-from curve_storage.fs.maintenance import orphans, policy
+from curve_storage.fs.maintenance import orphans, policy, tiering
 from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
@@ -59,6 +59,7 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
     inline_limit = rng.choice((0, 200 * KiB, space.MAX_DIRECTORY_INLINE_BYTES))
     for module in (space, chunk_scanner):
         patch.setattr(module, "MAX_DIRECTORY_INLINE_BYTES", inline_limit)
+    patch.setattr(tiering, "MIN_FILE_BYTES", 1)
     patch.setattr(space, "_MIN_ALLOWANCE", 32 * KiB)
     patch.setattr(policy, "_USUAL_WINDOW", rng.choice((4, policy._USUAL_WINDOW)))
     patch.setattr(policy, "_BYTES_PER_REMOVED_SLICE", rng.choice((8 * KiB, policy._BYTES_PER_REMOVED_SLICE)))

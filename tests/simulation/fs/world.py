@@ -40,6 +40,7 @@ class FilesWorld(World):
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self.store = Store(self)
+        self.open_store: Callable[[str], Store] = lambda _location: self.store
         self.object_servers: ObjectServers | None = None
         """The real object servers, if the run has any.
 

@@ -73,9 +73,9 @@ def objects_are_deleted_after_an_unknown_outcome(patch: pytest.MonkeyPatch) -> N
         uploaded[:] = targets
         return copy_all(self, chunk, plan, targets)
 
-    async def execute(self: Compactor, chunk: Chunk, plan: policy.Plan) -> bool:
+    async def execute(self: Compactor, chunk: Chunk, plan: policy.Plan, *, cold: bool = False) -> bool:
         try:
-            return await original(self, chunk, plan)
+            return await original(self, chunk, plan, cold=cold)
         except asyncio.CancelledError:
             await self._objects.delete((chunk.inode.ino, each) for each in uploaded)
             raise

@@ -73,6 +73,17 @@ def test_every_restored_snapshot_is_a_prefix_of_the_writes(seed: int) -> None:
     assert counts["prefixes verified"] and counts["changes behind"], counts
 
 
+@pytest.mark.timeout(900)
+def test_stores_are_added_and_drained_under_load_and_faults() -> None:
+    kinds = ("stores drained", "redirected slices", "cold slices")
+    total: Counter[str] = Counter()
+    for seed in range(1, 10):
+        total += simulation.run(seed, focus="stores").world.counts
+        if seed > 1 and all(total[kind] for kind in kinds):
+            break
+    assert all(total[kind] for kind in kinds), total
+
+
 def test_maintenance_that_races_with_mounts_loses_nothing() -> None:
     simulation.run(1, 0, focus="maintenance races")
 

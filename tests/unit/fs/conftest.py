@@ -24,6 +24,7 @@ from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta import client as partitions
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.metadata import commands, queries
 from curve_storage.fs.metaserver.exports import ExportViews
@@ -38,6 +39,7 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import MiB
 from tests.support.lease_client import Client, Link
 
+FILESYSTEM = pb.Filesystem(id=1, name="test")
 Hook = Callable[[r.Command], Awaitable[None]]
 
 
@@ -78,12 +80,13 @@ class Mount:
         partitions: Any = RemoteMetadataClient.__new__(RemoteMetadataClient)
         partitions.session, partitions.calls, partitions.settled = session, self.calls, lambda: self.files.settled
         partitions._grant = SimpleNamespace(filesystem=world.filesystem, where="test")
+        partitions._grant.update_store_table = lambda table: self.files.objects.stores.update(table)
         partitions._groups, partitions._sequences = {0: 1}, defaultdict(SequenceAllocator)
         partitions.registration, partitions._used = None, {ROOT_INO}
         directory, clock = world.folder / f"mount{session}", SystemClock()
         partitions.clock = clock
         directory.mkdir(exist_ok=True)
-        objects = SliceStore(DirectoryStore(world.store), partitions, StallMonitor(clock, "test"), generation)
+        objects = SliceStore(world.stores(), partitions, StallMonitor(clock, "test"), generation)
         cache = (
             DiskCache(directory / "cache", CacheLimits(world.cache_size, 0), CacheOwner("one", session))
             if world.cache_size
@@ -164,6 +167,10 @@ class World:
             self._wall += 1000
             for each in self.filesystem.partitions:
                 self.apply(r.RequestHeader(1, 1, each.number), r.SetQuota(None, None))
+
+    def stores(self) -> StoreSet:
+        """Return new clients for the file system's stores, each of which is a directory."""
+        return StoreSet(FILESYSTEM, lambda location: DirectoryStore(Path(location or self.store)))
 
     def mount(self, session: int, generation: int = 1) -> Mount:
         return Mount(self, session, generation)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
 from curve_storage.feature_level import LEVEL
+from curve_storage.fs.protocol.store_table import StoreTable
+from curve_storage.mds.restore.filesystems import reconcile
 from curve_storage.mds.state.records import META, LevelRecord
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.wire.inventory import PartitionInventory
 
 MOUNT = pb.Mount(id=77, node="node1", path="/mnt")
 
@@ -53,6 +57,18 @@ async def test_store_options_are_replaced_only_for_matching_filesystem(cluster: 
     assert known.find_ready("a").store_options == {"key": "2"}
     with pytest.raises(NotFound):
         await known.set_store_options(first.id + 1, {})
+
+
+async def test_restore_recovers_stores_that_were_added_after_the_backup(cluster: Any) -> None:
+    known, context = await with_metaservers(cluster), cluster.term.context
+    old = await known.finish_creation((await known.create("a", "/store", {}, "")).id)
+    two = StoreTable().with_store("/second")
+    three = two.with_store("/third").encode()
+    held = [(old.partitions[0], PartitionInventory(each, 0, False, [], [], three)) for each in (old.id, old.id + 1)]
+    await context.state.commit(*reconcile(context.tables, SimpleNamespace(partitions=held))[0])
+    await known.set_store_table(old.id, two.encode())
+    assert known.find("a").store_table == three
+    assert (await known.adopt(old.id + 1, "b", "/store", "b", {}, trial=False)).store_table == three
 
 
 async def test_mount_blocks_deletion_and_cannot_join_recreated_filesystem(cluster: Any) -> None:

@@ -33,6 +33,26 @@ class SetOptions:
 
 
 @dataclass(frozen=True)
+class AddStore:
+    """Add an object store to the file system, or update its options. `cold_after` is in seconds, or 0."""
+
+    name: str
+    location: str
+    options: Mapping[str, str] = field(repr=False)
+    cold_after: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class DrainStore:
+    """Have the maintenance worker move all objects of a store to another one."""
+
+    name: str
+    store_id: int
+    reason: str
+
+
+@dataclass(frozen=True)
 class SetLimits:
     """Set the file system's quota. Zero means unlimited."""
 
@@ -50,6 +70,7 @@ class DeleteFilesystem:
     leave_objects: bool
     force: bool
     reason: str
+    leave_stores: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -94,7 +115,7 @@ class DeleteVolume:
 
 
 VolumeCall = CreateVolume | ExtendVolume | LabelVolume | DeleteVolume
-Call = CreateFilesystem | SetOptions | SetLimits | DeleteFilesystem | VolumeCall
+Call = CreateFilesystem | SetOptions | AddStore | DrainStore | SetLimits | DeleteFilesystem | VolumeCall
 
 
 @dataclass
@@ -103,7 +124,7 @@ class FilesystemPlan(Plan):
 
     Attributes:
         calls: Executed in order after the actions. A failure skips the remaining calls, unless the failed call only
-            extends a volume.
+            extends a volume, or adds or drains a store.
     """
 
     calls: list[Call] = field(default_factory=list)

@@ -6,11 +6,13 @@ from curve_operator import names
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.controllers.filesystem import store_volume_client
 from curve_operator.controllers.filesystem.actions import (
+    AddStore,
     Call,
     CreateFilesystem,
     CreateVolume,
     DeleteFilesystem,
     DeleteVolume,
+    DrainStore,
     ExtendVolume,
     FilesystemPlan,
     LabelVolume,
@@ -23,7 +25,7 @@ from curve_operator.kube.client import KubeClient
 from curve_operator.model.actions import AnnotateClaim, Apply, Delete, SetFinalizers
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
-from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.admin import lifecycle, stores
 from curve_storage.fs.protocol.requests import SetQuota
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
@@ -38,6 +40,8 @@ The next reconcile resumes work that takes longer, such as emptying a large buck
 _CALL_DESCRIPTIONS = {
     CreateFilesystem: "create",
     SetOptions: "change the object store options of",
+    AddStore: "add a store to",
+    DrainStore: "drain a store of",
     SetLimits: "set the quota of",
     DeleteFilesystem: "delete",
     CreateVolume: "create the volume of",
@@ -120,7 +124,7 @@ async def apply_plan(
                 else ""
             )
             errors.append(f"{title}: {error}{hint}")
-            if isinstance(call, ExtendVolume):
+            if isinstance(call, (ExtendVolume, AddStore, DrainStore)):
                 continue
             return errors, changed
         changed = True
@@ -132,6 +136,11 @@ async def _call(cluster: Cluster, observed: ObservedFilesystem, call: Call) -> N
     match call:
         case CreateFilesystem():
             await lifecycle.create(cluster, call.name, store=call.store, options=call.options)
+        case AddStore():
+            await stores.add(cluster, call.name, call.location, call.options, call.cold_after)
+        case DrainStore():
+            async with stores.administer(cluster, call.name) as admin:
+                await admin.start_drain(call.store_id)
         case SetLimits():
             await lifecycle.usage(cluster, call.name, SetQuota(call.max_bytes, call.max_files))
         case SetOptions():
@@ -148,6 +157,6 @@ async def _call(cluster: Cluster, observed: ObservedFilesystem, call: Call) -> N
             if call.force:
                 for mount in (await service.Get(pb.NameRequest(name=call.name))).mounts:
                     await service.ReleaseMount(pb.ReleaseRequest(mount_id=mount.id))
-            await lifecycle.delete(cluster, call.name, leave_objects=call.leave_objects)
+            await lifecycle.delete(cluster, call.name, leave_objects=call.leave_objects, leave_stores=call.leave_stores)
         case _:
             await store_volume_client.apply_volume_call(cluster.mds, call)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 from curve_operator import names
+from curve_operator.controllers.filesystem import added_stores
 from curve_operator.controllers.filesystem.actions import DeleteFilesystem, DeleteVolume, FilesystemPlan, LabelVolume
 from curve_operator.controllers.filesystem.observed import (
     DELETED,
@@ -14,7 +15,7 @@ from curve_operator.controllers.filesystem.observed import (
 )
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
 from curve_operator.model.actions import AnnotateClaim, ConditionUpdate, Delete, SetFinalizers
-from curve_operator.model.observed import Manifest, parse_time
+from curve_operator.model.observed import parse_time
 from curve_storage.units import format_size
 
 MDS_TIMEOUT = timedelta(minutes=2)
@@ -38,6 +39,8 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
     if reported.sharing and (record is not None or desired.spec.s3 is None):
         others = [each.name for each in reported.sharing]
         found.append(f"{len(others)} other file system(s) use the same object store: {names.abbreviate(others)}")
+    if guests := sorted({name for each in reported.guests.values() for name in each}):
+        found.append(f"{len(guests)} other file system(s) have data in its stores: {names.abbreviate(guests)}")
     if observed.has_orphaned_data and desired.spec.s3 is None:
         found.append(f"{observed.store_description} may hold the file system's data, but the MDS has no record of it")
     elif (
@@ -100,9 +103,12 @@ def plan_teardown(
         for each in to_delete:
             # There is no need to delete objects from a PVC or volume that is deleted as a whole, and no object server
             # may be running. An unfinished creation may never have reached its store.
-            leave = own_store or each.state == "creating"
+            own = tuple(key for key, at in each.locations.items() if own_store and desired.store_number(at) is not None)
+            leave = len(own) == len(each.locations) or each.state == "creating"
             plan.calls.append(
-                DeleteFilesystem(each.name, leave, desired.confirmed, "the CurveFilesystem is being deleted")
+                DeleteFilesystem(
+                    each.name, leave, desired.confirmed, "the CurveFilesystem is being deleted", () if leave else own
+                )
             )
         if to_delete:
             plan.wait_for(f"file system {names.abbreviate([each.name for each in to_delete])} to be deleted")
@@ -143,14 +149,18 @@ def plan_teardown(
     ]
     for kind, name, api in remaining:
         plan.add(Delete(api, kind, name, "the file system is being deleted"))
-    if remaining:
+    left = [
+        added_stores.plan_removal(observed, number, now, plan, keep_volume=name_conflict or not reached)
+        for number in sorted({*observed.added_objects, *reported.added_volumes})
+    ]
+    if remaining or any(left):
         plan.wait_for("the object store's Kubernetes objects to be deleted")
         return
     if observed.volume is not None and name_conflict:
         text = f"{observed.store_description} is kept because it may hold the data of another file system"
         plan.conditions.append(ConditionUpdate("DataRemoved", False, "VolumeConflict", text))
     elif observed.volume is not None:
-        if running := [pod["metadata"]["name"] for pod in observed.pods if not _is_overdue(pod, now)]:
+        if running := observed.running_pods(now):
             plan.wait_for(f"pods to terminate: {names.abbreviate(running)}")
         else:
             plan.calls.append(DeleteVolume(desired.name, observed.volume.id, "the file system is being deleted"))
@@ -158,9 +168,3 @@ def plan_teardown(
         return
     rest = tuple(name for name in observed.finalizers if name != names.FILESYSTEM_FINALIZER)
     plan.add(SetFinalizers(rest, "all objects of the file system have been deleted"))
-
-
-def _is_overdue(pod: Manifest, now: datetime) -> bool:
-    """Return whether the pod's grace period has expired. On a failed node, a terminating pod is never removed."""
-    end = pod["metadata"].get("deletionTimestamp")
-    return bool(end) and parse_time(end) < now

@@ -21,6 +21,7 @@ from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout
 from curve_storage.objectstore.protocol import address_of
 from curve_storage.system.network import host_of
+from curve_storage.units import parse_size
 
 PODS = 2
 REQUESTS = {"requests": {"cpu": "100m", "memory": "128Mi"}}
@@ -97,6 +98,8 @@ def configuration(desired: FilesystemSettings, cluster: ClusterSettings, volume_
         "service": desired.service,
         "max_size": desired.max_volume_size,
     }
+    if (unit := desired.spec.object_server.allocation_unit) is not None:
+        volume["allocation_unit"] = parse_size(unit)
     return objectserver_on_pvc.configuration(desired, cluster, {"volume": volume, "advertise": f"127.0.0.1:{PORT}"})
 
 

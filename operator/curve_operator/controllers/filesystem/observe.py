@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -14,6 +14,7 @@ from curve_operator.controllers.cluster.dependents import is_in_cluster
 from curve_operator.controllers.cluster.observe import parse_node
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.reconcile import find_cluster
+from curve_operator.controllers.filesystem.added_stores import view_of
 from curve_operator.controllers.filesystem.observed import (
     FilesystemRecord,
     ObservedFilesystem,
@@ -21,12 +22,13 @@ from curve_operator.controllers.filesystem.observed import (
     claim_cluster_id,
 )
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
-from curve_operator.controllers.filesystem.store_volume_client import with_findings, with_volume
+from curve_operator.controllers.filesystem.store_volume_client import with_added_volumes, with_findings, with_volume
 from curve_operator.kube.client import KubeClient
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument
 from curve_storage.fs.admin import lifecycle, space
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
 
@@ -69,11 +71,10 @@ async def observe(
 ) -> ObservedFilesystem:
     """Return the file system's observed state. An unreachable cluster is recorded in the result, not raised."""
     namespace, cluster_name = desired.namespace, desired.spec.cluster_name
-    selector = ",".join(f"{key}={value}" for key, value in names.store_labels(cluster_name, desired.name).items())
-    *groups, pods = await asyncio.gather(
-        *(kube.list(api, kind, namespace, selector) for api, kind in (*KINDS, ("v1", "Pod")))
-    )
-    objects = {(item["kind"], item["metadata"]["name"]): item for group in groups for item in group}
+    added = await _list_store_objects(kube, desired)
+    first = added.pop(0, [])
+    pods = [item for item in first if item["kind"] == "Pod"]
+    objects = {(item["kind"], item["metadata"]["name"]): item for item in first if item["kind"] != "Pod"}
     key = "PersistentVolumeClaim", names.store_claim(desired.name)
     # A PVC that was kept from a cluster with another name has other labels. Fetch it by name, because applying our
     # manifest would take it over.
@@ -84,7 +85,7 @@ async def observe(
     if found is not None:
         with suppress(InvalidArgument):
             cluster = parse_cluster(found, default_image=image)
-    observed = ObservedFilesystem(resource, found, cluster, ReportedState(), objects, pods)
+    observed = ObservedFilesystem(resource, found, cluster, ReportedState(), objects, pods, added_objects=added)
     why = _cluster_unusable_reason(desired, observed)
     if why:
         observed = replace(observed, reported=ReportedState(error=why))
@@ -99,7 +100,14 @@ async def observe(
         observed = replace(observed, options=desired.options(secret))
     except CurveError as error:
         observed = replace(observed, options=None, options_error=str(error))
-    if observed.on_volume and observed.only_node:
+    if (tiering := desired.spec.tiering) is not None:
+        reference = tiering.s3.secret_ref
+        secret = await kube.get("v1", "Secret", reference.name, namespace) if reference else None
+        try:
+            observed = replace(observed, cold_options=desired.options(secret, tiering.s3))
+        except CurveError as error:
+            observed = replace(observed, cold_options_error=str(error))
+    if observed.on_volume and (observed.only_node or any(view_of(observed, number).only_node for number in added)):
         nodes = await kube.list("v1", "Node", keep=lambda item: {"node": parse_node(item)})
         daemons = await kube.list("apps/v1", "StatefulSet", namespace, names.selector(cluster_name), keep=_metadata)
         observed = replace(observed, nodes=[item["node"] for item in nodes], daemons=daemons)
@@ -118,6 +126,31 @@ async def observe(
         item for item in await kube.list("v1", "PersistentVolume") if is_in_filesystem(item, cluster_id, desired.name)
     ]
     return replace(observed, persistent_volumes=tuple(sorted(item["metadata"]["name"] for item in volumes)))
+
+
+async def _list_store_objects(kube: KubeClient, desired: FilesystemSettings) -> dict[int, list[dict[str, Any]]]:
+    """Return the Kubernetes objects and the pods of the file system's stores, by the number of the store."""
+    labels = names.store_labels(desired.spec.cluster_name, desired.name)
+    selector = ",".join(f"{key}={value}" for key, value in labels.items() if key != names.LABEL_INSTANCE)
+    groups = await asyncio.gather(
+        *(kube.list(api, kind, desired.namespace, selector) for api, kind in (*KINDS, ("v1", "Pod")))
+    )
+    found: dict[int, list[dict[str, Any]]] = {}
+    for item in (item for group in groups for item in group):
+        name, number = names.parse_added_store(item["metadata"]["labels"].get(names.LABEL_INSTANCE, ""))
+        if name == desired.name:
+            found.setdefault(number, []).append(item)
+    return found
+
+
+def _find_guests(desired: FilesystemSettings, others: Iterable[FilesystemRecord]) -> dict[int, list[str]]:
+    """Return the value of `ReportedState.guests`. File systems that were created in the first store do not count."""
+    guests: dict[int, list[str]] = {}
+    for record in others if desired.spec.s3 is None else ():
+        for store_id, location in record.locations.items():
+            if (number := desired.store_number(location)) is not None and (number or store_id):
+                guests.setdefault(number, []).append(record.name)
+    return guests
 
 
 def _metadata(item: Mapping[str, Any]) -> dict[str, Any]:
@@ -175,19 +208,22 @@ async def _query_cluster(
     if sharing and desired.spec.s3 is not None:
         resources = await kube.list_custom(names.FILESYSTEM_KIND, desired.namespace)
         sharing = [each for each in sharing if each.name not in {item["metadata"]["name"] for item in resources}]
-    reported = ReportedState(cluster_id=cluster_id, record=record, sharing=tuple(sharing))
+    reported = ReportedState(
+        cluster_id=cluster_id, record=record, sharing=tuple(sharing), guests=_find_guests(desired, records.values())
+    )
     try:
         reported = await with_findings(cluster.mds, reported)
         if desired.spec.s3 is None and desired.spec.object_server.storage_class_name is None:
             reported = await with_volume(cluster.mds, reported, desired.name, int(observed.status.get("volumeId") or 0))
+            reported = await with_added_volumes(cluster.mds, reported, desired.name)
     except CurveError as error:
         return ReportedState(error=f"the MDS is unreachable: {describe_error(error)}")
     if record is None or record.store != desired.store or record.state != "ready":
         return reported
     try:
-        reported = replace(
-            reported, options=dict((await service.Administer(pb.NameRequest(name=record.name))).store_options)
-        )
+        access = await service.Administer(pb.NameRequest(name=record.name))
+        added_options = {location: dict(each.options) for location, each in access.added_store_options.items()}
+        reported = replace(reported, options=dict(access.store_options), added_options=added_options)
     except CurveError as error:
         return ReportedState(error=f"the MDS is unreachable: {describe_error(error)}")
     try:
@@ -211,4 +247,11 @@ async def _query_cluster(
 
 def _record(item: pb.Filesystem) -> FilesystemRecord:
     mounts = tuple(f"{mount.node}:{mount.path}" for mount in item.mounts)
-    return FilesystemRecord(item.name, item.id, item.store, _STATES.get(item.status, "deleting"), mounts)
+    return FilesystemRecord(
+        item.name,
+        item.id,
+        item.store,
+        _STATES.get(item.status, "deleting"),
+        mounts,
+        stores=StoreTable.decode(item.store_table),
+    )

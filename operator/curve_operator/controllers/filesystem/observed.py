@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any
 
 from curve_operator import names
-from curve_operator.model.observed import Manifest, ObservedResource
+from curve_operator.model.observed import Manifest, ObservedResource, parse_time
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.fs.protocol.model import QuotaUsage
 from curve_storage.fs.protocol.requests import DeletionBacklog
+from curve_storage.fs.protocol.store_table import StoreTable
 
 DELETED = "deleted"
 """The value that replaces the file system ID on an object store's PVC or volume before the file system is deleted.
@@ -48,6 +50,12 @@ class FilesystemRecord:
     store: str
     state: str = "ready"
     mounts: tuple[str, ...] = ()
+    stores: StoreTable = field(default_factory=StoreTable)
+
+    @property
+    def locations(self) -> dict[int, str]:
+        """The location of each store that may hold its objects, by ID."""
+        return {each: self.stores.locations(self.store)[each] for each in self.stores.in_use}
 
 
 @dataclass(frozen=True)
@@ -95,6 +103,9 @@ class ReportedState:
         found_filesystems: The same for file systems.
         backlog: Objects whose deletion the store has been refusing.
         space: What occupies the object store.
+        added_volumes: The volumes at the paths of the further stores, by number. See `added_stores`.
+        added_options: The options that the MDS holds for the further stores, by location.
+        guests: The other file systems to which an administrator has given a store of this resource, by its number.
     """
 
     error: str = ""
@@ -111,6 +122,9 @@ class ReportedState:
     found_filesystems: tuple[int, ...] = ()
     backlog: DeletionBacklog | None = None
     space: SpaceReport | None = None
+    added_volumes: Mapping[int, StoreVolume] = field(default_factory=dict)
+    added_options: Mapping[str, Mapping[str, str]] = field(default_factory=dict, repr=False)
+    guests: Mapping[int, Sequence[str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -125,6 +139,8 @@ class ObservedFilesystem(ObservedResource):
         persistent_volumes: The PersistentVolumes in this file system. Read only during a deletion.
         nodes: All nodes. Read only if `only_node` is set.
         daemons: The metadata of the cluster's StatefulSets. Read only if `only_node` is set.
+        added_objects: The Kubernetes objects and the pods of the further stores, by number.
+        cold_options: The desired options of the bucket in `spec.tiering`, unless `cold_options_error` is set.
     """
 
     cluster_resource: Manifest | None
@@ -137,6 +153,9 @@ class ObservedFilesystem(ObservedResource):
     persistent_volumes: tuple[str, ...] = ()
     nodes: Sequence[Node] = ()
     daemons: Sequence[Manifest] = ()
+    added_objects: Mapping[int, Sequence[Manifest]] = field(default_factory=dict)
+    cold_options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    cold_options_error: str = ""
     dedicated: tuple[str, ...] = ()
     """The names of the file systems that were created for individual PVCs in this object store.
 
@@ -233,6 +252,11 @@ class ObservedFilesystem(ObservedResource):
         else:
             mark = claim_filesystem_id(self.claim) if self.claim else None
         return mark is not None and (mark or self.status.get("id") or DELETED) != DELETED
+
+    def running_pods(self, now: datetime) -> list[str]:
+        """Return the names of the pods whose grace period has not expired. A failed node never removes its pods."""
+        ends = {pod["metadata"]["name"]: pod["metadata"].get("deletionTimestamp") for pod in self.pods}
+        return [name for name, end in ends.items() if not end or parse_time(end) >= now]
 
     def has_data(self, store: str) -> bool:
         """Return whether the file system has been created, so that its store must not be replaced by an empty one."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from curve_operator import names
-from curve_operator.controllers.filesystem import adoption, deletion, space
+from curve_operator.controllers.filesystem import added_stores, adoption, deletion, space
 from curve_operator.controllers.filesystem.actions import (
     CreateFilesystem,
     FilesystemPlan,
@@ -79,6 +79,7 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
         return plan
     if record is not None and created:
         _plan_existing(desired, observed, record, plan)
+        added_stores.plan_stores(desired, observed, record, now, plan)
         space.plan_conditions(desired, observed, now, plan)
     elif store_problem is None and (text := adoption.adoption_advice(desired, observed)):
         _add_condition(plan, ConditionUpdate("MetadataReady", False, "Restored", text))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from curve_operator import names
 from curve_operator.api.cluster_spec import ClusterSpec
-from curve_operator.api.filesystem import FilesystemSpec
+from curve_operator.api.filesystem import S3, FilesystemSpec
 from curve_operator.controllers.cluster.parse_spec import validated
 from curve_operator.kube.secrets import data
 from curve_operator.model.spec_reader import SpecReader
@@ -47,10 +48,18 @@ class FilesystemSettings:
     @property
     def store(self) -> str:
         """The URL of the object store, as recorded in the MDS."""
-        s3 = self.spec.s3
-        if s3 is None:
-            return f"curve://{self.service}"
-        return f"s3://{s3.bucket}/{(s3.path or '').strip('/')}".rstrip("/")
+        return f"curve://{self.service}" if self.spec.s3 is None else bucket_location(self.spec.s3)
+
+    def for_added_store(self, number: int) -> FilesystemSettings:
+        """Return the settings from which the volume and the Kubernetes objects of a further store are planned."""
+        return replace(self, name=names.added_store(self.name, number))
+
+    def store_number(self, location: str) -> int | None:
+        """Return the number of the store at this location, or None if this resource does not provide it."""
+        if location == self.store:
+            return 0
+        match = re.match(r"curve://[^.]+-([0-9]+)\.", location)
+        return int(match[1]) if match and self.for_added_store(int(match[1])).store == location else None
 
     @property
     def max_volume_size(self) -> int:
@@ -63,14 +72,17 @@ class FilesystemSettings:
         quota = self.spec.quota
         return (parse_size(quota.size or 0), quota.files + 1 if quota.files else 0) if quota else (0, 0)
 
-    def options(self, secret: Mapping[str, Any] | None) -> dict[str, str]:
+    def options(self, secret: Mapping[str, Any] | None, s3: S3 | None = None) -> dict[str, str]:
         """Return the object store options, with the credentials from the Secret that `s3.secretRef` names.
+
+        `s3` defaults to `spec.s3`.
 
         Raises:
             NotFound: The Secret does not exist.
             InvalidArgument: The Secret lacks a required key.
         """
-        s3 = self.spec.s3
+        field = "spec.s3" if s3 is None else "spec.tiering.s3"
+        s3 = s3 or self.spec.s3
         if s3 is None:
             return {}
         found = {key: value for key, value in (("endpoint", s3.endpoint), ("region", s3.region)) if value}
@@ -78,7 +90,7 @@ class FilesystemSettings:
         if s3.secret_ref is None:
             return found
         where = f"Secret {self.namespace}/{s3.secret_ref.name}"
-        todo = f"Create it with the keys {' and '.join(CREDENTIALS.values())}, or correct spec.s3.secretRef"
+        todo = f"Create it with the keys {' and '.join(CREDENTIALS.values())}, or correct {field}.secretRef"
         if secret is None:
             raise NotFound("the S3 credentials Secret does not exist", where=where, todo=todo)
         for option, key in CREDENTIALS.items():
@@ -88,6 +100,11 @@ class FilesystemSettings:
         if token := data(secret, "AWS_SESSION_TOKEN").decode(errors="replace").strip():
             found["session_token"] = token
         return found
+
+
+def bucket_location(s3: S3) -> str:
+    """Return the URL of an object store in S3, as recorded in the MDS."""
+    return f"s3://{s3.bucket}/{(s3.path or '').strip('/')}".rstrip("/")
 
 
 def parse_filesystem(resource: Mapping[str, Any]) -> FilesystemSettings:

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from curve_operator import names
-from curve_operator.api.filesystem import FilesystemStatus
+from curve_operator.api.filesystem import FilesystemStatus, StoreStatus
 from curve_operator.controllers.filesystem.actions import FilesystemPlan
 from curve_operator.controllers.filesystem.deletion import find_users
-from curve_operator.controllers.filesystem.observed import ObservedFilesystem
+from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
 from curve_operator.controllers.filesystem.space import space_status
 from curve_operator.model.actions import ConditionUpdate
@@ -69,6 +69,7 @@ def build_status(
             else "; ".join(find_users(desired, observed)) or (before.in_use if unknown else ""),
             "conditions": merge_conditions(updates, observed.status.get("conditions") or [], generation, now),
             **({"id": created.id, "cluster_id": reported.cluster_id, "mounts": len(created.mounts)} if created else {}),
+            **({"stores": _store_statuses(created)} if created else {}),
             **({"space": space_status(reported.space)} if created and reported.space else {}),
             **({"volume_id": observed.volume.id} if created and observed.volume else {}),
             **(
@@ -76,3 +77,11 @@ def build_status(
             ),
         }
     )
+
+
+def _store_statuses(record: FilesystemRecord) -> list[StoreStatus]:
+    entries = record.stores.entries
+    return [
+        StoreStatus(id=key, location=location, phase=entries[key].phase.value, cold=bool(entries[key].cold_after))
+        for key, location in sorted(record.locations.items())
+    ]

@@ -45,6 +45,17 @@ async def with_volume(mds: MdsClient, reported: ReportedState, name: str, known:
     return replace(reported, stray=_volume(stray) if stray and stray.status != pb.VOLUME_STATUS_DELETING else None)
 
 
+async def with_added_volumes(mds: MdsClient, reported: ReportedState, name: str) -> ReportedState:
+    """Return `reported` with the block volumes of a file system's further stores."""
+    volumes = {}
+    with suppress(NotFound):
+        for entry in (await mds.namespace.ListDirectory(pb.ListDirectoryRequest(path=names.STORE_DIRECTORY))).entries:
+            path, number = names.parse_added_store(entry.path)
+            if number and path == names.store_volume(name):
+                volumes[number] = _volume(entry)
+    return replace(reported, added_volumes=volumes)
+
+
 async def with_findings(mds: MdsClient, reported: ReportedState) -> ReportedState:
     """Return `reported` with the IDs of the volumes and file systems that a metadata restore has found."""
     try:

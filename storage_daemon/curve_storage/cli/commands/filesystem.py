@@ -45,6 +45,7 @@ from curve_storage.fs.admin.lifecycle import DEFAULT_RETENTION, MIN_RETENTION
 from curve_storage.fs.admin.lock_holders import list_locks
 from curve_storage.fs.protocol.model import MAX_INT64, QuotaUsage, SpaceUsage
 from curve_storage.fs.protocol.requests import DeletionBacklog, SetQuota
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2
@@ -72,7 +73,7 @@ PoolsetOption = Annotated[str, typer.Option(help="Poolset of the metaservers. De
 COLUMNS = (
     Column("NAME", lambda r: r["name"]),
     Column("STATUS", lambda r: r["status"]),
-    Column("STORE", lambda r: r["store"]),
+    Column("STORE", lambda r: ", ".join(r["stores"])),
     Column("MOUNTS", lambda r: str(len(r["mounts"])), right=True),
     Column("CREATED", lambda r: short_time(r["created"])),
 )
@@ -122,7 +123,10 @@ def _plain_mount(mount: pb.Mount | volumehost_pb2.Mount) -> dict[str, Any]:
 
 
 def _plain(filesystem: pb.Filesystem) -> dict[str, Any]:
-    return {**message_to_dict(filesystem), "mounts": [_plain_mount(each) for each in filesystem.mounts]}
+    data, stores = message_to_dict(filesystem), StoreTable.decode(filesystem.store_table)
+    data.pop("store_table", None)
+    data["stores"] = [stores.locations(filesystem.store)[each] for each in stores.active]
+    return {**data, "mounts": [_plain_mount(each) for each in filesystem.mounts]}
 
 
 def _show(filesystem: pb.Filesystem, output: Format) -> None:
@@ -130,7 +134,10 @@ def _show(filesystem: pb.Filesystem, output: Format) -> None:
     fields = (
         ("name", data["name"]),
         ("status", data["status"]),
-        ("objects", f"{data['store'].rstrip('/')}/{data['id' if server_of(data['store']) else 'prefix']}"),
+        (
+            "objects",
+            ", ".join(f"{each.rstrip('/')}/{data['id' if server_of(each) else 'prefix']}" for each in data["stores"]),
+        ),
         ("metadata", ", ".join(f"copyset {each['pool_id']}/{each['copyset_id']}" for each in data["partitions"])),
         ("mounts", ", ".join(f"{each['node']}:{each['path']}" for each in data["mounts"])),
         ("created", short_time(data["created"])),
@@ -194,6 +201,7 @@ def set_store(
     new_credentials: Annotated[
         bool, typer.Option("--credentials", help="Replace the credentials with those in the AWS variables, if any.")
     ] = False,
+    store_id: Annotated[int, typer.Option(min=0, help="The store, as `curve fs store list` shows it.")] = 0,
     config: ConfigOption = None,
 ) -> None:
     """Change the S3 options or credentials of a file system. Mounts use them within half a minute.
@@ -205,10 +213,14 @@ def set_store(
         raise InvalidArgument("no change was specified", where=name, todo="Add --credentials or an S3 option")
 
     async def work(cluster: Cluster) -> None:
-        if not (await cluster.mds.filesystems.Get(pb.NameRequest(name=name))).store.startswith("s3://"):
-            raise FailedPrecondition("cannot set S3 options: the file system does not use an S3 store", where=name)
-        options = without_empty(await _stored_options(cluster, name) | changes)
-        await lifecycle.set_store_options(cluster, name, options)
+        access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))
+        added = StoreTable.decode(access.filesystem.store_table).entry(store_id).location
+        if not (added or access.filesystem.store).startswith("s3://"):
+            raise FailedPrecondition(
+                f"cannot set S3 options: the file system does not use an S3 store as store {store_id}", where=name
+            )
+        stored = access.added_store_options[added].options if added else access.store_options
+        await lifecycle.set_store_options(cluster, name, without_empty(dict(stored) | changes), store_id)
 
     with stored_options_only():
         run_on_cluster(config, work)

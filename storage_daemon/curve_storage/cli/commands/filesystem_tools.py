@@ -89,7 +89,10 @@ def import_(
     objects_of: Annotated[
         str, typer.Option(metavar="NAME", help="Copy the objects from this file system, which was dumped.")
     ] = "",
-    objects: Annotated[str, typer.Option(help="Copy the objects from s3://BUCKET/PATH or a directory.")] = "",
+    objects: Annotated[
+        list[str] | None,
+        typer.Option(help="Copy the objects from s3://BUCKET/PATH or a directory. Repeat it for each store."),
+    ] = None,
     store: StoreOption = "",
     endpoint: EndpointOption = "",
     region: RegionOption = "",
@@ -109,17 +112,18 @@ def import_(
 
     async def work(cluster: Cluster) -> list[str]:
         async with AsyncExitStack() as closing:
-            source = None
+            sources = []
             if objects_of:
                 grant, _ = await closing.enter_async_context(lifecycle.admin_access(cluster, objects_of))
-                source = grant.store(cluster)
-            elif objects:
-                location, _, prefix = objects.rstrip("/").rpartition("/")
-                source = open_store(location or "/" * objects.startswith("/"), prefix, options(objects))
+                stores = grant.stores(cluster)
+                sources = [stores.client(store_id) for store_id in stores.table.active]
+            for each in objects or ():
+                location, _, prefix = each.rstrip("/").rpartition("/")
+                sources.append(open_store(location or "/" * each.startswith("/"), prefix, options(each)))
             given = options(store)
             with stored_options_only():
                 return await dumps.restore(
-                    cluster, name, file, source=source, store=store, options=given, poolset=poolset
+                    cluster, name, file, sources=sources, store=store, options=given, poolset=poolset
                 )
 
     def options(location: str) -> dict[str, str]:

@@ -25,9 +25,12 @@ VolumeArgument = Annotated[str, typer.Argument(metavar="VOLUME", help="The path 
 
 
 def _show(report: Report, output: Format) -> None:
+    seconds = report.free_map_seconds
     fields = (
         ("objects", str(report.objects)),
         ("index", "; ".join(report.index_problems) or "consistent"),
+        ("allocation unit", size(report.allocation_unit) if report.allocation_unit else ""),
+        ("free map", "" if seconds is None else f"rebuilt and compared in {seconds:.3f} s"),
         ("damaged objects", ", ".join(report.damaged) or "none"),
         ("unreadable blocks", str(report.unreadable_blocks or "")),
     )
@@ -40,7 +43,7 @@ def check_store(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Check the object index on the object servers' volume. File I/O is paused meanwhile.
+    """Check the object index and the free map on the object servers' volume. File I/O is paused meanwhile.
 
     The exit status is 8 if damage was found.
     """
@@ -65,6 +68,10 @@ def check_store(
 def rebuild_store(
     volume: VolumeArgument,
     force: Annotated[bool, typer.Option("--force", help="Also replace an index that is consistent.")] = False,
+    location: Annotated[
+        str,
+        typer.Option(help="curve://HOST:PORT of this store. A file system with several needs it if a marker is lost."),
+    ] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -80,7 +87,7 @@ def rebuild_store(
             print(f"scanned {size(scanned)}", file=sys.stderr)
 
     async def work(cluster: Cluster) -> Report:
-        marks = await lifecycle.markers_on_object_servers(cluster)
+        marks = await lifecycle.markers_on_object_servers(cluster, location)
         async with maintenance.open_exclusively(cluster, volume) as blocks:
             if not force and not (await repair.check(blocks, volume)).index_problems:
                 raise FailedPrecondition(

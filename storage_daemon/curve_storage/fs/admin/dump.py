@@ -6,8 +6,8 @@ import errno
 import os
 import secrets
 import tempfile
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -25,7 +25,7 @@ from curve_storage.errors import (
     NotFound,
     Unavailable,
 )
-from curve_storage.fs.admin import lifecycle, quotas, referrals
+from curve_storage.fs.admin import lifecycle, quotas, referrals, stores
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.metadata import consistency, dump_import, keys
 from curve_storage.fs.metadata.ops import snapshot_catalog
@@ -43,6 +43,7 @@ from curve_storage.fs.protocol.requests import (
     encode,
 )
 from curve_storage.fs.protocol.snapshots import Snapshot
+from curve_storage.fs.protocol.store_table import StoreEntry, StorePhase, StoreTable
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.system.atomic_file import fsync_directory
@@ -50,6 +51,7 @@ from curve_storage.units import KiB, MiB
 
 _PAGE_BYTES: Final = 256 * KiB
 """The approximate size in bytes of one page of an import."""
+_MAX_STORE_ID: Final = 10_000
 _MAX_CONCURRENT_COPIES: Final = 8
 """The number of objects that an import copies concurrently."""
 
@@ -169,12 +171,12 @@ async def restore(
     name: str,
     path: Path,
     *,
-    source: ObjectStore | None,
+    sources: Sequence[ObjectStore],
     store: str,
     options: Mapping[str, str],
     poolset: str = "",
 ) -> list[str]:
-    """Create a file system from a dump, and copy its objects from `source`.
+    """Create a file system from a dump, and copy its objects from `sources` into a single store.
 
     Raises AlreadyExists, Corruption, another CurveError or OSError. A partly imported file system cannot be mounted and
     has to be deleted.
@@ -194,15 +196,15 @@ async def restore(
             raise Corruption("the dump is inconsistent at inode {}: {}".format(*problem), where=str(path))
         abandon_unlisted_snapshots(kv_store, partitions)
         if any(next(_iter_objects(each), None) for each in partitions):
-            await _check_source(source)
+            await _check_sources(sources)
+        table = merged_store_table(partitions)
 
         async def fill(target: ObjectStore, metadata: RemoteMetadataClient) -> None:
-            if source is not None:
-                objects = chain.from_iterable(map(_iter_objects, partitions))
-                await gather_or_cancel(
-                    _copy(objects, source, target, incomplete) for _ in range(_MAX_CONCURRENT_COPIES)
-                )
+            incomplete.update(await copy_objects(partitions, sources, target))
             await import_partitions(metadata, name, partitions)
+            if table.version:
+                async with stores.administer(cluster, name) as admin:
+                    await admin.commit(table)
 
         await lifecycle.create(
             cluster, name, store=store, options=options, poolset=poolset, partitions=len(partitions), fill=fill
@@ -239,14 +241,24 @@ def abandon_unlisted_snapshots(kv_store: KvStore, partitions: list[Partition]) -
                 kv_store.write({first.prefix + keys.key(keys.UNNAMED_SNAPSHOT, snapshot_id): record})
 
 
-async def _check_source(source: ObjectStore | None) -> None:
-    if source is None:
+def merged_store_table(partitions: list[Partition]) -> StoreTable:
+    """Return a table that redirects all store IDs of a dump to store 0. Raises Corruption for an implausible ID."""
+    slices = chain.from_iterable(map(consistency.iter_needed_slices, partitions))
+    highest = max((each.objects.store for _, _, each in slices if each.objects), default=0)
+    if highest > _MAX_STORE_ID:
+        raise Corruption(f"cannot import the dump: it refers to store {highest}", todo="Use another dump")
+    return StoreTable(min(1, highest), (StoreEntry(), *[StoreEntry(phase=StorePhase.REMOVED)] * highest))
+
+
+async def _check_sources(sources: Sequence[ObjectStore]) -> None:
+    if not sources:
         raise InvalidArgument(
             "cannot import the dump: its files have data in objects, but no source for them was given",
             todo="Specify the source with --objects-of or --objects",
         )
     try:
-        await source.get(MARKER_NAME, 0, 1)
+        for source in sources:
+            await source.get(MARKER_NAME, 0, 1)
     except NotFound:
         raise FailedPrecondition(
             "the source location does not contain the objects of a Curve file system",
@@ -255,27 +267,38 @@ async def _check_source(source: ObjectStore | None) -> None:
         ) from None
 
 
-def _iter_objects(partition: Partition) -> Iterator[tuple[int, str]]:
-    """Yield the inode number and the object name of every object that the dumped files refer to."""
+def _iter_objects(partition: Partition) -> Iterator[tuple[int, str, int]]:
+    """Yield the inode number, the name and the size of every object that the dumped files refer to."""
     for ino, _, record in consistency.iter_needed_slices(partition):
         assert record.objects is not None
-        yield from ((ino, name) for name in record.objects.names(ino, record.length))
+        for block, name in enumerate(record.objects.names(ino, record.length)):
+            yield ino, name, min(OBJECT_SIZE, record.length - block * OBJECT_SIZE)
 
 
-async def _copy(
-    objects: Iterator[tuple[int, str]], source: ObjectStore, target: ObjectStore, incomplete: set[int]
-) -> None:
-    """Copy objects from `source` to `target`, and add the inodes of missing objects to `incomplete`.
+async def copy_objects(partitions: list[Partition], sources: Sequence[ObjectStore], target: ObjectStore) -> set[int]:
+    """Copy each object of a dump from whichever source has it, and return the inodes whose objects are incomplete.
 
-    Several tasks run this concurrently on the same iterator of (inode number, object name) pairs.
+    Names are unique across the stores of a file system, and a drain may have moved an object since the dump.
     """
-    for ino, name in objects:
-        try:
-            data = await source.get(name, 0, OBJECT_SIZE)
-        except NotFound:
-            incomplete.add(ino)
-        else:
-            await target.put(name, data)
+    objects, incomplete = chain.from_iterable(map(_iter_objects, partitions)), set[int]()
+
+    async def copy() -> None:
+        for ino, name, size in objects:
+            data = b""
+            for source in sources:
+                with suppress(NotFound):
+                    data = max(data, await source.get(name, 0, size), key=len)
+                if len(data) == size:
+                    break
+            else:
+                incomplete.add(ino)
+            if data:
+                await target.put(name, data)
+
+    await gather_or_cancel(copy() for _ in range(_MAX_CONCURRENT_COPIES))
+    if incomplete:
+        await _check_sources(sources)  # One of them may have been drained meanwhile.
+    return incomplete
 
 
 def _iter_pages(partition: Partition) -> Iterator[list[dump_format.Pair]]:

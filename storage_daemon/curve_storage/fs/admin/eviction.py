@@ -15,6 +15,7 @@ from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
 from curve_storage.fs.protocol.requests import EndSession, EvictSession
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import release_marker
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
@@ -50,15 +51,21 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
         )
 
 
+def _on_servers(filesystem: pb.Filesystem) -> list[int]:
+    """Return the IDs of the stores that are on object servers."""
+    table = StoreTable.decode(filesystem.store_table)
+    return [each for each in table.active if server_of(table.locations(filesystem.store)[each])]
+
+
 async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float) -> str:
-    """Make the object server, if the file system uses one, refuse all further requests of a mount.
+    """Make the object servers that the file system uses refuse all further requests of a mount.
 
     Returns the reason if that did not succeed within `seconds`, and otherwise an empty string.
     """
     try:
         async with asyncio.timeout(seconds), admin_access(cluster, name) as (grant, _):
-            if server_of(grant.filesystem.store) is not None:
-                await grant.store(cluster).put(release_marker(mount), b"released")
+            stores, marker = grant.stores(cluster), release_marker(mount)
+            await gather_all([stores.client(each).put(marker, b"released") for each in _on_servers(grant.filesystem)])
     except CurveError as error:
         return error.what
     except TimeoutError:
@@ -94,7 +101,7 @@ async def evict(cluster: Cluster, name: str, mount: int, token: bytes, timeout: 
 
     # An unavailable partition must not delay the release of the locks in the others.
     await gather_all([end_session(each.number) for each in grant.filesystem.partitions])
-    if server_of(grant.filesystem.store) is not None and (
+    if _on_servers(grant.filesystem) and (
         failure := await _fence_objects(cluster, name, mount, _LOST_NODE_STORE_TIMEOUT)
     ):
         log.warning(

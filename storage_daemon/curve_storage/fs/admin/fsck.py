@@ -17,18 +17,19 @@ from typing import Final
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Corruption, FailedPrecondition, NotFound
+from curve_storage.errors import Corruption, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fs.admin import dump, quotas, referrals
-from curve_storage.fs.admin.lifecycle import admin_access, check_store, has_objects_without_marker, marker_content
+from curve_storage.fs.admin.lifecycle import admin_access, has_objects_without_marker
 from curve_storage.fs.client.data.object_io import checksums_of
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.metadata import consistency, keys
 from curve_storage.fs.metadata.ops import other_partitions, sharing
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, OBJECT_SIZE, PIECE_SIZE, ROOT_INO, Slice
-from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, ExportPage, GetSlices, ReadView
-from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore
+from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, ExportPage, GetSlices, GetStores, ReadView
+from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, list_pages
 
 MAX_FINDINGS: Final = 1000
 _MAX_CONCURRENT_READS: Final = 8
@@ -71,66 +72,79 @@ class FsckReport:
 async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> FsckReport:
     """Check a file system. With `read_data`, also read every object and verify its checksums. Raises CurveError."""
     async with admin_access(cluster, name) as (grant, metadata):
-        store = grant.store(cluster)
-        marker_missing = await has_objects_without_marker(store)
-        if not marker_missing:
-            await check_store(store, grant.filesystem)
-        async with open_check(metadata, store, read_data=read_data) as check:
-            report = await check.run()
-    if marker_missing:
+        return await check_filesystem(metadata, grant.stores(cluster), read_data=read_data)
+
+
+async def check_filesystem(metadata: RemoteMetadataClient, stores: StoreSet, *, read_data: bool = False) -> FsckReport:
+    """Do what `run` does, with existing clients."""
+    name, unmarked = stores.filesystem.name, []
+    async with open_check(metadata, stores, read_data=read_data) as check:
+        for store_id in stores.table.active:
+            if await has_objects_without_marker(stores.client(store_id)):
+                unmarked.append(store_id)
+            else:
+                await stores.check(store_id)
+        report = await check.run()
+    for store_id in unmarked:
         report.problems += 1
-        what = f"the marker object `{MARKER_NAME}` is missing; run `curve fs repair-marker {name}`"
+        where = f" from store {store_id}" if stores.table.version else ""
+        what = f"the marker object `{MARKER_NAME}` is missing{where}; run `curve fs repair-marker {name}`"
         report.findings.insert(0, Finding(ROOT_INO, "/", what))
     return report
 
 
 async def repair_marker(cluster: Cluster, name: str) -> bool:
-    """Recreate the marker object, which shows to which file system an object store prefix belongs.
+    """Recreate missing marker objects, which show to which file system an object store prefix belongs.
 
-    It first verifies that the store has this file system's data. Returns False if the marker is intact. Raises
+    It first verifies that the store has this file system's data. Returns False if all markers are intact. Raises
     FailedPrecondition if the store is a different one, or CurveError.
     """
     async with admin_access(cluster, name) as (grant, metadata):
-        store, filesystem = grant.store(cluster), grant.filesystem
-        with suppress(NotFound):
-            await store.get(MARKER_NAME, 0, 1)
-            await check_store(store, filesystem)
-            return False
-        async with open_check(metadata, store) as check:
-            if not await check.has_matching_data():
-                raise FailedPrecondition(
-                    f"cannot repair the marker of {name}: the store has no object that matches its checksums",
-                    where=store.where,
-                    todo="Check that this machine sees the right store",
-                )
-        await store.put(MARKER_NAME, marker_content(filesystem))
-    return True
+        stores, repaired = grant.stores(cluster), False
+        for store_id in stores.table.active:
+            store = stores.client(store_id)
+            with suppress(NotFound):
+                await store.get(MARKER_NAME, 0, 1)
+                await stores.check(store_id)
+                continue
+            async with open_check(metadata, stores) as check:
+                if not await check.has_matching_data(store_id):
+                    raise FailedPrecondition(
+                        f"cannot repair the marker of {name}: the store has no object that matches its checksums",
+                        where=store.where,
+                        todo="Check that this machine sees the right store",
+                    )
+            await store.put(MARKER_NAME, stores.marker(store_id))
+            repaired = True
+    return repaired
 
 
 @asynccontextmanager
 async def open_check(
-    metadata: RemoteMetadataClient, store: ObjectStore, *, read_data: bool = False
+    metadata: RemoteMetadataClient, stores: StoreSet, *, read_data: bool = False
 ) -> AsyncIterator[FilesystemCheck]:
     """Export the metadata into a temporary database, and provide a check of it. Raises CurveError."""
     with dump.temporary_store() as kv_store:
         async for page in dump.export_pages(metadata, metadata.filesystem_id):
             kv_store.write(dict(page))
-        yield FilesystemCheck(kv_store, metadata, store, read_data)
+        stores.update((await metadata.query(ROOT_INO, GetStores())).stores)
+        yield FilesystemCheck(kv_store, metadata, stores, read_data)
 
 
 class FilesystemCheck:
-    """Compares exported metadata with the contents of the object store.
+    """Compares exported metadata with the contents of the object stores.
 
     Attributes:
         partitions: The exported partitions, by number.
     """
 
-    def __init__(self, kv_store: KvStore, metadata: RemoteMetadataClient, store: ObjectStore, read_data: bool) -> None:
+    def __init__(self, kv_store: KvStore, metadata: RemoteMetadataClient, stores: StoreSet, read_data: bool) -> None:
         numbers = [ino >> INO_BITS for ino in metadata.partition_inos]
         self.partitions = {number: Partition(kv_store, metadata.filesystem_id, number) for number in numbers}
         self._kv_store = kv_store
         self._metadata = metadata
-        self._store = store
+        self._stores = stores
+        self._table = stores.table
         self._read_data = read_data
         self._report = FsckReport()
         self._found: list[consistency.Problem] = []
@@ -138,17 +152,11 @@ class FilesystemCheck:
 
     async def run(self) -> FsckReport:
         """Check the metadata and the objects. Raises CurveError if either cannot be read."""
-        report, after = self._report, ""
+        report = self._report
         # List the objects after exporting the metadata. Objects are uploaded before their slices are committed, so
         # every exported slice's objects are listed.
-        while page := await self._store.listing(after):
-            after = page[-1][0]
-            sizes = {
-                _key(name): size for name, size in page if name != MARKER_NAME and not name.endswith(RELEASED_SUFFIX)
-            }
-            self._kv_store.write({key: size.to_bytes(8) for key, size in sizes.items()})
-            report.unnamed += len(sizes)
-            report.unnamed_bytes += sum(sizes.values())
+        for store_id in self._table.active:
+            await self._list_objects(store_id)
         for partition in self.partitions.values():
             report.files += other_partitions.own_usage(partition).files
             if partition.number:
@@ -168,26 +176,36 @@ class FilesystemCheck:
             self._found.clear()
         return report
 
-    def unreferenced_objects(self) -> Iterator[dict[str, int]]:
-        """Yield pages of the names and sizes of the objects that no slice refers to. Call `run` first."""
-        start = _LISTED_PREFIX
-        while page := self._kv_store.scan(start, keys.prefix_end(_LISTED_PREFIX), MAX_PAGE_ITEMS):
-            yield {os.fsdecode(key.removeprefix(_LISTED_PREFIX)): int.from_bytes(size) for key, size in page}
-            start = page[-1][0] + b"\0"
+    async def _list_objects(self, store_id: int) -> None:
+        async for page in list_pages(self._stores.client(store_id)):
+            sizes = {name: size for name, size in page if name != MARKER_NAME and not name.endswith(RELEASED_SUFFIX)}
+            self._kv_store.write({_key(store_id, name): size.to_bytes(8) for name, size in sizes.items()})
+            self._report.unnamed += len(sizes)
+            self._report.unnamed_bytes += sum(sizes.values())
 
-    async def has_matching_data(self) -> bool:
+    def unreferenced_objects(self) -> Iterator[tuple[int, dict[str, int]]]:
+        """Yield pages of the objects that no slice refers to, as a store ID and sizes by name. Call `run` first."""
+        for store_id in self._table.active:
+            start = prefix = _key(store_id, "")
+            while page := self._kv_store.scan(start, keys.prefix_end(prefix), MAX_PAGE_ITEMS):
+                yield store_id, {os.fsdecode(key.removeprefix(prefix)): int.from_bytes(size) for key, size in page}
+                start = page[-1][0] + b"\0"
+
+    async def has_matching_data(self, store_id: int) -> bool:
         """Return whether the object store holds this file system's data, judging by a sample of its objects.
 
         One object that matches the checksums in the metadata is enough. The result is also True if no file has any
-        object.
+        object in that store.
         """
         slices, mismatches = 0, 0
         for partition in self.partitions.values():
             for ino, _, file_slice in consistency.iter_needed_slices(partition):
                 assert file_slice.objects is not None
+                if self._table.resolve(file_slice.objects.store) != store_id:
+                    continue
                 slices += 1
                 name, length = file_slice.objects.name(ino, 0), min(OBJECT_SIZE, file_slice.length)
-                fault = await self._diagnose(name, length, file_slice.objects.checksums)
+                fault = await self._diagnose(store_id, name, length, file_slice.objects.checksums)
                 if not fault:
                     return True
                 mismatches += fault != "is missing"
@@ -212,15 +230,19 @@ class FilesystemCheck:
         if self._report.problems <= MAX_FINDINGS:
             self._found.append(problem)
 
-    def _claim(self, name: str) -> int | None:
-        """Count an object as referenced by a slice, and return its size, or None if the store did not list it."""
-        found = self._kv_store.get(_key(name))
-        if found is None:
-            return None
-        self._kv_store.write({_key(name): None})
-        self._report.unnamed -= 1
-        self._report.unnamed_bytes -= int.from_bytes(found)
-        return int.from_bytes(found)
+    def _claim(self, name: str) -> dict[int, int]:
+        """Count an object as referenced by a slice, and return its size in each store that has listed it.
+
+        The name is claimed in all stores, because a drain may have started to copy it since the table was read.
+        """
+        sizes = {}
+        for store_id in self._table.active:
+            if (found := self._kv_store.get(_key(store_id, name))) is not None:
+                self._kv_store.write({_key(store_id, name): None})
+                sizes[store_id] = int.from_bytes(found)
+        self._report.unnamed -= len(sizes)
+        self._report.unnamed_bytes -= sum(sizes.values())
+        return sizes
 
     async def _check_slices(self, slices: Iterator[tuple[int, int, Slice]]) -> None:
         for ino, seq, file_slice in slices:
@@ -231,24 +253,29 @@ class FilesystemCheck:
                 if self._kv_store.get(visited) is not None:
                     continue
                 self._kv_store.write({visited: b""})
+            store_id = self._table.resolve(file_slice.objects.store)
             for block, name in enumerate(file_slice.objects.names(ino, file_slice.length)):
                 self._report.objects += 1
                 length = min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE)
-                if self._claim(name) == length and not self._read_data:
+                if self._claim(name).get(store_id) == length and not self._read_data:
                     continue
                 fault = await self._diagnose(
-                    name, length, file_slice.objects.checksums[block * OBJECT_SIZE // PIECE_SIZE * 4 :]
+                    store_id, name, length, file_slice.objects.checksums[block * OBJECT_SIZE // PIECE_SIZE * 4 :]
                 )
                 if fault and await self._slice_exists(ino, seq, file_slice):
                     start = file_slice.offset + block * OBJECT_SIZE
                     owner = "" if seq else " of a snapshot"
                     self._add_problem((ino, f"the object {name}{owner} {fault}: {length} bytes at file offset {start}"))
 
-    async def _diagnose(self, name: str, length: int, expected: bytes) -> str:
+    async def _diagnose(self, store_id: int, name: str, length: int, expected: bytes) -> str:
         """Read an object and return what is wrong with it, or an empty string if it is intact."""
+        if store_id not in self._table.active:
+            return f"is in the unknown store {store_id}"
         try:
-            data = await self._store.get(name, 0, length)
+            data = await self._stores.client(store_id).get(name, 0, length)
         except NotFound:
+            if store_id not in (await self._metadata.query(ROOT_INO, GetStores())).stores.active:
+                raise Unavailable(f"store {store_id} was drained during the check", todo="Repeat the check") from None
             return "is missing"
         except Corruption as error:
             return f"is corrupt or unreadable ({error.what})"
@@ -272,5 +299,5 @@ class FilesystemCheck:
         return (seq, file_slice) in (await self._metadata.query(ino, query, expected=(errno.ESTALE,))).slices
 
 
-def _key(name: str) -> bytes:
-    return _LISTED_PREFIX + os.fsencode(name)
+def _key(store_id: int, name: str) -> bytes:
+    return _LISTED_PREFIX + store_id.to_bytes(4) + os.fsencode(name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
@@ -12,6 +12,7 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InUse, NoSpace, NotFound, Unavailable
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.client.stores import marker_content
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, QuotaUsage
 from curve_storage.fs.protocol.requests import (
     DeletionBacklog,
@@ -22,6 +23,7 @@ from curve_storage.fs.protocol.requests import (
     ListSnapshots,
     SetQuota,
 )
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
@@ -35,41 +37,19 @@ _REQUEST_TIMEOUT: Final = 30.0
 _PROBE: Final = "probe"
 
 
-def marker_content(filesystem: pb.Filesystem) -> bytes:
-    """Return the content of the marker object, which identifies the file system that owns a prefix."""
-    return f"The objects of the Curve file system {filesystem.name} ({filesystem.id})\n".encode()
+async def markers_on_object_servers(cluster: Cluster, location: str = "") -> dict[int, bytes]:
+    """Return the content of the markers in the object server at `location`, by file system ID.
 
-
-async def markers_on_object_servers(cluster: Cluster) -> dict[int, bytes]:
-    """Return the marker content of each file system that uses an object server, by file system ID."""
-    known = (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems
-    return {each.id: marker_content(each) for each in known if server_of(each.store)}
-
-
-async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:
-    """Verify by its marker object that this is the file system's object store.
-
-    Raises:
-        FailedPrecondition: The marker is missing or belongs to another file system.
-        Unavailable: The object store does not respond.
+    Without a location, the result covers the file systems that use exactly one object server.
     """
-    try:
-        found = await store.get(MARKER_NAME, 0, len(marker_content(filesystem)))
-    except NotFound:
-        raise FailedPrecondition(
-            f"the object store does not contain file system {filesystem.name}: "
-            f"the marker object `{MARKER_NAME}` is missing",
-            where=store.where,
-            todo="Every machine with a mount must see the same store. If only the marker was deleted, for example by "
-            f"a lifecycle rule, run `curve fs repair-marker {filesystem.name}`",
-        ) from None
-    if found != marker_content(filesystem):
-        raise FailedPrecondition(
-            f"the object store does not contain file system {filesystem.name}: "
-            f"the marker object `{MARKER_NAME}` has other content",
-            where=store.where,
-            todo="Every machine with a mount must see the same store",
-        )
+    markers = {}
+    for each in (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems:
+        table = StoreTable.decode(each.store_table)
+        locations = table.locations(each.store)
+        matching = [one for one in table.in_use if server_of(locations[one]) and location in ("", locations[one])]
+        if len(matching) == 1:
+            markers[each.id] = marker_content(each, table.entries[matching[0]].location)
+    return markers
 
 
 async def has_objects_without_marker(store: ObjectStore) -> bool:
@@ -81,9 +61,9 @@ async def has_objects_without_marker(store: ObjectStore) -> bool:
     return False
 
 
-async def _check_permissions(store: ObjectStore, filesystem: pb.Filesystem) -> None:
+async def check_permissions(store: ObjectStore, location: str) -> None:
     """Verify that the credentials of an S3 store may write, list and delete. Raises CurveError."""
-    if filesystem.store.startswith("s3://"):
+    if location.startswith("s3://"):
         with suppress(NoSpace):  # A full bucket must not prevent a key rotation.
             await store.put(_PROBE, b"probe")
         await store.listing("")
@@ -144,11 +124,11 @@ async def create(
     if filesystem.status == pb.FILESYSTEM_STATUS_CREATING:
         async with _connect(cluster, access) as (grant, metadata):
             try:
-                objects = grant.store(cluster)
+                objects = grant.stores(cluster).client(0)
                 await objects.prepare()
-                await _check_permissions(objects, filesystem)
+                await check_permissions(objects, filesystem.store)
                 await objects.put(MARKER_NAME, marker_content(filesystem))
-                await check_store(objects, filesystem)
+                await grant.stores(cluster).check(0)
             except CurveError:
                 with suppress(CurveError):
                     await service.CancelCreation(pb.IdRequest(id=filesystem.id))
@@ -182,7 +162,11 @@ async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
     request.trial = True
     async with _connect(cluster, await cluster.mds.metadata.AdoptFilesystem(request)) as (grant, _):
         try:
-            await check_store(grant.store(cluster), grant.filesystem)
+            stores = grant.stores(cluster)
+            # The options of an added S3 store were lost with the record, so only those in the request can be tried.
+            store_id = stores.table.resolve(0)
+            grant.use_options(stores.table.entries[store_id].location, request.store_options)
+            await stores.check(store_id)
         except (FailedPrecondition, Unavailable) as error:
             todo = (
                 "Specify the file system's name, its store and --prefix, which is the directory in the object "
@@ -194,29 +178,29 @@ async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
 
 
 async def check(cluster: Cluster, name: str) -> None:
-    """Verify that a file system's object store is reachable from here. Raises NotFound, or as `check_store`."""
+    """Verify that a file system's object stores are reachable from here. Raises NotFound, or as `StoreSet.check`."""
     async with admin_access(cluster, name) as (grant, _):
-        await check_store(grant.store(cluster), grant.filesystem)
+        await grant.stores(cluster).check_all()
 
 
-async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, str]) -> None:
-    """Replace all object store options, such as the endpoint and credentials. Mounts follow within 30 seconds.
+async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, str], store_id: int = 0) -> None:
+    """Replace all options of a store, such as the endpoint and credentials. Mounts follow within 30 seconds.
 
     Raises CurveError, and changes nothing, if the new options do not give access to the file system's objects.
     """
-    access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))
-    access.store_options.clear()
-    access.store_options.update(options)
-    async with _connect(cluster, access) as (grant, _):
-        store = grant.store(cluster)
+    async with admin_access(cluster, name) as (grant, _):
+        stores = grant.stores(cluster)
+        location = stores.table.entry(store_id).location
+        grant.use_options(location, options)
+        store = stores.client(store_id)
         try:
-            await check_store(store, grant.filesystem)
+            await stores.check(store_id)
         except FailedPrecondition:
             # The marker cannot be repaired without working credentials, so its absence must not block new ones.
-            if not await has_objects_without_marker(store):
+            if store_id in stores.table.active and not await has_objects_without_marker(store):
                 raise
-        await _check_permissions(store, grant.filesystem)
-    request = pb.StoreOptionsRequest(id=access.filesystem.id, store_options=options)
+        await check_permissions(store, stores.location(store_id))
+    request = pb.StoreOptionsRequest(id=grant.filesystem.id, store_options=options, location=location)
     await cluster.mds.filesystems.SetStoreOptions(request)
 
 
@@ -226,12 +210,15 @@ async def delete(
     *,
     leave_objects: bool = False,
     leave_metadata: bool = False,
+    leave_stores: Collection[int] = (),
     with_snapshots: bool = False,
 ) -> None:
     """Permanently delete a file system with all its data.
 
     With `leave_metadata` the metaservers are not contacted, and keep the metadata forever. With `leave_objects` the
-    object store is not touched. Raises InUse while the file system is mounted or, without `with_snapshots`, while it
+    object stores are not touched, and `leave_stores` has that effect on the stores with these IDs.
+
+    Raises InUse while the file system is mounted or, without `with_snapshots`, while it
     has snapshots, or another CurveError.
     """
     service = cluster.mds.filesystems
@@ -240,7 +227,9 @@ async def delete(
             await _check_no_snapshots(metadata, name, leave_objects)
         if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and not leave_objects:
             # With the wrong object store, the deletion would appear to succeed while the real objects remain.
-            await check_store(grant.store(cluster), grant.filesystem)
+            stores = grant.stores(cluster)
+            for store_id in sorted(set(stores.table.active).difference(leave_stores)):
+                await stores.check(store_id)
     async with _connect(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, metadata):
         try:
             for each in () if leave_metadata else (*grant.filesystem.partitions, *grant.filesystem.pending_partitions):
@@ -252,7 +241,9 @@ async def delete(
                 todo=_lost_metaservers_remedy(name, leave_objects),
             ) from error
         if not leave_objects:
-            await grant.store(cluster).clear()
+            stores = grant.stores(cluster)
+            for store_id in sorted(set(stores.table.in_use).difference(leave_stores)):
+                await stores.client(store_id).clear()
     await service.FinishDeletion(pb.IdRequest(id=grant.filesystem.id))
 
 

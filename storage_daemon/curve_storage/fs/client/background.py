@@ -11,7 +11,9 @@ from typing import Final
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.admission import RENEW_INTERVAL
 from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
+from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.model import INO_BITS
 from curve_storage.fs.protocol.requests import (
     DEFAULT_LATE_WRITE_LIMIT,
@@ -30,6 +32,21 @@ SESSION_RENEW_INTERVAL: Final = SESSION_TTL / 10
 _log = logs.get("files")
 
 
+async def renew_session(
+    metadata: MetadataClient, stores: StoreSet, partition_ino: int, limit_ms: int, *, open_files_reported: bool = False
+) -> bool:
+    """Start or renew a mount's session in a partition, update its store table, and return whether it is overdue."""
+    renewal = RenewSession(
+        limit=limit_ms,
+        level=MOUNT_LEVEL,
+        open_files_reported=open_files_reported,
+        stores_version=stores.acknowledged_version,
+    )
+    reply = await metadata.execute(partition_ino, renewal)
+    stores.update(reply.stores)
+    return reply.overdue
+
+
 class BackgroundTasks:
     """Runs the periodic tasks of one mount until its file system is stopped."""
 
@@ -42,6 +59,7 @@ class BackgroundTasks:
         self._limit = int(late_limit * 1000)
         self._filesystem = filesystem
         self._metadata = filesystem.metadata
+        self._stores = filesystem.objects.stores
         self.registration = RenewSession(limit=self._limit, level=MOUNT_LEVEL)
         """The command that registers this data process with a partition, and fences the mount's earlier ones there."""
 
@@ -85,8 +103,7 @@ class BackgroundTasks:
         """
         partition, open_inos = partition_ino >> INO_BITS, self._filesystem.handles.by_inode
         await self._retain_unlinked(sorted(ino for ino in open_inos if ino >> INO_BITS == partition))
-        renewal = RenewSession(limit=self._limit, level=MOUNT_LEVEL, open_files_reported=True)
-        if (await self._metadata.execute(partition_ino, renewal)).overdue:
+        if await renew_session(self._metadata, self._stores, partition_ino, self._limit, open_files_reported=True):
             await self._set_aside(partition)
             await self._metadata.execute(partition_ino, RenewSession(resume=True))
 

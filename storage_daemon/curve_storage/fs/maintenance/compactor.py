@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -99,8 +100,8 @@ class Compactor:
     def __init__(self, session: MaintenanceSession, bandwidth: TokenBucket) -> None:
         self._session = session
         self._metadata = metadata = session.metadata
-        self._objects = SliceStore(session.store, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)
-        self._bandwidth = bandwidth
+        self._objects = SliceStore(session.stores, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)
+        self.bandwidth = bandwidth
         self._numbers = itertools.count(1)
         self._blocks = asyncio.Semaphore(_MAX_CONCURRENT_BLOCKS)
         self._uploads = TaskSet(ignore_exception)
@@ -149,20 +150,31 @@ class Compactor:
         free = (await self._metadata.query(ino, r.GetUsage())).store_free
         return MAX_INT64 if free is None else free
 
-    async def execute(self, chunk: Chunk, plan: Plan) -> bool:
+    async def execute(self, chunk: Chunk, plan: Plan, *, cold: bool = False) -> bool:
         """Carry out a plan. Return False, and change nothing, if it conflicts with another change of the file.
+
+        With `cold`, the new objects are written to the cold store.
 
         Raises:
             Corruption: One of the chunk's objects is corrupt or missing.
             FailedPrecondition: A mount is too old, or this process sees the wrong object store.
             CurveError: The object store is full or unavailable, or the metaservers are unavailable.
         """
-        ino = chunk.inode.ino
-        await self._session.check_mount_levels(ino, "compact files")
-        await self._session.check_store()
+        await self._session.check_mount_levels(chunk.inode.ino, "compact files")
+        return await self._session.stores.upload(partial(self._execute_in_store, chunk, plan), cold=cold)
+
+    async def _execute_in_store(self, chunk: Chunk, plan: Plan, store: int) -> bool:
+        ino, stores = chunk.inode.ino, self._session.stores
+        sources = {stores.table.resolve(each.objects.store) for _, each in plan.removed if each.objects}
+        for store_id in sorted({store, *sources}):
+            await stores.check(store_id)
         version = 1 + max(each.objects.compaction if each.objects else 0 for _, each in plan.removed)
         targets = [
-            Slice(start, end - start, SliceObjects(self._metadata.session, next(self._numbers), compaction=version))
+            Slice(
+                start,
+                end - start,
+                SliceObjects(self._metadata.session, next(self._numbers), compaction=version, store=store),
+            )
             for start, end in plan.ranges
         ]
         may_be_committed = False
@@ -204,18 +216,20 @@ class Compactor:
             return Slice(target.offset, target.length, data=await self._read(ino, plan, target.offset, target.end))
         assert target.objects is not None
         blocks = zip(target.objects.names(ino, target.length), itertools.count(target.offset, OBJECT_SIZE))
+        store = target.objects.store
         checksums = await gather_or_cancel(
-            self._copy_block(ino, plan, name, start, min(start + OBJECT_SIZE, target.end)) for name, start in blocks
+            self._copy_block(ino, plan, store, name, start, min(start + OBJECT_SIZE, target.end))
+            for name, start in blocks
         )
         return replace(target, objects=replace(target.objects, checksums=b"".join(checksums)))
 
-    async def _copy_block(self, ino: int, plan: Plan, name: str, start: int, end: int) -> bytes:
+    async def _copy_block(self, ino: int, plan: Plan, store: int, name: str, start: int, end: int) -> bytes:
         """Upload a range of the file as one object, and return its checksums."""
         async with self._blocks:
-            await asyncio.sleep(self._bandwidth.take(end - start, self._metadata.clock.monotonic()))
+            await asyncio.sleep(self.bandwidth.take(end - start, self._metadata.clock.monotonic()))
             data = await self._read(ino, plan, start, end)
             # A cancelled upload could still create its object, after the cleanup has tried to delete it.
-            await asyncio.shield(self._uploads.spawn(self._session.store.put(name, data)))
+            await asyncio.shield(self._uploads.spawn(self._session.stores.put(store, name, data)))
             return checksums_of(data)
 
     async def _read(self, ino: int, plan: Plan, start: int, end: int) -> bytes:
@@ -237,7 +251,7 @@ class Compactor:
         except TimeoutError:
             raise Unavailable(
                 f"cannot compact inode {ino}: the object store did not answer within {_READ_TIMEOUT:g} s",
-                where=self._session.store.where,
+                where=self._session.filesystem.name,
                 todo="Retry when the store is available",
             ) from None
         return bytes(data)

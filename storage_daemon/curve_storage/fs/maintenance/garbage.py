@@ -51,8 +51,6 @@ async def collect_batch(
         # Inodes are removed only between batches, and a quota directory gets ENOSPC if too many of them are waiting.
         batch_size = 1 if due.inodes_due else _PACED_BATCH_SLICES
         due.garbage = due.garbage[:batch_size]
-    if due.garbage:
-        await session.check_store()
     failures = await _delete_objects(session, due.garbage, is_paced)
     deleted = [entry.key for entry in due.garbage if entry.key not in failures]
     await session.metadata.execute(partition_ino, CollectGarbage(deleted, list(failures), early))
@@ -60,7 +58,7 @@ async def collect_batch(
         raise Unavailable(
             f"some objects could not be deleted and were postponed: {failure.what}",
             where=failure.where,
-            todo="Check that the store's credentials and retention rules allow deletion",
+            todo="Check that the store is available, and that its credentials and retention rules allow deletion",
         )
     return sum(entry.file_slice.length for entry in due.garbage)
 
@@ -69,25 +67,46 @@ async def _delete_objects(
     session: MaintenanceSession, batch: list[GarbageSlice], is_paced: Callable[[], bool]
 ) -> dict[bytes, CurveError]:
     """Delete the objects of removed slices, and return the error for each key whose deletion the store has refused."""
+    by_store: dict[int, list[GarbageSlice]] = {}
+    for entry in batch:
+        if entry.file_slice.objects is not None:
+            by_store.setdefault(entry.file_slice.objects.store, []).append(entry)
     failures: dict[bytes, CurveError] = {}
-    store, now, remaining = session.store, session.metadata.clock.monotonic, iter(batch)
+    for store_id, entries in by_store.items():
+        try:
+            failures |= await _delete_from_store(session, store_id, entries, is_paced)
+        except CurveError as error:
+            if not session.stores.table.version:
+                raise
+            # The outage of one store must not keep the others from being cleaned up.
+            failures |= {entry.key: error for entry in entries}
+    return failures
+
+
+async def _delete_from_store(
+    session: MaintenanceSession, store_id: int, batch: list[GarbageSlice], is_paced: Callable[[], bool]
+) -> dict[bytes, CurveError]:
+    """Do what `_delete_objects` does for the slices of one store. Raises CurveError if that store is unavailable."""
+    failures: dict[bytes, CurveError] = {}
+    stores, now, remaining = session.stores, session.metadata.clock.monotonic, iter(batch)
+    await stores.check(stores.table.resolve(store_id))
 
     async def delete_separately() -> None:
         for entry in remaining:
             try:
-                await store.delete(object_names([(entry.ino, entry.file_slice)]))
+                await stores.delete(store_id, object_names([(entry.ino, entry.file_slice)])[store_id])
             except CurveError as error:
                 failures[entry.key] = error
 
-    if names := object_names((entry.ino, entry.file_slice) for entry in batch):
+    if names := object_names((entry.ino, entry.file_slice) for entry in batch)[store_id]:
         try:
             while len(names) > PACED_DELETION_SIZE and is_paced():
                 started = now()
-                await store.delete(names[:PACED_DELETION_SIZE])
+                await stores.delete(store_id, names[:PACED_DELETION_SIZE])
                 del names[:PACED_DELETION_SIZE]
                 await asyncio.sleep(min(_MAX_PAUSE_SECONDS, _PAUSE_PER_DELETION * (now() - started)))
-            await store.delete(names)
+            await stores.delete(store_id, names)
         except CurveError:
-            await store.get(MARKER_NAME, 0, 1)  # During an outage this raises, and nothing is postponed.
+            await stores.get(store_id, MARKER_NAME, 0, 1)  # This raises during an outage.
             await gather_or_cancel(delete_separately() for _ in range(MAX_CONCURRENT_DELETIONS))
     return failures

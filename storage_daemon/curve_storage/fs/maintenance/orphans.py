@@ -62,25 +62,25 @@ async def end_abandoned_sessions(cluster: Cluster, session: MaintenanceSession, 
 async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> OrphanReport:
     """Check the file system, and then delete its orphaned objects unless `dry_run` is set.
 
-    Deletion begins only after all metadata has been read and the whole store has been listed.
+    Deletion begins only after all metadata has been read and all stores have been listed.
 
     Raises:
         Corruption: The check has found a problem. An unreferenced object may then be the only copy of a file's data.
-        CurveError: The metaservers or the object store are unavailable.
+        CurveError: The metaservers or one of the object stores are unavailable.
     """
-    await session.check_store()
     report, name = OrphanReport([]), session.filesystem.name
-    async with fsck.open_check(session.metadata, session.store) as check:
+    async with fsck.open_check(session.metadata, session.stores) as check:
+        await session.check_store()
         if problems := (await check.run()).problems:
             raise Corruption(
                 f"orphaned objects were not deleted, because the file system check found {problems} problems",
                 where=name,
                 todo=f"Run `curve fs fsck {name}`, restore or delete the files that it lists, then retry",
             )
-        for page in check.unreferenced_objects():
+        for store_id, page in check.unreferenced_objects():
             orphans = {each: size for each, size in page.items() if _is_orphaned(check.partitions, each)}
             if orphans and not dry_run:
-                await session.store.delete(list(orphans))
+                await session.stores.client(store_id).delete(list(orphans))
             report.names = [*report.names, *orphans][:MAX_LISTED_NAMES]
             report.objects += len(orphans)
             report.bytes += sum(orphans.values())

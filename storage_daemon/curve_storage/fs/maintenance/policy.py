@@ -112,6 +112,15 @@ def choose(
     return drop_unused if plan is not None and plan.rewritten_bytes > max_bytes else plan
 
 
+def move(slices: Sequence[NumberedSlice]) -> Plan | None:
+    """Plan to rewrite some slices that have objects, or the oldest of them if they are many. Return None for none.
+
+    Each keeps its range and its sequence number, so they need not form a window.
+    """
+    moved = list(slices[:_USUAL_WINDOW])
+    return Plan(moved, [(each.offset, each.end) for _, each in moved], _overlay(moved)) if moved else None
+
+
 def _data_bytes(slices: Sequence[NumberedSlice]) -> int:
     return sum(each.length for _, each in slices if not each.is_hole)
 

@@ -20,6 +20,7 @@ from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
+from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.model import MAX_INT64
 from curve_storage.fs.protocol.requests import (
     MOUNT_LEVEL,
@@ -30,7 +31,6 @@ from curve_storage.fs.protocol.requests import (
     RenewMaintenance,
     ReportStore,
 )
-from curve_storage.objectstore.api import ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 
 RENEW_INTERVAL: Final = SESSION_TTL / 10
@@ -44,14 +44,19 @@ class MaintenanceSession:
 
     filesystem: pb.Filesystem
     metadata: RemoteMetadataClient
-    store: ObjectStore
+    stores: StoreSet
 
     async def check_store(self) -> None:
-        """Verify that this process sees the file system's object store. Raises CurveError.
+        """Verify that this process sees the file system's object stores. Raises CurveError.
 
         In another store, uploads and deletions would appear to succeed.
         """
-        await lifecycle.check_store(self.store, self.filesystem)
+        await self.stores.check_all()
+
+    async def renew(self, partition_ino: int) -> None:
+        """Renew the session in a partition, and update its store table. Raises CurveError."""
+        reply = await self.metadata.execute(partition_ino, RenewMaintenance(self.stores.acknowledged_version))
+        self.stores.update(reply.stores)
 
     async def check_mount_levels(self, ino: int, operation: str) -> None:
         """Raise FailedPrecondition if a mount is too old for the result of an operation in the partition of `ino`."""
@@ -65,11 +70,9 @@ class MaintenanceSession:
             )
 
     async def report_store(self, partition_ino: int) -> None:
-        """Tell a partition the store's size and free space, and that a worker is active. Raises CurveError."""
+        """Tell a partition the stores' size and free space, and that a worker is active. Raises CurveError."""
         usage = (await self.metadata.query(partition_ino, GetSpace())).usage.total
-        # S3 reports no size and bills for each request, so an idle file system causes none.
-        if (space := await self.store.space()) is not None:
-            await self.check_store()
+        space = await self.stores.space()
         await self.metadata.execute(partition_ino, ReportStore() if space is None else ReportStore(*space, usage))
 
 
@@ -78,12 +81,12 @@ async def open_session(cluster: Cluster, name: str) -> AsyncIterator[Maintenance
     """Start a maintenance session, keep it alive and end it on exit. Raises NotFound or another CurveError."""
     session_id = secrets.randbits(MAX_INT64.bit_length()) or 1
     async with lifecycle.admin_access(cluster, name, session=session_id) as (grant, metadata):
-        tasks = TaskSet()
+        session, tasks = MaintenanceSession(grant.filesystem, metadata, grant.stores(cluster)), TaskSet()
         try:
             tasks.spawn(grant.run_renewals())
             metadata.registration = RenewMaintenance()
-            tasks.spawn(run_for_each_partition(lambda: metadata.used_partition_inos, partial(_keep_alive, metadata)))
-            yield MaintenanceSession(grant.filesystem, metadata, grant.store(cluster))
+            tasks.spawn(run_for_each_partition(lambda: metadata.used_partition_inos, partial(_keep_alive, session)))
+            yield session
         finally:
             await tasks.cancel_and_wait()
             # If this fails, `orphans.end_abandoned_sessions` ends the session later.
@@ -92,9 +95,9 @@ async def open_session(cluster: Cluster, name: str) -> AsyncIterator[Maintenance
                     await gather_all([metadata.execute(each, EndSession()) for each in metadata.used_partition_inos])
 
 
-async def _keep_alive(metadata: RemoteMetadataClient, partition_ino: int) -> None:
+async def _keep_alive(session: MaintenanceSession, partition_ino: int) -> None:
     while True:
         await asyncio.sleep(RENEW_INTERVAL)
         # The session's other requests fail in the same way, and their callers report it.
         with suppress(CurveError):
-            await metadata.execute(partition_ino, RenewMaintenance())
+            await session.renew(partition_ino)

@@ -26,6 +26,7 @@ from curve_storage.fs.metadata.ops import (
     snapshot_catalog,
     snapshot_pages,
     space,
+    stores,
     trash,
 )
 from curve_storage.fs.metadata.partition import (
@@ -136,6 +137,8 @@ def _execute_admin_command(partition: Partition, command: r.Command) -> Reply:
             reply = _end_session(partition, session, command.session)
             sessions.store(partition, command.session, session)
             return reply
+        case r.SetStores():
+            return stores.set_table(partition, command)
         case r.HoldGarbage():
             return space.hold_garbage(partition, command)
         case r.SetTrashRetention():
@@ -166,8 +169,8 @@ def _execute_maintenance_command(
     match command:
         case r.RenewMaintenance():
             session.is_maintenance = True
-            sessions.register_maintenance(partition, session_id)
-            return Reply()
+            sessions.register_maintenance(partition, session_id, command.stores_version)
+            return r.RenewReply(stores=stores.newer_than(partition, command.stores_version))
         case r.ReportStore():
             return space.report_store(partition, command)
         case r.CollectGarbage():
@@ -283,11 +286,12 @@ def _execute_mount_command(
             return space.request_space(partition)
         case r.RenewSession():
             if command.limit:
+                stores.check_mount_level(partition, command.level)
                 sessions.register_mount(partition, session_id, command)
             for ino in command.open_inos:
                 if (inode := partition.peek(ino)) is not None and not inode.links:
                     gc.retain_open(partition, partition.inode(ino))
-            return r.RenewReply(overdue=session.overdue)
+            return r.RenewReply(overdue=session.overdue, stores=stores.newer_than(partition, command.stores_version))
         case r.OpenUnlinked():
             if (inode := partition.peek(command.ino)) is not None and not inode.links:
                 gc.retain_open(partition, partition.inode(command.ino))
@@ -311,6 +315,7 @@ def _execute_mount_command(
             | r.ReportPartitions()
             | r.ImportPage()
             | r.EvictSession()
+            | r.SetStores()
             | r.HoldGarbage()
             | r.SetTrashRetention()
             | r.PurgeTrash()

@@ -20,6 +20,7 @@ its arguments:
     w                          the space usage of the partition
     w dir                      the space usage of a quota directory, or with 0 of all other files
     o                          what is known about the object store
+    T                          the store table, unless the file system has only ever had one store
     q ino                      a quota directory
     A partition position       in partition 0, the index of the referrals to other partitions: the name
     B name                     in another partition, the ticket of a referral that it has accepted
@@ -80,6 +81,7 @@ SHARED: Final = b"H"
 CAPTURED: Final = b"V"
 DROPPED_SNAPSHOT: Final = b"X"
 RESTORE: Final = b"F"
+STORE_TABLE: Final = b"T"
 TRASH: Final = b"t"
 TRASH_INDEX: Final = b"n"
 TRASHED_QUOTA_DIR: Final = b"d"

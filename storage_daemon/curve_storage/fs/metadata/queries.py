@@ -21,6 +21,7 @@ from curve_storage.fs.metadata.ops import (
     snapshot_catalog,
     snapshot_pages,
     space,
+    stores,
     trash,
 )
 from curve_storage.fs.metadata.partition import (
@@ -140,6 +141,10 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
             return trash.list_page(partition, query)
         case r.ListSessions():
             return _list_sessions(partition)
+        case r.GetStores():
+            return r.StoresReply(stores=stores.load(partition))
+        case r.ListUnchangedFiles():
+            return stores.list_unchanged(partition, query)
         case r.GetDeletionBacklog():
             return r.DeletionBacklogReply(backlog=gc.backlog(partition))
         case r.GetSnapshot():
@@ -178,7 +183,7 @@ def _peek_inode(partition: Partition, ino: int) -> r.InodeReply:
 def _list_sessions(partition: Partition) -> r.SessionsReply:
     return r.SessionsReply(
         sessions=[
-            r.SessionInfo(session, sessions.is_alive(partition, session), entry.level)
+            r.SessionInfo(session, sessions.is_alive(partition, session), entry.level, entry.stores_version)
             for session, entry in sessions.list_open(partition).items()
         ]
     )

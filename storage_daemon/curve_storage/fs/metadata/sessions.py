@@ -136,11 +136,13 @@ class OpenSession(msgspec.Struct, array_like=True):
         level: The session's MOUNT_LEVEL.
         last_report: When the mount last finished reporting its open, unlinked files.
         reported_until: The time of the report before that. The last report has covered all files unlinked earlier.
+        stores_version: The version of the store table that the session has acknowledged.
     """
 
     level: int
     last_report: int
     reported_until: int
+    stores_version: int = 0
 
 
 _decode_open: Final = msgspec.msgpack.Decoder(OpenSession).decode
@@ -172,15 +174,16 @@ def register_mount(partition: Partition, session_id: int, renewal: RenewSession)
     key, now = keys.key(keys.OPEN_SESSION, session_id), partition.state.clock
     found = partition.get(key)
     entry = OpenSession(renewal.level, now, now) if found is None else _decode_open(found)
-    entry.level = renewal.level
+    entry.level, entry.stores_version = renewal.level, renewal.stores_version
     if renewal.open_files_reported:
         entry.reported_until, entry.last_report = entry.last_report, now
     partition.put(key, encode(entry))
 
 
-def register_maintenance(partition: Partition, session_id: int) -> None:
+def register_maintenance(partition: Partition, session_id: int, stores_version: int) -> None:
     """Add a maintenance session, which never has open files, to the list of open sessions."""
-    partition.put(keys.key(keys.OPEN_SESSION, session_id), encode(OpenSession(MOUNT_LEVEL, MAX_INT64, MAX_INT64)))
+    entry = OpenSession(MOUNT_LEVEL, MAX_INT64, MAX_INT64, stores_version)
+    partition.put(keys.key(keys.OPEN_SESSION, session_id), encode(entry))
 
 
 def is_open(partition: Partition, session_id: int) -> bool:

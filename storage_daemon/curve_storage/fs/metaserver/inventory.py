@@ -30,7 +30,10 @@ def list_partitions(stored: KeyReader) -> list[PartitionInventory]:
         every = [number for number in every if not sessions.load(partition, number).is_maintenance]
         mounts = [number for number in every if sessions.is_alive(partition, number)]
         ended = [number for number in every if sessions.load(partition, number).ended]
-        found.append(PartitionInventory(partition.filesystem, partition.number, partition.state.dropped, mounts, ended))
+        stores = partition.get(keys.STORE_TABLE) or b""
+        found.append(
+            PartitionInventory(partition.filesystem, partition.number, partition.state.dropped, mounts, ended, stores)
+        )
     return found
 
 

@@ -14,9 +14,8 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, Fenced
-from curve_storage.fs.admin.lifecycle import check_store
 from curve_storage.fs.client import crash_recovery as salvage
-from curve_storage.fs.client.background import BackgroundTasks
+from curve_storage.fs.client.background import BackgroundTasks, renew_session
 from curve_storage.fs.client.cache import retained
 from curve_storage.fs.client.cache.cached_file import CacheOwner
 from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
@@ -31,7 +30,7 @@ from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager, PassthroughPolicy
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import DEFAULT_LATE_WRITE_LIMIT, MOUNT_LEVEL, EndSession, RenewSession
+from curve_storage.fs.protocol.requests import DEFAULT_LATE_WRITE_LIMIT, EndSession
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import FuseSession
@@ -60,7 +59,7 @@ class FilesystemMount:
         self.stall = StallMonitor(cluster.clock, grant.where)
         self._remote = RemoteMetadataClient(cluster, grant, self.stall, session=mount.id, timeout=None)
         self._metadata = WriteBehindClient(self._remote)
-        self._objects = SliceStore(grant.store(cluster), self._metadata, self.stall, grant.generation)
+        self._objects = SliceStore(grant.stores(cluster), self._metadata, self.stall, grant.generation)
         self._filesystem: Filesystem | None = None
         self._late_limit = DEFAULT_LATE_WRITE_LIMIT
 
@@ -82,7 +81,9 @@ class FilesystemMount:
         grant = AccessGrant(await request_access(again), request_access, generation)
         if not again:
             try:
-                await check_store(grant.store(cluster), grant.filesystem)
+                # The other stores are verified on first use, so that their outage does not prevent a mount.
+                stores = grant.stores(cluster)
+                await stores.check(stores.table.resolve(0))
             finally:
                 await grant.close()
         return cls(cluster, grant, mount)
@@ -188,11 +189,9 @@ class FilesystemMount:
         try:
             overdue = False
             for partition_ino in metadata.partition_inos:
-                overdue |= (
-                    await metadata.execute(
-                        partition_ino, RenewSession(limit=int(self._late_limit * 1000), level=MOUNT_LEVEL)
-                    )
-                ).overdue
+                overdue |= await renew_session(
+                    metadata, self._objects.stores, partition_ino, int(self._late_limit * 1000)
+                )
             if overdue:
                 _log.error(
                     "a lost mount was recovered after the time limit; its unsynced writes are not applied",

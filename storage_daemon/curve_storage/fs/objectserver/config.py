@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from curve_storage.config import Address, ConfigModel, Size, TlsFiles
+from curve_storage.units import BLOCK_SIZE, MiB
 
 
 class VolumeConfig(ConfigModel):
@@ -27,6 +28,18 @@ class VolumeConfig(ConfigModel):
     max_size: Size = Field(
         default=0, ge=0, description="Size up to which the volume is extended before it fills up; 0 disables this"
     )
+    allocation_unit: Size = Field(
+        default=BLOCK_SIZE,
+        description="Each object occupies a multiple of this power of two, from 4KiB to 1MiB; it applies only when a "
+        "blank volume is formatted",
+    )
+
+    @field_validator("allocation_unit")
+    @classmethod
+    def _check_unit(cls, unit: int) -> int:
+        if not BLOCK_SIZE <= unit <= MiB or unit.bit_count() != 1:
+            raise ValueError("the allocation unit must be a power of two from 4KiB to 1MiB")
+        return unit
 
 
 class ObjectServerConfig(ConfigModel):

@@ -29,12 +29,14 @@ from curve_storage.errors import Corruption, CurveError, InUse, NotFound, NotLea
 from curve_storage.fs.objectserver.growth import VolumeGrowth
 from curve_storage.fs.objectserver.reachability import WatchedVolume, can_reach
 from curve_storage.fs.objectserver.relay import RelayStore
+from curve_storage.fs.objectserver.volume_backend.layout import Layout
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import ObjectStore, StoreSpace
 from curve_storage.objectstore.protocol import ObjectRequest
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import logs, metrics
+from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.channel import ChannelPool
 
 LINGER_SECONDS = 4.0
@@ -471,7 +473,8 @@ class FailoverBackend:
                 opening.cancel()
 
         loop = asyncio.get_running_loop()
-        opening = loop.create_task(VolumeObjectStore.open(watched, self._volume.path, epoch=epoch))
+        layout = Layout(unit=self._volume.allocation_unit // BLOCK_SIZE)
+        opening = loop.create_task(VolumeObjectStore.open(watched, self._volume.path, layout, epoch=epoch))
         testing = loop.create_task(_repeat(test))
         try:
             await asyncio.wait([opening])

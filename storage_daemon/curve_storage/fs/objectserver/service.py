@@ -10,7 +10,6 @@ NotFound, because the server may have been started on the wrong disk.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -32,14 +31,20 @@ from curve_storage.errors import (
 )
 from curve_storage.fs.protocol.requests import SCOPE
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, StoreSpace, release_marker
+from curve_storage.objectstore.api import (
+    MARKER_NAME,
+    OBJECT_NAME,
+    RELEASED_SUFFIX,
+    ObjectStore,
+    StoreSpace,
+    release_marker,
+)
 from curve_storage.objectstore.protocol import ObjectRequest
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server, ServerConnection
 from curve_storage.wire.token import CLUSTER_SCOPE
 
-_NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
 _MAX_PENDING_REPLY_BYTES: Final = 128 * MiB
 """The limit in bytes on replies that are being read or not yet sent. Reads beyond it get the error `overloaded`."""
 _MAX_PENDING_REPLY_BYTES_PER_CONNECTION: Final = 64 * MiB
@@ -131,6 +136,7 @@ class ObjectService:
             _require_administrator(request)
         if object_request.name == MARKER_NAME:
             _require_administrator(request)
+            await _refuse_other_marker(store, bytes(request.payload))
         else:
             _check_name(object_request.name)
             _require_owner(request, object_request.name)
@@ -270,8 +276,25 @@ async def _refuse_released(store: ObjectStore, session: int) -> None:
     raise Unavailable(f"cannot check whether the mount was released: {failure}", where=where)
 
 
+async def _refuse_other_marker(store: ObjectStore, content: bytes) -> None:
+    """Raise InvalidArgument if a file system tries to use this server as a further store, under a second address.
+
+    The client cannot check that, because a missing marker looks like an outage to it.
+    """
+    try:
+        found = await store.get(MARKER_NAME, 0, len(content))
+    except NotFound:
+        return
+    if not content.startswith(found):
+        raise InvalidArgument(
+            "this object server already is another store of the file system",
+            where=store.where,
+            todo="Use an object server with its own volume or directory",
+        )
+
+
 def _check_name(name: str) -> None:
-    if not _NAME.fullmatch(name):
+    if not OBJECT_NAME.fullmatch(name):
         raise InvalidArgument(f"{name[:200]!r} is not a valid object name", todo="Upgrade the client")
 
 

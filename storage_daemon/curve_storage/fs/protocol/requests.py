@@ -32,6 +32,7 @@ from curve_storage.fs.protocol.model import (
     Uint32,
 )
 from curve_storage.fs.protocol.snapshots import Snapshot, TreeItem
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.units import MiB
 from curve_storage.wire import frame
 
@@ -58,8 +59,11 @@ INO_RANGE_SIZE: Final = 4096
 """How many inode numbers are granted to a mount at a time."""
 MAX_COMPACTED_SLICES: Final = 16384
 """The maximum number of slices that one `Compact` command removes."""
-MOUNT_LEVEL: Final = 1
-"""The level of the formats that this version's mounts understand. Mounts of level 0 cannot read compacted files."""
+MOUNT_LEVEL: Final = 2
+"""The level of the formats that this version's mounts understand.
+
+Mounts of level 0 cannot read compacted files, and those of level 1 know only the first store of a file system.
+"""
 
 frame.declare(META_OP, payload=MiB)
 frame.declare(META_READ, payload=4 * MiB)
@@ -191,6 +195,7 @@ class SessionInfo(msgspec.Struct, array_like=True):
     session: int
     alive: bool
     level: int
+    stores_version: int = 0
 
 
 class Reply(msgspec.Struct, omit_defaults=True):
@@ -231,12 +236,27 @@ class UsageReply(Reply):
 
 
 class RenewReply(Reply):
-    """The reply to `RenewSession`.
+    """The reply to `RenewSession` and `RenewMaintenance`.
 
     `overdue` means that the mount has been out of contact for too long, so its staged writes will not be applied.
+    `stores` is set if the partition's store table is newer than the session has acknowledged.
     """
 
     overdue: bool = False
+    stores: StoreTable | None = None
+
+
+class StoresReply(Reply):
+    """The partition's store table."""
+
+    stores: StoreTable = StoreTable()
+
+
+class UnchangedFilesReply(Reply):
+    """The files that one page of inodes contains. `next_after` is 0 on the last page."""
+
+    inos: list[int] = []
+    next_after: int = 0
 
 
 class ReserveReply(Reply):
@@ -649,6 +669,15 @@ class ImportPage(BaseCommand[Reply], tag=20):
     pairs: list[tuple[bytes, bytes]]
 
 
+class SetStores(BaseCommand[Reply], tag=150):
+    """Replace the root partition's store table with its next version, or update the copy in another partition.
+
+    Fails with ESTALE if the root partition's table has changed in another way, and with EPROTO if a mount is too old.
+    """
+
+    stores: StoreTable
+
+
 class HoldGarbage(BaseCommand[Reply], tag=37):
     """Keep all objects that files refer to now for `seconds`, unless space runs short, so that a dump stays usable."""
 
@@ -670,8 +699,10 @@ class PurgeTrash(BaseCommand[Reply], tag=31):
 # ---- Maintenance commands. They need a session, like a mount's commands, and an administrator's token.
 
 
-class RenewMaintenance(BaseCommand[Reply], tag=48):
-    """Start a maintenance session or keep it alive."""
+class RenewMaintenance(BaseCommand[RenewReply], tag=48):
+    """Start a maintenance session or keep it alive. `stores_version` is as in `RenewSession`."""
+
+    stores_version: Number = 0
 
 
 class ReportStore(BaseCommand[Reply], tag=49):
@@ -915,6 +946,8 @@ class RenewSession(BaseCommand[RenewReply], tag=4):
         resume: Declares that an overdue mount has given up its staged writes and may write again.
         level: The mount's MOUNT_LEVEL. It is ignored unless `limit` is set.
         open_files_reported: Declares that the mount has reported all its open, unlinked files since it last set this.
+        stores_version: Declares that the mount uses at least this version of the store table, also for all uploads
+            that are in progress. It is ignored unless `limit` is set.
     """
 
     open_inos: InoList = []
@@ -922,6 +955,7 @@ class RenewSession(BaseCommand[RenewReply], tag=4):
     resume: bool = False
     level: Uint32 = 0
     open_files_reported: bool = False
+    stores_version: Number = 0
 
 
 class EndSession(BaseCommand[Reply], tag=5):
@@ -1270,6 +1304,18 @@ class ListSessions(BaseQuery[SessionsReply], tag=83):
     """Return the mounts and maintenance sessions that have not ended."""
 
 
+class GetStores(BaseQuery[StoresReply], tag=151):
+    """Return the partition's store table."""
+
+
+class ListUnchangedFiles(BaseQuery[UnchangedFilesReply], tag=152):
+    """Examine one page of the inodes above `after`, and return the files that are not leased and match the limits."""
+
+    modified_before: Time
+    min_bytes: Number
+    after: Number = 0
+
+
 class GetDeletionBacklog(BaseQuery[DeletionBacklogReply], tag=76):
     """Return the number, size and age of the unreferenced objects that the object store has refused to delete."""
 
@@ -1339,7 +1385,7 @@ class WatchLease(BaseQuery[WatchReply], tag=92):
 PartitionCommand = AddReferral | AcceptName | RevokeName | RemoveReferral | ReportPartitions
 AdminCommand = (
     FormatPartition | DropPartition | SetQuota | CreateQuotaDirectory | DeleteQuotaDirectory | ImportPage | EvictSession
-    | HoldGarbage | SetTrashRetention | PurgeTrash | DeleteSnapshot | PartitionCommand
+    | HoldGarbage | SetTrashRetention | PurgeTrash | DeleteSnapshot | PartitionCommand | SetStores
 )  # fmt: skip
 MaintenanceCommand = (
     RenewMaintenance | ReportStore | CollectGarbage | Compact | ForgetChangedChunks | RecordOrphanScan | RestoreTrash
@@ -1355,7 +1401,7 @@ Query = (
     Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork
     | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
     | ListLocks | GetDeletionBacklog | FindUnlinked | GetWriteBudget | GetSpace | ListChangedChunks | PeekInode
-    | ListSessions | ListTrash | SnapshotQuery | DescribePartition | ListReferrals
+    | ListSessions | ListTrash | SnapshotQuery | DescribePartition | ListReferrals | GetStores | ListUnchangedFiles
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -85,4 +85,4 @@ class ObjectCopier:
 
 def _open_slice_store(session: MaintenanceSession) -> SliceStore:
     metadata = session.metadata
-    return SliceStore(session.store, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)
+    return SliceStore(session.stores, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)

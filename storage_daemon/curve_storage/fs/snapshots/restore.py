@@ -142,7 +142,7 @@ async def check_fits(session: MaintenanceSession, target: Target, trees: list[Sn
                 where=name,
                 todo=f"Raise it with `curve fs quota {name}`, or delete files",
             )
-    if copy and (space := await session.store.space()) is not None:
+    if copy and (space := await session.stores.space()) is not None:
         needed, left = sum(each.object_bytes for each in trees), space.free + max(0, space.limit - space.total)
         if needed > left:
             raise NoSpace(

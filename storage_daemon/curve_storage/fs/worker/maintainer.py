@@ -24,6 +24,7 @@ from curve_storage.fs.snapshots import catalog, cleanup
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
+from curve_storage.fs.worker.store_tasks import StoreTasks
 from curve_storage.telemetry import logs
 
 _POLL_INTERVAL: Final = 1.0
@@ -82,6 +83,7 @@ class Maintainer:
         self._name = session.filesystem.name
         self._config = config
         self._scanner = ChunkScanner(session, compactor, config, partition_ino)
+        self._stores = StoreTasks(cluster, session, compactor)
         self._space = SpaceReply()
         self._urgent_scans: dict[int, asyncio.Task[None]] = {}
         self._tasks = TaskSet()
@@ -93,6 +95,8 @@ class Maintainer:
         whole_filesystem: list[tuple[str, float, Callable[[], Awaitable[None]]]] = [
             ("snapshots", _POLL_INTERVAL, lambda: cleanup.remove_snapshots(metadata)),
             ("snapshots", SESSION_TTL, self._count_snapshots),
+            ("drain", _POLL_INTERVAL, self._stores.drain),
+            ("store", SESSION_TTL, self._stores.measure),
         ]
         try:
             await gather_or_cancel(
@@ -108,6 +112,7 @@ class Maintainer:
                     self._repeat(
                         "restores", RENEW_INTERVAL, lambda: cleanup.abort_restores(metadata, self._partition_ino)
                     ),
+                    self._repeat("tiering", _POLL_INTERVAL, lambda: self._stores.move_cold_files(self._partition_ino)),
                     *(self._repeat(*each) for each in whole_filesystem if self._partition_ino == ROOT_INO),
                 ]
             )

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from curve_storage.fs.admin.stores import StoreStatus
 from curve_storage.fs.protocol.model import PartitionTotals
 from curve_storage.fs.protocol.requests import SpaceReply
+from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.telemetry import metrics
 
 _LABEL = "filesystem"
@@ -12,6 +14,7 @@ COMPACTIONS = metrics.counter("curve_fs_compactions_total", "Compactions, by res
 REWRITTEN = metrics.counter("curve_fs_rewritten_bytes_total", "Bytes that compaction has rewritten", (_LABEL,))
 DELETED = metrics.counter("curve_fs_deleted_bytes_total", "Bytes deleted from the object store", (_LABEL, "kind"))
 PURGED = metrics.counter("curve_fs_purged_trash_entries_total", "Purged trash entries", (_LABEL, "reason"))
+MOVED = metrics.counter("curve_fs_moved_bytes_total", "Bytes moved to another store", (_LABEL, "reason"))
 FAILURES = metrics.counter("curve_fs_maintenance_failures_total", "Failed maintenance steps", (_LABEL, "task"))
 SNAPSHOTS = metrics.gauge("curve_fs_snapshots", "Snapshots of the file system and its quota directories", (_LABEL,))
 _DATA = metrics.gauge("curve_fs_data_bytes", "Stored file data, by the reason it is kept", (_LABEL, "state"))
@@ -19,6 +22,9 @@ _PARTITION_FILES = metrics.gauge("curve_fs_partition_files", "Files in a metadat
 _INLINE = metrics.gauge("curve_fs_inline_bytes", "Small writes that are held on the metaservers", (_LABEL,))
 _CAPACITY = metrics.gauge("curve_fs_store_capacity_bytes", "Size of the object store, if it is known", (_LABEL,))
 _FREE = metrics.gauge("curve_fs_store_free_bytes", "Free space in the object store, if it is known", (_LABEL,))
+_STORES = metrics.gauge("curve_fs_stores", "Object stores, by phase", (_LABEL, "phase"))
+_STORE_UP = metrics.gauge("curve_fs_store_up", "Whether the worker can reach a store", (_LABEL, "store"))
+_STORE_USED = metrics.gauge("curve_fs_store_used_bytes", "Used space of a store, if it is known", (_LABEL, "store"))
 _THROTTLED = metrics.gauge("curve_fs_throttled_directories", "Quota directories whose writes have to wait", (_LABEL,))
 
 
@@ -46,6 +52,18 @@ def record_partition(filesystem: str, number: int, totals: PartitionTotals) -> N
     _PARTITION_FILES.labels(filesystem, str(number)).set(totals.files)
 
 
+def record_stores(filesystem: str, table: StoreTable, statuses: dict[int, StoreStatus]) -> None:
+    """Update the gauges of a file system's stores."""
+    for phase in StorePhase:
+        _STORES.labels(filesystem, phase.value).set(len(table.in_phase(phase)))
+    for metric in (_STORE_UP, _STORE_USED):
+        metric.remove_by_labels({_LABEL: filesystem})
+    for store_id, status in statuses.items():
+        _STORE_UP.labels(filesystem, str(store_id)).set(not status.error)
+        if status.space is not None:
+            _STORE_USED.labels(filesystem, str(store_id)).set(status.space.total - status.space.free)
+
+
 def forget(filesystem: str) -> None:
     """Remove the series of a file system that this worker no longer maintains."""
     for metric in (
@@ -62,4 +80,6 @@ def forget(filesystem: str) -> None:
         _THROTTLED,
         _PARTITION_FILES,
     ):
+        metric.remove_by_labels({_LABEL: filesystem})
+    for metric in (MOVED, _STORES, _STORE_UP, _STORE_USED):
         metric.remove_by_labels({_LABEL: filesystem})

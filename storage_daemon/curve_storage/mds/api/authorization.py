@@ -54,7 +54,7 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     # The leader authorizes the relayed call itself.
     **_rules("mds.v1.Relay", _ALL, "Call"),
     **_rules("filesystems.v1.Filesystems", _NODES, "Get OpenMount ReleaseMount"),
-    **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "ReservePartitions ActivatePartitions"),
+    **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "ReservePartitions ActivatePartitions SetStoreTable"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "Create FinishCreation CancelCreation Delete FinishDeletion"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "SetStoreOptions List Administer Publish"),
     **_rules("backups.v1.BackupLocator", _ADMIN_ONLY, "Locate"),

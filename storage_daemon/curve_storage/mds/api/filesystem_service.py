@@ -23,6 +23,7 @@ def _to_proto(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[
         name=record.name,
         status=cast("pb.FilesystemStatus.ValueType", record.status),
         store=record.store,
+        store_table=record.store_table,
         prefix=record.prefix,
         created_ms=record.created_ms,
         nodes=nodes,
@@ -39,6 +40,9 @@ def build_access(term: LeaderTerm, record: FilesystemRecord, mount: MountRecord 
     return pb.Access(
         filesystem=_to_proto(record, []),
         store_options=record.store_options,
+        added_store_options={
+            store: pb.StoreOptions(options=each) for store, each in record.added_store_options.items()
+        },
         token=term.filesystems.token(record.id, mount),
         token_ttl_ms=int(term.context.config.token_ttl * 1000),
     )
@@ -78,7 +82,14 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
         return pb.Empty()
 
     async def SetStoreOptions(self, request: pb.StoreOptionsRequest, context: Context[Any, Any]) -> pb.Empty:
-        await self._run(context, lambda term: term.filesystems.set_store_options(request.id, request.store_options))
+        await self._run(
+            context,
+            lambda term: term.filesystems.set_store_options(request.id, request.store_options, request.location),
+        )
+        return pb.Empty()
+
+    async def SetStoreTable(self, request: pb.StoreTableRequest, context: Context[Any, Any]) -> pb.Empty:
+        await self._run(context, lambda term: term.filesystems.set_store_table(request.id, request.store_table))
         return pb.Empty()
 
     async def Get(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Filesystem:

@@ -29,6 +29,7 @@ from curve_storage.errors import (
 from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.fs.protocol.requests import SCOPE
+from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.filesystems import placement
 from curve_storage.mds.health import join_truncated
@@ -182,6 +183,7 @@ class FilesystemRegistry:
             record = FilesystemRecord(
                 id=filesystem_id, name=name, store=store, prefix=prefix, partitions=found.partitions,
                 store_options=dict(options), status=pb.FILESYSTEM_STATUS_READY, created_ms=context.now_ms(),
+                store_table=found.store_table,
             )  # fmt: skip
             if not trial:
                 await context.state.commit(record, delete=[found])
@@ -268,17 +270,37 @@ class FilesystemRegistry:
             if record is not None and record.status == pb.FILESYSTEM_STATUS_CREATING:
                 await self._context.state.commit(delete=[record])
 
-    async def set_store_options(self, filesystem_id: int, options: Mapping[str, str]) -> None:
-        """Replace the object store options, or raise NotFound. Mounts receive them with their next token."""
+    async def set_store_options(self, filesystem_id: int, options: Mapping[str, str], store: str = "") -> None:
+        """Replace the options of the store at a location, by default the first. Mounts get them with their next token.
+
+        Raises NotFound.
+        """
         async with self._lock:
-            record = self._context.tables.filesystems.get(filesystem_id)
-            if record is None:
-                raise NotFound(
-                    "cannot set the object store options: the file system has been deleted",
-                    where=f"file system {filesystem_id}",
-                    todo="See `curve fs list`",
-                )
-            await self._context.state.commit(replace(record, store_options=dict(options)))
+            record = self._find_to_change_stores(filesystem_id)
+            if store:
+                record = replace(record, added_store_options={**record.added_store_options, store: dict(options)})
+            else:
+                record = replace(record, store_options=dict(options))
+            await self._context.state.commit(record)
+
+    async def set_store_table(self, filesystem_id: int, encoded: bytes) -> None:
+        """Update the copy of the store table, and forget the options of removed stores. Raises NotFound."""
+        async with self._lock:
+            record, table = self._find_to_change_stores(filesystem_id), StoreTable.decode(encoded)
+            if table.version > StoreTable.decode(record.store_table).version:
+                removed = {table.entries[each].location for each in table.in_phase(StorePhase.REMOVED)}
+                options = {store: each for store, each in record.added_store_options.items() if store not in removed}
+                await self._context.state.commit(replace(record, store_table=encoded, added_store_options=options))
+
+    def _find_to_change_stores(self, filesystem_id: int) -> FilesystemRecord:
+        record = self._context.tables.filesystems.get(filesystem_id)
+        if record is None:
+            raise NotFound(
+                "cannot change the object stores: the file system has been deleted",
+                where=f"file system {filesystem_id}",
+                todo="See `curve fs list`",
+            )
+        return record
 
     async def delete(self, name: str) -> FilesystemRecord:
         """Begin deleting a file system, which prevents new mounts. Raise NotFound, or InUse if it is mounted."""

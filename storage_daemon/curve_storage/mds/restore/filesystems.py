@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EtcdRecord, MountRecord
@@ -47,12 +48,15 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
         ]
         found = {partition.number: key for key, partition in partitions}
         copysets = _merge_copysets(() if record is None else record.partitions, found, sorted(survey.unreached))
+        stores = max((each.store_table for _, each in partitions), key=lambda data: StoreTable.decode(data).version)
         if record is None:
-            puts.append(restore_findings.filesystem_found(filesystem_id, copysets))
+            puts.append(restore_findings.filesystem_found(filesystem_id, copysets, stores))
             continue
         # Partitions are formatted in order, and one that was found may be in use.
         active = max(len(record.partitions) - record.pending_partitions, max(found) + 1)
         updated = replace(record, partitions=copysets, pending_partitions=len(copysets) - active)
+        if StoreTable.decode(stores).version > StoreTable.decode(record.store_table).version:
+            updated = replace(updated, store_table=stores)
         if record.status == pb.FILESYSTEM_STATUS_CREATING and (alive or ended):
             updated = replace(updated, status=pb.FILESYSTEM_STATUS_READY)
         if updated != record:

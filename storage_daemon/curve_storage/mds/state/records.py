@@ -370,12 +370,14 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
     """A file system.
 
     Attributes:
-        store: The object store that holds its data; see `objectstore.location`.
+        store: Its first object store; see `objectstore.location`.
         prefix: The common prefix of its object names.
         partitions: The (pool ID, copyset ID) of each metadata partition, by partition number.
         pending_partitions: How many of the last `partitions` are only reserved, and perhaps not formatted yet.
         status: The `FilesystemStatus` of filesystems.proto.
         nodes: The nodes whose certificates may mount it.
+        store_table: A copy of its encoded `StoreTable`.
+        added_store_options: The options of the stores other than the first, by location.
     """
 
     id: int
@@ -388,6 +390,8 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
     status: int = 0
     created_ms: int = 0
     nodes: tuple[str, ...] = ()
+    store_table: bytes = b""
+    added_store_options: dict[str, dict[str, str]] = {}
 
     @property
     def key(self) -> str:
@@ -489,13 +493,14 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
 
     Attributes:
         id: The ID of the affected volume, pool, chunkserver or file system.
-        partitions: The partitions of a file system that has no record.
+        partitions, store_table: The partitions and object stores of a file system that has no record.
     """
 
     kind: str
     id: int
     message: str
     partitions: tuple[tuple[int, int], ...] = ()
+    store_table: bytes = b""
 
     @property
     def key(self) -> str:

@@ -40,7 +40,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 def gets_of(mount: Any) -> list[tuple[str, int]]:
     """Return a list that records the name and length of every later object read."""
-    store, seen = mount.files.objects.store, []
+    store, seen = mount.files.objects.stores.client(0), []
     get = store.get
 
     async def counted(name: str, offset: int, length: int) -> Any:
@@ -242,7 +242,7 @@ async def test_staging_files_upload_with_bounded_concurrency_and_commit_in_order
 ) -> None:
     monkeypatch.setattr(open_file, "FLUSH_THRESHOLD", PIECE_SIZE)
     mount, gates = world.mount(1), list[asyncio.Event]()
-    store = mount.files.objects.store
+    store = mount.files.objects.stores.client(0)
     really = store.put
 
     async def held(name: str, data: bytes) -> None:
@@ -286,7 +286,7 @@ async def test_uploads_queued_after_rejected_one_leave_no_objects(world: Any, mo
 
 async def test_buffer_of_timed_out_upload_is_not_reused(world: Any) -> None:
     mount, late = world.mount(1), []
-    store = mount.files.objects.store
+    store = mount.files.objects.stores.client(0)
     really = store.put
 
     async def times_out_once(name: str, data: memoryview) -> None:
@@ -316,7 +316,7 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
 
     def start(generation: int) -> Any:
         made = world.mount(1, generation)
-        store, put = made.files.objects.store, made.files.objects.store.put
+        store, put = made.files.objects.stores.client(0), made.files.objects.stores.client(0).put
 
         async def slow(_: object) -> None:
             await asyncio.sleep(rng.choice((0, 0, 0.002)))

@@ -117,7 +117,7 @@ async def test_restarted_data_process_does_not_repeat_committed_write(world: Any
 
 async def test_flush_failing_on_full_store_leaves_no_objects(world: Any) -> None:
     mount = world.mount(1)
-    store = mount.files.objects.store
+    store = mount.files.objects.stores.client(0)
     put, stored, both_stored = store.put, [], asyncio.Event()
 
     async def room_for_two(name: str, data: bytes) -> None:

@@ -41,7 +41,7 @@ def full_store(mount: Any) -> Iterator[None]:
         raise NoSpace("the store is full")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(mount.files.objects.store, "put", refuse)
+        patch.setattr(mount.files.objects.stores.client(0), "put", refuse)
         yield
 
 

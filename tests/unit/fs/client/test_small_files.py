@@ -16,6 +16,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.errors import NoSpace
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.client.write_behind import small_files
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.protocol import requests as r
@@ -46,7 +47,7 @@ class Process:
         clock = SystemClock()
         self.client, self._numbers = client, world.numbers
         self.folder = world.folder / f"mount{client.behind.session}"
-        objects = SliceStore(store, client.behind, StallMonitor(clock, "test"), generation)
+        objects = SliceStore(StoreSet.single(store), client.behind, StallMonitor(clock, "test"), generation)
         self.cargo = SmallFileUploader(objects, clock)
         self.files = Filesystem(client.behind, objects, self.folder, clock)
         self.files.kernel = SimpleNamespace(invalidate_attributes=lambda _: None)

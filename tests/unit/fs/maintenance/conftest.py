@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.maintenance import garbage, policy
 from curve_storage.fs.maintenance.compactor import Chunk, Compactor, load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession
@@ -19,10 +18,7 @@ from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.objectstore.api import MARKER_NAME
-from curve_storage.objectstore.directory import DirectoryStore
-from curve_storage.proto import filesystems_pb2 as pb
-
-FILESYSTEM = pb.Filesystem(id=1, name="test")
+from tests.unit.fs.conftest import FILESYSTEM
 
 
 class Maintenance:
@@ -31,7 +27,7 @@ class Maintenance:
     def __init__(self, world: Any, session_id: int) -> None:
         self.world = world
         self.metadata = world.mount(session_id).files.metadata
-        self.session = MaintenanceSession(FILESYSTEM, self.metadata, DirectoryStore(world.store))
+        self.session = MaintenanceSession(FILESYSTEM, self.metadata, world.stores())
         self.compactor = Compactor(self.session, TokenBucket(0, 0.0))
 
     def another(self) -> Maintenance:
@@ -72,7 +68,7 @@ class Maintenance:
 @pytest.fixture
 async def worker(world: Any) -> AsyncIterator[Maintenance]:
     """Provide a maintenance session, and check the metadata and its space counters after the test."""
-    (world.store / MARKER_NAME).write_bytes(lifecycle.marker_content(FILESYSTEM))
+    (world.store / MARKER_NAME).write_bytes(world.stores().marker(0))
     made = Maintenance(world, 1000)
     await made.do(r.RenewMaintenance())
     yield made

@@ -92,7 +92,7 @@ async def test_nothing_is_deleted_after_a_read_error_or_a_finding(world: Any, wo
     await upload(world, world.mount(1))
     await worker.do(r.EvictSession(1))
     orphan, committed = sorted(worker.objects())
-    listing, export = worker.session.store.listing, world.exports.handle
+    listing, export = worker.session.stores.client(0).listing, world.exports.handle
 
     async def list_only_first_page(after: str) -> Any:
         if after:
@@ -106,7 +106,7 @@ async def test_nothing_is_deleted_after_a_read_error_or_a_finding(world: Any, wo
         return export(header, query)
 
     if fault == "listing":
-        worker.session.store.listing = list_only_first_page
+        worker.session.stores.client(0).listing = list_only_first_page
     elif fault == "export":
         world.exports.handle = export_only_first_page
     else:

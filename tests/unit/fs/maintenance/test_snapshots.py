@@ -25,7 +25,7 @@ from curve_storage.errors import (
     OutOfRange,
     Unavailable,
 )
-from curve_storage.fs.admin import dump, lifecycle, paths, quotas
+from curve_storage.fs.admin import dump, paths, quotas
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.compactor import load_chunk
 from curve_storage.fs.metadata import keys
@@ -62,7 +62,7 @@ async def elsewhere(tmp_path: Path) -> AsyncIterator[Trees]:
     """Provide a second file system."""
     (tmp_path / "second").mkdir()
     world, filesystem = World(tmp_path / "second"), pb.Filesystem(id=2, name="second")
-    (world.store / MARKER_NAME).write_bytes(lifecycle.marker_content(filesystem))
+    (world.store / MARKER_NAME).write_bytes(world.stores().marker(0))
     worker = await start_session(world, 2000)
     worker.session = dataclasses.replace(worker.session, filesystem=filesystem)
     yield Trees(worker)

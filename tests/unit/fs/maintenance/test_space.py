@@ -187,7 +187,7 @@ async def test_objects_of_a_purged_quota_directory_are_held_for_a_dump(world: An
 async def test_unreadable_chunks_do_not_keep_later_ones_from_being_compacted(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writer, scanner, get = world.mount(1), worker.scanner(), worker.session.store.get
+    writer, scanner, get = world.mount(1), worker.scanner(), worker.session.stores.client(0).get
     for chunk in range(3):
         denied = set(worker.objects())
         for offset in range(2):
@@ -198,7 +198,7 @@ async def test_unreadable_chunks_do_not_keep_later_ones_from_being_compacted(
             raise PermissionDenied("the object is archived")
         return await get(name, offset, length)
 
-    monkeypatch.setattr(worker.session.store, "get", get_unless_denied)
+    monkeypatch.setattr(worker.session.stores.client(0), "get", get_unless_denied)
     for _ in range(3):
         with suppress(PermissionDenied):
             await scanner.scan()

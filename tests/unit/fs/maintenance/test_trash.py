@@ -190,7 +190,7 @@ async def test_garbage_that_is_collected_while_the_store_is_measured_purges_noth
         await maintain(worker)
         return StoreSpace(10_000, 1400, 10_000)
 
-    monkeypatch.setattr(worker.session.store, "space", measure_then_collect)
+    monkeypatch.setattr(worker.session.stores.client(0), "space", measure_then_collect)
     await worker.session.report_store(ROOT_INO)
     assert await maintain(worker) == ["/claim/kept"]
 

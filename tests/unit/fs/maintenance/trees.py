@@ -88,7 +88,7 @@ class Trees:
         await garbage.collect(self.session, early=True)
 
     async def check(self) -> fsck.FsckReport:
-        async with fsck.open_check(self.session.metadata, self.session.store) as check:
+        async with fsck.open_check(self.session.metadata, self.session.stores) as check:
             return await check.run()
 
     async def assert_empty(self) -> None:

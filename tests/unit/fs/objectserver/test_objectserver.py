@@ -272,3 +272,9 @@ async def test_read_error_is_corruption_unless_marker_is_unreadable_too(rig: Rig
     for name in (NAME, MARKER_NAME):
         with pytest.raises(Unavailable):
             await store.get(name, 0, 1)
+
+
+async def test_marker_of_another_store_is_refused(rig: Rig) -> None:
+    await rig.store(0).put(MARKER_NAME, b"mark")
+    with pytest.raises(InvalidArgument, match="already is another store"):
+        await rig.store(0).put(MARKER_NAME, b"other")

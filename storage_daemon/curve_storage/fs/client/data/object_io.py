@@ -13,15 +13,16 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from crc32c import crc32c
+from msgspec.structs import replace
 
 from curve_storage.aio import eager
 from curve_storage.client.retry import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, Unavailable
 from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, OBJECT_SIZE, PIECE_SIZE, Slice, SliceObjects
 from curve_storage.fs.protocol.requests import RequestSpace
-from curve_storage.objectstore.api import ObjectStore
 from curve_storage.units import MiB
 
 T = TypeVar("T")
@@ -50,9 +51,13 @@ async def gather_or_undo(
     return results
 
 
-def object_names(slices: Iterable[tuple[int, Slice]]) -> list[str]:
-    """Return the names of all objects of these (inode number, slice) pairs."""
-    return [name for ino, one in slices if one.objects for name in one.objects.names(ino, one.length)]
+def object_names(slices: Iterable[tuple[int, Slice]]) -> dict[int, list[str]]:
+    """Return the names of all objects of these (inode number, slice) pairs, by the store to which they were written."""
+    names: dict[int, list[str]] = {}
+    for ino, one in slices:
+        if one.objects:
+            names.setdefault(one.objects.store, []).extend(one.objects.names(ino, one.length))
+    return names
 
 
 class SliceStore:
@@ -66,8 +71,8 @@ class SliceStore:
         read_bytes: The bytes that they returned.
     """
 
-    def __init__(self, store: ObjectStore, metadata: MetadataClient, stall: StallMonitor, generation: int) -> None:
-        self.store = store
+    def __init__(self, stores: StoreSet, metadata: MetadataClient, stall: StallMonitor, generation: int) -> None:
+        self.stores = stores
         self.healthy = False
         self.reads = self.read_bytes = 0
         self._session = metadata.session
@@ -88,22 +93,35 @@ class SliceStore:
         """Upload a range of a file and return the slice that refers to it.
 
         `read` returns the file's bytes at an offset and may be called from any thread. Its errors are propagated, as is
-        NoSpace. If the store is full but is expected to get free space, the upload waits for up to SPACE_WAIT_SECONDS.
+        NoSpace. If all stores are full but free space is expected, the upload waits for up to SPACE_WAIT_SECONDS.
         """
+        attempt = partial(self._write, ino, offset, length, read)
         deadline, backoff, retry = None, Backoff(0.1, 1.0), True
         while retry:
             with suppress(NoSpace):
-                return await self._write(ino, offset, length, read)
+                return await self._upload(attempt)
             now = self._metadata.clock.monotonic()
             deadline = deadline or now + SPACE_WAIT_SECONDS
             if retry := now < deadline and (await self._metadata.execute(ino, RequestSpace())).expected:
                 await asyncio.sleep(backoff.next())
         # The worker may have freed the last garbage since the previous attempt.
-        return await self._write(ino, offset, length, read)
+        return await self._upload(attempt)
 
-    async def _write(self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes]) -> Slice:
+    async def _upload(self, attempt: Callable[[int], Awaitable[Slice]]) -> Slice:
+        """Run an attempt of `StoreSet.upload` until a store is available. Raises NoSpace or the attempt's error."""
+
+        async def try_stores() -> Slice:
+            try:
+                return await self.stores.upload(attempt)
+            except Unavailable:
+                self.healthy = False
+                raise
+
+        return await self._with_retries(try_stores)
+
+    async def _write(self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes], store: int) -> Slice:
         self._count += 1
-        objects = SliceObjects(self._session, self._count)
+        objects = SliceObjects(self._session, self._count, store=store)
 
         async def put(block: int) -> bytes:
             name, start, size = (
@@ -113,26 +131,29 @@ class SliceStore:
             )
             async with self._uploads:
                 if size > _THREAD_STEP_BYTES:
-                    return await self._put_large(name, start, size, read)
+                    return await self._put_large(store, name, start, size, read)
                 data = read(start, size)
-                await self._with_retries(lambda: self._put(name, data))
+                await self._with_retries(lambda: self._put(store, name, data))
                 return checksums_of(data)
 
         names = objects.names(ino, length)
-        checksums = await gather_or_undo(map(put, range(len(names))), lambda _: self.store.delete(names))
-        return Slice(offset, length, SliceObjects(objects.session, objects.number, b"".join(checksums)))
+        checksums = await gather_or_undo(map(put, range(len(names))), lambda _: self.stores.delete(store, names))
+        return Slice(offset, length, replace(objects, checksums=b"".join(checksums)))
 
     async def upload_inline(self, ino: int, file_slice: Slice) -> Slice:
         """Upload a slice's inline data and return an equivalent slice that refers to the object. Raises NoSpace."""
+        return await self._upload(partial(self._write_inline, ino, file_slice))
+
+    async def _write_inline(self, ino: int, file_slice: Slice, store: int) -> Slice:
         self._count += 1
-        objects = SliceObjects(self._session, self._count, checksums_of(file_slice.data))
+        objects = SliceObjects(self._session, self._count, checksums_of(file_slice.data), store=store)
         async with self._uploads:
-            await self._with_retries(lambda: self._put(objects.name(ino, 0), file_slice.data))
+            await self._with_retries(lambda: self._put(store, objects.name(ino, 0), file_slice.data))
         return Slice(file_slice.offset, file_slice.length, objects)
 
-    async def _put(self, name: str, data: bytes | memoryview) -> None:
+    async def _put(self, store: int, name: str, data: bytes | memoryview) -> None:
         try:
-            await self.store.put(name, data)
+            await self.stores.put(store, name, data)
         except InvalidArgument as error:
             self.healthy = False
             raise OSError(errno.EIO, str(error)) from error
@@ -141,7 +162,9 @@ class SliceStore:
             raise
         self.healthy = True
 
-    async def _put_large(self, name: str, offset: int, size: int, read: Callable[[int, int], bytes]) -> bytes:
+    async def _put_large(
+        self, store: int, name: str, offset: int, size: int, read: Callable[[int, int], bytes]
+    ) -> bytes:
         """Upload a large block and return its checksums.
 
         Buffers are reused, because allocating costs more than copying.
@@ -159,7 +182,7 @@ class SliceStore:
         def attempt() -> Awaitable[None]:
             nonlocal attempts
             attempts += 1
-            return self._put(name, data)
+            return self._put(store, name, data)
 
         sums = await asyncio.to_thread(load)
         await self._with_retries(attempt)
@@ -173,9 +196,9 @@ class SliceStore:
 
     async def delete(self, slices: Iterable[tuple[int, Slice]]) -> None:
         """Delete the objects of these (inode number, slice) pairs, without retrying. Raises Unavailable."""
-        if names := object_names(slices):
+        for store, names in object_names(slices).items():
             await eager.ensure_task()
-            await self.store.delete(names)
+            await self.stores.delete(store, names)
 
     async def read(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes:
         """Return the bytes of a slice between two file offsets. Raises NotFound or Corruption."""
@@ -248,14 +271,15 @@ class SliceStore:
             min(-(-end // PIECE_SIZE) * PIECE_SIZE, file_slice.length),
             file_slice.objects.name(ino, start // OBJECT_SIZE),
         )
-        data = await self._with_retries(lambda: self.store.get(name, start % OBJECT_SIZE, end - start))
+        store = file_slice.objects.store
+        data = await self._with_retries(lambda: self.stores.get(store, name, start % OBJECT_SIZE, end - start))
         self.reads, self.read_bytes = self.reads + 1, self.read_bytes + len(data)
         if len(data) != end - start or not file_slice.objects.checksums.startswith(
             checksums_of(data), start // PIECE_SIZE * 4
         ):
             raise Corruption(
                 "an object in the object store is corrupt: its length or checksum does not match",
-                where=f"{self.store.where}/{name}",
+                where=f"{self.stores.client(self.stores.table.resolve(store)).where}/{name}",
                 todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
             )
         return data

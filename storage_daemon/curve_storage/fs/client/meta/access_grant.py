@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound
+from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
+from curve_storage.fs.client.stores import StoreSet
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.objectstore.location import open_store, server_of
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
@@ -38,7 +41,9 @@ class AccessGrant:
         self.token = access.token
         self.generation = generation
         self.on_lost: Callable[[Fenced], None] = lambda _error: None
-        self._options = dict(access.store_options)
+        self._options: dict[str, dict[str, str]] = {}
+        self._stores: StoreSet | None = None
+        self._update_stores(access)
         self._interval = max(_MIN_RENEW_INTERVAL, min(access.token_ttl_ms / 3000, _MAX_RENEW_INTERVAL))
         self._refresh = refresh
         self._channels: ChannelPool | None = None
@@ -47,11 +52,39 @@ class AccessGrant:
     def where(self) -> str:
         return self.filesystem.name
 
-    def store(self, cluster: Cluster) -> ObjectStore:
-        """Return a client for the file system's object store. It is usable until `close` is called."""
-        server = server_of(self.filesystem.store)
-        if server is None:
-            return open_store(self.filesystem.store, self.filesystem.prefix, self._options)
+    def stores(self, cluster: Cluster) -> StoreSet:
+        """Return the clients for the file system's object stores. They are usable until `close` is called."""
+        self._stores = self._stores or StoreSet(self.filesystem, partial(self._connect_store, cluster))
+        return self._stores
+
+    def use_options(self, location: str, options: Mapping[str, str]) -> None:
+        """Use these options for the store with this `StoreEntry.location`."""
+        # Update the dictionary in place, because open object store clients refer to it.
+        current = self._options.setdefault(location, {})
+        current.clear()
+        current.update(options)
+
+    def _update_stores(self, access: pb.Access) -> None:
+        self.use_options("", access.store_options)
+        for location, each in access.added_store_options.items():
+            self.use_options(location, each.options)
+        self.update_store_table(StoreTable.decode(access.filesystem.store_table))
+
+    def update_store_table(self, table: StoreTable) -> None:
+        """Pass a table to the clients that `stores` has returned."""
+        if self._stores is not None:
+            self._stores.update(table)
+
+    def _connect_store(self, cluster: Cluster, location: str) -> ObjectStore:
+        if location.startswith("s3://") and location not in self._options:
+            raise Unavailable(
+                "the S3 options of this store are not known",
+                where=location,
+                todo=f"If etcd was restored, run `curve fs set-store {self.where} --store-id ID`",
+            )
+        address = location or self.filesystem.store
+        if (server := server_of(address)) is None:
+            return open_store(address, self.filesystem.prefix, self._options.get(location, {}))
         self._channels = self._channels or cluster.channels(lambda: self.token)
         return ObjectServerClient(
             server, self.filesystem.id, self._channels, lambda: self.renew_or_reopen(self.generation)
@@ -60,9 +93,10 @@ class AccessGrant:
     async def close(self) -> None:
         if self._channels is not None:
             await self._channels.close()
+        self._channels = self._stores = None
 
     async def renew_or_reopen(self, generation: int) -> None:
-        """Get a new token and the current object store options from the MDS. Raises CurveError."""
+        """Get a new token and the current object stores and their options from the MDS. Raises CurveError."""
         try:
             access = await self._refresh()
         except (NotFound, FailedPrecondition) as error:
@@ -70,10 +104,8 @@ class AccessGrant:
             raise
         if access.filesystem.id == self.filesystem.id:
             self.filesystem = access.filesystem
+            self._update_stores(access)
         self.token = access.token
-        # Update the dictionary in place, because open object store clients refer to it.
-        self._options.clear()
-        self._options.update(access.store_options)
 
     async def run_renewals(self) -> None:
         """Renew the token periodically until cancelled. While the MDS is unavailable, the old token stays in use."""

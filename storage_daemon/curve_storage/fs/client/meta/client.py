@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container
 from pathlib import Path
-from typing import Any, Final, get_args
+from typing import Final, get_args
 
 from curve_storage.aio import eager
 from curve_storage.aio.tasks import gather_or_cancel
@@ -40,6 +40,7 @@ from curve_storage.fs.protocol.requests import (
     Lookup,
     RecallLease,
     RecallReservations,
+    RenewReply,
     RenewSession,
     ReplyT,
     RequestHeader,
@@ -188,7 +189,7 @@ class RemoteMetadataClient(MetadataClient):
         self.clock = cluster.clock
         self._grant = grant
         self._stall = stall
-        self.registration: BaseCommand[Any] | None = None
+        self.registration: BaseCommand[RenewReply] | None = None
         self._used: set[int] = set()
         self._groups: dict[int, int] = {}
         """The Raft group of each partition in which the session has started, by partition number."""
@@ -312,7 +313,10 @@ class RemoteMetadataClient(MetadataClient):
         self._used.add(partition_ino_of(ino))
         if self.registration is not None:
             header = RequestHeader(group, self.filesystem_id, number, self.session)
-            await self._send_command(header, self.registration, 0)
+            reply = check_errno(await self._send_command(header, self.registration, 0), ())
+            # A drain does not wait for a session that starts later, so this must happen before the first upload.
+            if reply.stores is not None:
+                self._grant.update_store_table(reply.stores)
         self._groups[number] = group
 
     def _find_group(self, number: int) -> int:

@@ -13,7 +13,7 @@ beginning was lost is not blank, and they preserve the key that a rebuild of the
 from __future__ import annotations
 
 import struct
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 from typing import Final
 
 from crc32c import crc32c
@@ -25,7 +25,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
 VERSION: Final = 2
 REBUILD_HINT: Final = "See `curve status`. If the cluster is healthy, run `curve fs rebuild-store VOLUME`"
 _MAGIC: Final = b"CURVEOBJ"
-_SUPERBLOCK: Final = struct.Struct("<8sI5I16sQ16s?")
+_SUPERBLOCK: Final = struct.Struct("<8sI5I16sQ16s?I")
 
 
 @dataclass(frozen=True)
@@ -44,6 +44,8 @@ class Layout:
     """
     chunk: int = CHUNK_SIZE // BLOCK_SIZE
     """The smallest unit that a discard returns to the cluster."""
+    unit: int = 1
+    """The allocation unit. Each object, together with its footer, occupies a multiple of it."""
 
     @property
     def journal(self) -> int:
@@ -72,6 +74,10 @@ class Layout:
         stripe = end // self.stripe
         start, stop = max(end, self.data(stripe)), min(size, (stripe + 1) * self.stripe)
         return (start, stop - start) if start < stop else None
+
+    def data_regions(self, end: int) -> list[Extent]:
+        """Return the extents for object data below the block address `end`."""
+        return [found for start in range(0, end, self.stripe) if (found := self.next_data(start, end)) is not None]
 
     def capacity(self, size: int) -> int:
         """Return the number of data blocks below the address `size`."""
@@ -102,7 +108,8 @@ class Superblock:
     rebuilding: bool = False
 
     def encode(self) -> bytes:
-        body = _SUPERBLOCK.pack(_MAGIC, VERSION, *astuple(self.layout), self.lap, self.pages, self.key, self.rebuilding)
+        *regions, unit = astuple(self.layout)
+        body = _SUPERBLOCK.pack(_MAGIC, VERSION, *regions, self.lap, self.pages, self.key, self.rebuilding, unit)
         body = body.ljust(BLOCK_SIZE - 4, b"\0")
         return body + crc32c(body).to_bytes(4, "little")
 
@@ -115,7 +122,7 @@ class Superblock:
             NewerVersion: The format is newer than this version supports.
             Corruption: The checksum does not match.
         """
-        magic, version, *layout, lap, pages, key, rebuilding = _SUPERBLOCK.unpack_from(block)
+        magic, version, *regions, lap, pages, key, rebuilding, unit = _SUPERBLOCK.unpack_from(block)
         if magic != _MAGIC:
             raise FailedPrecondition(
                 "the volume is not blank, and does not contain an object store; it was not modified",
@@ -136,4 +143,4 @@ class Superblock:
                 where=where,
                 todo="Copy the files out with that build, and create the store on a new volume",
             )
-        return cls(Layout(*layout), lap, pages, key, rebuilding)
+        return cls(replace(Layout(*regions), unit=unit or 1), lap, pages, key, rebuilding)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_left, insort
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -37,21 +38,33 @@ class Report:
         index_problems: Reasons to rebuild the index.
         damaged: Objects, as FILESYSTEM-ID/NAME, whose data or footer are corrupt. A rebuild leaves them out.
         unreadable_blocks: Corrupt blocks that a rebuild found. Each may have held the footer of a lost object.
+        allocation_unit: The store's allocation unit in bytes, as a check has found it.
+        free_map_seconds: The time that a check took to read the whole index, rebuild the free map and compare it.
     """
 
     objects: int = 0
     index_problems: list[str] = field(default_factory=list)
     damaged: list[str] = field(default_factory=list)
     unreadable_blocks: int = 0
+    allocation_unit: int = field(default=0, compare=False)
+    free_map_seconds: float | None = field(default=None, compare=False)
 
 
-async def check(blocks: BlockIO, where: str, layout: Layout = _DEFAULT_LAYOUT, *, data: bool = True) -> Report:
-    """Check the index and, with `data`, read every object and its footer. This writes nothing.
+async def check(
+    blocks: BlockIO,
+    where: str,
+    layout: Layout = _DEFAULT_LAYOUT,
+    *,
+    data: bool = True,
+    now: Callable[[], float] = time.monotonic,
+) -> Report:
+    """Check the index and its free map and, with `data`, read every object and its footer. This writes nothing.
 
     Raises FailedPrecondition if the volume holds no store.
     """
     device = Device(blocks, where)
-    key = (await _find_superblock(device, layout)).key
+    superblock = await _find_superblock(device, layout)
+    key, started = superblock.key, now()
     try:
         store = await VolumeObjectStore.open(blocks, where, layout)
         try:
@@ -63,7 +76,9 @@ async def check(blocks: BlockIO, where: str, layout: Layout = _DEFAULT_LAYOUT, *
             # The volume did not answer, which says nothing about the state of the index.
             raise
         return Report(index_problems=[error.what])
-    report = Report(len(entries), problems)
+    report = Report(
+        len(entries), problems, allocation_unit=superblock.layout.unit * BLOCK_SIZE, free_map_seconds=now() - started
+    )
 
     async def verify(namespace: int, name: str, entry: IndexEntry) -> None:
         at = footer.address(entry)

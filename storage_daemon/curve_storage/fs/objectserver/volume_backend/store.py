@@ -145,6 +145,9 @@ class VolumeObjectStore:
             problems.append("some blocks belong to two objects, or to an object and to the free space")
         if sum(n for _, n in owned) != self._layout.capacity(self._end) or sum(n for _, n in free) != self._free:
             problems.append("objects and free space do not add up to the size of the store")
+        used = merge(extent for _, _, entry in entries for extent in entry.extents)
+        if list(subtract(self._layout.data_regions(self._end), used)) != merge(free):
+            problems.append("the stored free map differs from the one that was rebuilt from the objects")
         return entries, problems
 
     async def _begin(self) -> None:
@@ -169,7 +172,7 @@ class VolumeObjectStore:
         return _Namespace(self, self._device, filesystem)
 
     def space(self) -> StoreSpace:
-        """Return the space for objects. Each object and its footer occupy whole blocks of 4 KiB."""
+        """Return the space for objects. Each object and its footer occupy whole allocation units."""
         size, capacity = self._device.size, self._layout.capacity
         held = sum(count for _, count in merge(chain.from_iterable(self._held.values())))
         free = max(0, capacity(size) - capacity(self._end) + self._free - held)
@@ -330,7 +333,8 @@ class VolumeObjectStore:
         extents: list[Extent] = []
         count, find = 0, self._index.best_fit if contiguous else self._index.longest_free
         while (needed := footer.blocks_needed(size, name, len(extents) or 1)) > count:
-            count, extents = needed, find(needed, self._all_held())
+            count = -(-needed // self._layout.unit) * self._layout.unit
+            extents = find(count, self._all_held())
             if sum(length for _, length in extents) < count:
                 raise self._no_space_error("the store is full")
         return extents

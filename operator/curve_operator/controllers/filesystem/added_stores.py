@@ -1,0 +1,156 @@
+"""Plan the stores of a file system beyond its first: further volumes with object servers, and the cold bucket.
+
+Each further volume has a number that is never used again, and is planned like the first under the name that
+`names.added_store` returns. While the file system exists, a volume is deleted only if its store has the phase
+`removed`. That phase is final, so even an outdated store table cannot cause the loss of data.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from curve_operator import names
+from curve_operator.controllers.filesystem.actions import AddStore, DeleteVolume, DrainStore, FilesystemPlan
+from curve_operator.controllers.filesystem.objectserver_ha import plan_ha_store
+from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem
+from curve_operator.controllers.filesystem.settings import FilesystemSettings, bucket_location
+from curve_operator.model.actions import ConditionUpdate, Delete
+from curve_storage.fs.protocol.store_table import StorePhase
+
+
+def view_of(observed: ObservedFilesystem, number: int, volume_id: int = 0) -> ObservedFilesystem:
+    """Return the observed state as if a further store were the first one of a file system that does not exist yet."""
+    items, name = (
+        observed.added_objects.get(number, ()),
+        names.added_store(observed.resource["metadata"]["name"], number),
+    )
+    return replace(
+        observed,
+        resource={"metadata": {**observed.resource["metadata"], "name": name}, "status": {"volumeId": volume_id}},
+        reported=replace(observed.reported, volume=observed.reported.added_volumes.get(number), stray=None, sharing=()),
+        objects={(item["kind"], item["metadata"]["name"]): item for item in items if item["kind"] != "Pod"},
+        pods=[item for item in items if item["kind"] == "Pod"],
+    )
+
+
+def plan_stores(
+    desired: FilesystemSettings,
+    observed: ObservedFilesystem,
+    record: FilesystemRecord,
+    now: datetime,
+    plan: FilesystemPlan,
+) -> None:
+    """Add, run, drain and delete the further stores of an existing file system, and report StoresConfigured."""
+    pending = _plan_tiering(desired, observed, record, plan)
+    if observed.on_volume:
+        pending += _plan_volumes(desired, observed, record, now, plan)
+    elif desired.spec.object_server.stores > 1:
+        plan.notes.append("objectServer.stores is ignored, because the first store is not a volume of the cluster")
+    for store_id in record.stores.in_phase(StorePhase.DRAINING, StorePhase.MOVED):
+        pending.append(f"store {store_id} is being drained: see `curve fs store list {record.name}`")
+    for text in pending:
+        plan.wait_for(text)
+    if pending or record.stores.version:
+        reason = "Pending" if pending else "Configured"
+        plan.conditions.append(ConditionUpdate("StoresConfigured", not pending, reason, "; ".join(pending)))
+
+
+def _plan_tiering(
+    desired: FilesystemSettings, observed: ObservedFilesystem, record: FilesystemRecord, plan: FilesystemPlan
+) -> list[str]:
+    """Plan the cold store, and return what is still pending."""
+    tiering, cold = desired.spec.tiering, record.stores.cold
+    if tiering is None:
+        if cold is not None:
+            plan.notes.append(
+                f"spec.tiering is not set, but unchanged files still move to store {cold}. To end that and move them "
+                f"back: curve fs store drain {record.name} {cold}"
+            )
+        return []
+    if observed.cold_options_error:
+        return [observed.cold_options_error]
+    location, seconds = bucket_location(tiering.s3), int(timedelta(days=tiering.after_days).total_seconds())
+    entry = None if cold is None else record.stores.entries[cold]
+    has_options = observed.reported.added_options.get(location) == observed.cold_options
+    if entry is not None and (entry.location, entry.cold_after) == (location, seconds) and has_options:
+        return []
+    plan.calls.append(AddStore(record.name, location, observed.cold_options, seconds, "spec.tiering has changed"))
+    return [f"the cold store {location} is being configured"]
+
+
+def _plan_volumes(
+    desired: FilesystemSettings,
+    observed: ObservedFilesystem,
+    record: FilesystemRecord,
+    now: datetime,
+    plan: FilesystemPlan,
+) -> list[str]:
+    """Plan the stores on volumes, adding or draining one at a time, and return what is still pending."""
+    table, reported = record.stores, observed.reported
+    numbers = [desired.store_number(location) for location in table.locations(record.store)]
+    phases = {number: entry.phase for number, entry in zip(numbers, table.entries, strict=True) if number is not None}
+    pending = []
+    for number in sorted(phases.keys() - {0}):
+        # A file system that a restore has found may use the store too.
+        is_shared = number in reported.guests or (reported.found_filesystems and number in reported.added_volumes)
+        if phases[number] is not StorePhase.REMOVED or is_shared:
+            pending += _plan_servers(desired, observed, number, now, plan, has_data=True)
+        elif plan_removal(observed, number, now, plan):
+            pending.append(f"the volume of the drained store {numbers.index(number)} is being deleted")
+    open_numbers = [number for number, phase in phases.items() if phase is StorePhase.OPEN]
+    wanted, new = desired.spec.object_server.stores, max(phases) + 1
+    reason = f"objectServer.stores is {wanted}"
+    if len(open_numbers) < wanted:
+        location = desired.for_added_store(new).store
+        if not (problems := _plan_servers(desired, observed, new, now, plan, has_data=False)):
+            plan.calls.append(AddStore(record.name, location, {}, 0, reason))
+        return pending + (problems or [f"the store {location} is being added"])
+    if new in reported.added_volumes and new not in reported.guests:
+        # The MDS may not have learned yet that this store was added, so its volume stays.
+        plan_removal(observed, new, now, plan, keep_volume=True)
+        plan.notes.append(f"volume {reported.added_volumes[new].path} is kept for the next store that is added")
+    if len(open_numbers) > wanted and not table.in_phase(StorePhase.DRAINING):
+        plan.calls.append(DrainStore(record.name, numbers.index(max(open_numbers)), reason))
+        pending.append(f"store {numbers.index(max(open_numbers))} has yet to be drained")
+    return pending
+
+
+def _plan_servers(
+    desired: FilesystemSettings,
+    observed: ObservedFilesystem,
+    number: int,
+    now: datetime,
+    plan: FilesystemPlan,
+    *,
+    has_data: bool,
+) -> list[str]:
+    """Plan the volume and the object servers of one store, and return why they are not ready."""
+    assert observed.cluster is not None
+    settings, volume = desired.for_added_store(number), observed.reported.added_volumes.get(number)
+    path = names.store_volume(settings.name)
+    if volume is None and has_data:
+        return [
+            f"volume {path} with some of the file system's data is missing. If it was deleted: curve volume recover "
+            f"{path}; if a restore has found it (curve metadata status): curve metadata adopt ID {path}"
+        ]
+    # A restore can lose the labels of a volume.
+    if volume is not None and volume.store_of != settings.name and (volume.store_of or not has_data):
+        return [f"volume {path} does not belong to this file system: rename it"]
+    view = view_of(observed, number, volume.id if volume else 0)
+    condition = plan_ha_store(settings, observed.cluster, view, now, plan)
+    return [] if condition is None or condition.ok else [condition.message]
+
+
+def plan_removal(
+    observed: ObservedFilesystem, number: int, now: datetime, plan: FilesystemPlan, *, keep_volume: bool = False
+) -> bool:
+    """Delete the Kubernetes objects of a further store, and then its volume. Return whether anything is left."""
+    view, reason = view_of(observed, number), "the store is no longer in use"
+    for (kind, name), item in sorted(view.objects.items()):
+        plan.add(Delete(item["apiVersion"], kind, name, reason))
+    if view.objects or view.volume is None or keep_volume:
+        return bool(view.objects)
+    if not view.running_pods(now):
+        plan.calls.append(DeleteVolume(view.volume.store_of, view.volume.id, reason))
+    return True

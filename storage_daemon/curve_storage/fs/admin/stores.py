@@ -1,0 +1,199 @@
+"""Add, list and drain the object stores of a file system. `fs.maintenance.drain` carries out a drain."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import Aborted, CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound
+from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.client.stores import StoreSet, marker_content
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, ROOT_INO
+from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
+from curve_storage.objectstore import location as locations
+from curve_storage.objectstore.api import MARKER_NAME, StoreSpace, list_pages
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.units import format_size
+
+_STATUS_TIMEOUT: Final = 10.0
+
+
+@dataclass(frozen=True)
+class StoreStatus:
+    """The space of a store, which is None for S3, or the reason why the store could not be reached."""
+
+    space: StoreSpace | None = None
+    error: str = ""
+
+    @property
+    def room(self) -> int:
+        """The bytes that the store is known to accept if it grows to its limit."""
+        if self.space is None:
+            return 0 if self.error else MAX_INT64
+        return self.space.free + self.space.limit - self.space.total
+
+
+async def read_status(stores: StoreSet) -> dict[int, StoreStatus]:
+    """Contact each store from which objects are read, and return its status by ID."""
+
+    async def read(store_id: int) -> tuple[int, StoreStatus]:
+        try:
+            async with asyncio.timeout(_STATUS_TIMEOUT):
+                await stores.check(store_id)
+                return store_id, StoreStatus(await stores.client(store_id).space())
+        except (CurveError, TimeoutError) as error:
+            return store_id, StoreStatus(error=str(error) or f"no reply within {_STATUS_TIMEOUT:g} s")
+
+    return dict(await gather_or_cancel(map(read, stores.table.active)))
+
+
+@dataclass(frozen=True)
+class StoreAdmin:
+    """Changes the store table of one file system. Every method is safe to repeat, and raises CurveError.
+
+    Attributes:
+        metadata: An administrator's client.
+        send_to_mds: The MDS's `SetStoreTable` call.
+    """
+
+    metadata: MetadataClient
+    stores: StoreSet
+    send_to_mds: Callable[[pb.StoreTableRequest], Awaitable[object]]
+
+    async def load(self) -> StoreTable:
+        """Return the authoritative table."""
+        self.stores.update((await self.metadata.query(ROOT_INO, r.GetStores())).stores)
+        return self.stores.table
+
+    async def commit(self, table: StoreTable) -> None:
+        """Store the next version of the table.
+
+        Raises:
+            Aborted: Another change came first.
+            FailedPrecondition: A mount is too old.
+        """
+        name = self.stores.filesystem.name
+        reply = await self.metadata.execute(ROOT_INO, r.SetStores(table), expected=(errno.ESTALE, errno.EPROTO))
+        if reply.errno == errno.ESTALE:
+            raise Aborted("another client has changed the stores at the same time", where=name, todo="Retry")
+        if reply.errno:
+            sessions = (await self.metadata.query(ROOT_INO, r.ListSessions())).sessions
+            old = ", ".join(f"{each.session:016x}" for each in sessions if each.level < r.MOUNT_LEVEL)
+            raise FailedPrecondition(
+                f"cannot change the stores, because these mounts are too old to use several: {old}",
+                where=name,
+                todo=f"Find their nodes with `curve fs mounts {name}`, and run `curve fs upgrade` there",
+            )
+        self.stores.update(table)
+        await self.publish(table)
+
+    async def publish(self, table: StoreTable) -> None:
+        """Copy a committed table to the MDS."""
+        await self.send_to_mds(pb.StoreTableRequest(id=self.stores.filesystem.id, store_table=table.encode()))
+
+    async def find_lagging_sessions(self, table: StoreTable) -> list[int]:
+        """Return the mounts and other sessions that may still use an older version of a committed table.
+
+        Each partition receives the table first, so a session that starts later gets it with its first reply.
+        """
+        lagging: set[int] = set()
+        for partition_ino in self.metadata.partition_inos:
+            if partition_ino >> INO_BITS:
+                await self.metadata.execute(partition_ino, r.SetStores(table))
+            sessions = (await self.metadata.query(partition_ino, r.ListSessions())).sessions
+            lagging.update(each.session for each in sessions if each.stores_version < table.version)
+        return sorted(lagging)
+
+    async def prepare(self, location: str, cold_after: int = 0) -> StoreTable:
+        """Test a store, write its marker if it is new, and return the table that `commit` needs to add it."""
+        locations.check(location)
+        if location == self.stores.filesystem.store.rstrip("/"):
+            raise InvalidArgument(f"cannot add the store {location}: it is store 0", todo="Use another location")
+        current = await self.load()
+        table, store = current.with_store(location, cold_after), self.stores.connect(location)
+        if len(table.entries) == len(current.entries):
+            # A new marker would make an empty replacement pass for the store.
+            await self.stores.check(table.locations("").index(location))
+            return table
+        marker = marker_content(self.stores.filesystem, location)
+        await store.prepare()
+        await lifecycle.check_permissions(store, location)
+        if not locations.server_of(location):  # An object server makes this check itself.
+            is_taken = await lifecycle.has_objects_without_marker(store)
+            with suppress(NotFound):
+                is_taken = not marker.startswith(await store.get(MARKER_NAME, 0, len(marker)))
+            if is_taken:
+                raise InvalidArgument(
+                    f"cannot add the store {location}: it already is a store of the file system, under another address",
+                    todo="Use another location",
+                )
+        await store.put(MARKER_NAME, marker)
+        return table
+
+    async def start_drain(self, store_id: int, target: int | None = None) -> None:
+        """Close a store for new data, and have the worker move its objects to `target`.
+
+        The default target is that of a running drain, or else the writable store with the most room. Raises NoSpace if
+        the objects do not fit.
+        """
+        table = await self.load()
+        entry = table.entry(store_id)
+        if entry.phase is StorePhase.OPEN or (entry.is_active and target not in (None, entry.target)):
+            status = await read_status(self.stores)
+            if target is None:
+                others = [each for each in table.writable if each != store_id]
+                target = max(others, key=lambda each: status[each].room, default=store_id)
+            table = table.with_drain(store_id, target)
+            await self.stores.check(target)
+            # An unreachable store can be closed all the same. Its drain waits until it is back.
+            if not status[store_id].error:
+                await self._check_fit(store_id, status[store_id].space, target, status[target].room)
+        await self.commit(table)
+
+    async def _check_fit(self, store_id: int, space: StoreSpace | None, target: int, room: int) -> None:
+        if room == MAX_INT64 or (space is not None and space.total - space.free <= room):
+            return
+        needed = 0
+        async for page in list_pages(self.stores.client(store_id)):
+            if (needed := needed + sum(size for _, size in page)) > room:
+                raise NoSpace(
+                    f"cannot drain store {store_id}: it holds at least {format_size(needed)}, but store {target} has "
+                    f"room for {format_size(room)}",
+                    where=self.stores.filesystem.name,
+                    todo="Enlarge that store, add a larger one or delete files, then retry",
+                )
+
+    async def cancel_drain(self, store_id: int) -> None:
+        """Open a draining store again."""
+        await self.commit((await self.load()).without_drain(store_id))
+
+
+@asynccontextmanager
+async def administer(cluster: Cluster, name: str) -> AsyncIterator[StoreAdmin]:
+    """Provide a `StoreAdmin` for a file system. Raises NotFound or another CurveError."""
+    async with lifecycle.admin_access(cluster, name) as (grant, metadata):
+        yield StoreAdmin(metadata, grant.stores(cluster), cluster.mds.filesystems.SetStoreTable)
+
+
+async def add(cluster: Cluster, name: str, location: str, options: Mapping[str, str], cold_after: int = 0) -> int:
+    """Add a store and return its ID. For an existing store, replace its options and `cold_after`, in seconds.
+
+    Raises CurveError. The store is not added if it cannot be used from here.
+    """
+    location, service = location.rstrip("/"), cluster.mds.filesystems
+    async with lifecycle.admin_access(cluster, name) as (grant, metadata):
+        grant.use_options(location, options)
+        admin = StoreAdmin(metadata, grant.stores(cluster), service.SetStoreTable)
+        table = await admin.prepare(location, cold_after)
+        request = pb.StoreOptionsRequest(id=grant.filesystem.id, store_options=options, location=location)
+        await service.SetStoreOptions(request)
+        await admin.commit(table)
+    return table.locations("").index(location)

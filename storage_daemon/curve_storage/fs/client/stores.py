@@ -1,0 +1,226 @@
+"""The clients of all object stores of a file system. They find the store of an object, and choose one for new data."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.errors import CurveError, FailedPrecondition, NoSpace, NotFound, Unavailable
+from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
+from curve_storage.objectstore.api import MARKER_NAME, ObjectStore, StoreSpace
+from curve_storage.proto import filesystems_pb2 as pb
+
+T = TypeVar("T")
+_FULL_SECONDS: Final = 5.0
+"""Seconds for which other stores are preferred to one that was full."""
+_UNAVAILABLE_SECONDS: Final = 30.0
+"""The same for one that was unavailable."""
+_PROBE_TIMEOUT: Final = 3.0
+"""Seconds within which a store that has failed must answer, before an upload is risked that could wait much longer."""
+
+
+class _TryAnotherStoreError(Exception):
+    """Ends an attempt of `StoreSet.upload`. It is no CurveError, so that no retry loop within the attempt sees it."""
+
+    def __init__(self, reason: Unavailable) -> None:
+        super().__init__(str(reason))
+        self.reason = reason
+
+
+def marker_content(filesystem: pb.Filesystem, location: str = "") -> bytes:
+    """Return the content of the marker object, which identifies a store. `location` is that of its `StoreEntry`.
+
+    Each store has its own content, so that one store cannot be added twice under different addresses.
+    """
+    subject = f"The store {location}" if location else "The objects"
+    return f"{subject} of the Curve file system {filesystem.name} ({filesystem.id})\n".encode()
+
+
+class StoreSet:
+    """The object stores of one file system.
+
+    Args:
+        connect: Returns a client for a `StoreEntry.location`. Raises Unavailable if its options are unknown.
+
+    Attributes:
+        table: The newest store table that this process knows.
+    """
+
+    def __init__(self, filesystem: pb.Filesystem, connect: Callable[[str], ObjectStore]) -> None:
+        self.filesystem = filesystem
+        self.table = StoreTable.decode(filesystem.store_table)
+        self.connect = connect
+        self._clients: dict[int, ObjectStore] = {}
+        # Store 0 is verified when a mount is created. A restarted data process must not depend on its marker.
+        self._verified = {0}
+        self._avoided_until: dict[int, float] = {}
+        self._upload_versions: list[int] = []
+        self._turn = 0
+
+    @classmethod
+    def single(cls, store: ObjectStore, filesystem: pb.Filesystem | None = None) -> StoreSet:
+        """Return a set that consists of one store."""
+        return cls(filesystem or pb.Filesystem(), lambda _: store)
+
+    def update(self, table: StoreTable | None) -> None:
+        """Use this table if it is newer than the current one."""
+        if table is not None and table.version > self.table.version:
+            self.table = table
+
+    @property
+    def acknowledged_version(self) -> int:
+        """The oldest version of the table by which this process may still write an object. A drain waits for it."""
+        return min(self._upload_versions, default=self.table.version)
+
+    def location(self, store_id: int) -> str:
+        return self.table.locations(self.filesystem.store)[store_id]
+
+    def marker(self, store_id: int) -> bytes:
+        """Return the content that a store's marker object must have."""
+        return marker_content(self.filesystem, self.table.entries[store_id].location)
+
+    def client(self, store_id: int) -> ObjectStore:
+        """Return the client of exactly this store, even if it has been drained. Raises Unavailable if it is unknown."""
+        if store_id not in self._clients:
+            if store_id >= len(self.table.entries):
+                raise Unavailable(
+                    f"this process has not learned of store {store_id} yet",
+                    where=self.filesystem.name,
+                    todo="Retry in a few seconds",
+                )
+            self._clients[store_id] = self.connect(self.table.entries[store_id].location)
+        return self._clients[store_id]
+
+    async def check(self, store_id: int) -> None:
+        """Verify by its marker object that this process sees the right store.
+
+        Raises:
+            FailedPrecondition: The marker is missing or belongs to another store.
+            Unavailable: The store does not respond.
+        """
+        store, expected, name = self.client(store_id), self.marker(store_id), self.filesystem.name
+        failure = f"the object store does not contain file system {name}: the marker object `{MARKER_NAME}`"
+        todo = "Every machine with a mount must see the same store"
+        try:
+            found = await store.get(MARKER_NAME, 0, len(expected))
+        except NotFound:
+            raise FailedPrecondition(
+                f"{failure} is missing",
+                where=store.where,
+                todo=f"{todo}. If only the marker was deleted, for example by a lifecycle rule, run "
+                f"`curve fs repair-marker {name}`",
+            ) from None
+        if found != expected:
+            raise FailedPrecondition(f"{failure} has other content", where=store.where, todo=todo)
+        self._verified.add(store_id)
+
+    async def check_all(self) -> None:
+        """Verify every store from which objects are read. Raises as `check`."""
+        for store_id in self.table.active:
+            await self.check(store_id)
+
+    async def _verified_client(self, store_id: int) -> ObjectStore:
+        """Return a store's client. A wrong store counts as unavailable, so that its objects do not seem to be lost."""
+        if store_id not in self._verified:
+            try:
+                await self.check(store_id)
+            except FailedPrecondition as error:
+                raise Unavailable(error.what, where=error.where, todo=error.todo) from error
+        return self.client(store_id)
+
+    async def get(self, store_id: int, name: str, offset: int, length: int) -> bytes:
+        """Read a range of an object that was written to `store_id`. Raises as `ObjectStore.get`."""
+        while True:
+            current = self.table.resolve(store_id)
+            try:
+                return await (await self._verified_client(current)).get(name, offset, length)
+            except CurveError:
+                # A drain may have finished while the request was under way.
+                if self.table.resolve(store_id) == current:
+                    raise
+
+    async def delete(self, store_id: int, names: list[str]) -> None:
+        """Delete objects that were written to `store_id`, and any copies that a running drain has made."""
+        current = self.table.resolve(store_id)
+        await (await self._verified_client(current)).delete(names)
+        if (entry := self.table.entries[current]).phase is not StorePhase.OPEN:
+            await self.delete(entry.target, names)
+
+    async def upload(self, attempt: Callable[[int], Awaitable[T]], *, cold: bool = False) -> T:
+        """Choose a store for new objects, and return the result of `attempt`, which gets its ID and calls `put`.
+
+        The stores take turns. If one is full or unavailable, `attempt` is called again with the next. With `cold`, only
+        the cold store is used. The caller must have a session on the metaservers.
+
+        Raises:
+            NoSpace: All stores are full.
+            Unavailable: No store has accepted the objects, but some may have room.
+        """
+        table, now = self.table, asyncio.get_running_loop().time
+        if cold and table.cold is None:
+            raise Unavailable("the file system no longer has a cold store", where=self.filesystem.name)
+        candidates = [table.cold or 0] if cold else self._order_writable(now())
+        errors: list[CurveError] = []
+        self._upload_versions.append(table.version)
+        try:
+            for store_id in candidates:
+                try:
+                    if store_id in self._avoided_until and store_id != candidates[-1]:
+                        await self._probe(store_id)
+                    result = await attempt(store_id)
+                except NoSpace as error:
+                    self._avoided_until[store_id] = now() + _FULL_SECONDS
+                    errors.append(error)
+                except _TryAnotherStoreError as error:
+                    self._avoided_until[store_id] = now() + _UNAVAILABLE_SECONDS
+                    errors.insert(0, error.reason)
+                else:
+                    self._avoided_until.pop(store_id, None)
+                    return result
+        finally:
+            self._upload_versions.remove(table.version)
+        raise errors[0]
+
+    def _order_writable(self, now: float) -> list[int]:
+        """Return the writable stores, beginning with the one whose turn it is and ending with those to avoid."""
+        writable = self.table.writable
+        avoided = [each for each in writable if self._avoided_until.get(each, -math.inf) > now]
+        preferred = [each for each in writable if each not in avoided]
+        self._turn += 1
+        first = self._turn % max(1, len(preferred))
+        return preferred[first:] + preferred[:first] + avoided
+
+    async def _probe(self, store_id: int) -> None:
+        try:
+            await asyncio.wait_for(self.check(store_id), _PROBE_TIMEOUT)
+        except (CurveError, TimeoutError) as error:
+            reason = str(error) or f"store {store_id} did not answer within {_PROBE_TIMEOUT:g} s"
+            raise _TryAnotherStoreError(Unavailable(reason)) from error
+
+    async def put(self, store_id: int, name: str, data: bytes | memoryview) -> None:
+        """Store an object, as part of an attempt of `upload`. Raises as `ObjectStore.put`."""
+        try:
+            await (await self._verified_client(store_id)).put(name, data)
+        except Unavailable as error:
+            if self.table.writable == [store_id]:
+                raise
+            raise _TryAnotherStoreError(error) from error
+
+    async def space_of(self, store_id: int) -> StoreSpace | None:
+        """Return the space of one store, or None if it has no known capacity. Raises as `check`."""
+        # S3 reports no size and bills for each request, so an idle file system causes none.
+        if (space := await self.client(store_id).space()) is not None:
+            await self.check(store_id)
+        return space
+
+    async def space(self) -> StoreSpace | None:
+        """Return the total space of the writable stores, or None if one has no known capacity.
+
+        Raises CurveError if one is unavailable. Leaving it out would look like a shortage, and purge the trash.
+        """
+        spaces = await gather_or_cancel(map(self.space_of, self.table.writable))
+        known = [each for each in spaces if each is not None]
+        return StoreSpace(*map(sum, zip(*known, strict=True))) if len(known) == len(spaces) else None

@@ -1,0 +1,127 @@
+"""Move all objects of a draining store to its target, under the same names.
+
+1. Wait until every session has acknowledged the drain. From then on, no object is added that could become part of a
+   file. The objects of unsent journals are already in the store.
+2. Copy objects until a comparison of both listings finds nothing to copy, and then redirect the store's ID.
+3. Wait until every session has acknowledged that too, and then delete the originals.
+
+The metadata of files is neither read nor changed. The only state is the store table, and a change of it is refused if
+another has come first, so a crash, a second worker or a cancelled drain does no harm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
+from typing import Final
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.client.token_bucket import TokenBucket
+from curve_storage.errors import Aborted, Corruption, FailedPrecondition, NotFound, Unavailable
+from curve_storage.fs.admin.stores import StoreAdmin
+from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
+from curve_storage.objectstore.api import MARKER_NAME, OBJECT_NAME, ObjectStore, list_pages
+
+_MAX_CONCURRENT_COPIES: Final = 4
+
+
+class Drain:
+    """The next step in the drain of one store.
+
+    Args:
+        table: The table in which the store is draining or moved. The MDS must have received it.
+        bandwidth: Limits the bytes that are copied per second.
+        on_copied: Receives the size of each copied object.
+    """
+
+    def __init__(
+        self,
+        admin: StoreAdmin,
+        table: StoreTable,
+        store_id: int,
+        bandwidth: TokenBucket,
+        on_copied: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self._admin = admin
+        self._stores = admin.stores
+        self._table = table
+        self._source = store_id
+        self._target = table.entries[store_id].target
+        self._bandwidth = bandwidth
+        self._on_copied = on_copied
+
+    async def advance(self) -> bool:
+        """Bring the store into its next phase, or return False if a session has yet to acknowledge the current one.
+
+        Raises Aborted if the table changes meanwhile, or another CurveError.
+        """
+        if await self._admin.find_lagging_sessions(self._table):
+            return False
+        if self._table.entries[self._source].phase is StorePhase.DRAINING:
+            await self._check_stores()
+            while await self._copy_missing():
+                pass
+            # A store that was replaced by an empty one would also leave nothing to copy.
+            await self._check_stores()
+            await self._admin.commit(self._table.with_phase(self._source, StorePhase.MOVED))
+        else:
+            await self._delete_originals()
+            await self._admin.commit(self._table.with_phase(self._source, StorePhase.REMOVED))
+        return True
+
+    async def _check_stores(self) -> None:
+        await self._stores.check(self._source)
+        await self._stores.check(self._target)
+
+    async def _copy_missing(self) -> int:
+        """Copy the objects that the target lacks or has only in part, and return their number."""
+        count = 0
+        async for page in _find_missing(self._stores.client(self._source), self._stores.client(self._target)):
+            count, remaining = count + len(page), iter(page)
+            await gather_or_cancel(self._copy(remaining) for _ in range(_MAX_CONCURRENT_COPIES))
+        return count
+
+    async def _copy(self, objects: Iterator[tuple[str, int]]) -> None:
+        source, target = self._stores.client(self._source), self._stores.client(self._target)
+        for name, size in objects:
+            await asyncio.sleep(self._bandwidth.take(size, self._admin.metadata.clock.monotonic()))
+            if self._stores.table.version != self._table.version:
+                raise Aborted("the stores were changed during a drain", where=source.where)
+            try:
+                data = await source.get(name, 0, size)
+            except NotFound:
+                continue  # It has been deleted as garbage. The next comparison confirms that.
+            if len(data) != size:
+                raise Corruption(
+                    f"cannot drain store {self._source}: an object is shorter than its listed size",
+                    where=f"{source.where}/{name}",
+                    todo="Replace the files that `curve fs fsck --data` lists",
+                )
+            await target.put(name, data)
+            self._on_copied(size)
+
+    async def _delete_originals(self) -> None:
+        source, marker = self._stores.client(self._source), self._stores.marker(self._source)
+        await self._stores.check(self._table.resolve(self._source))
+        # An interrupted attempt may have deleted the marker, which an object server reports as an outage.
+        with suppress(NotFound, Unavailable):
+            if await source.get(MARKER_NAME, 0, len(marker)) != marker:
+                raise FailedPrecondition(
+                    f"cannot empty the drained store {self._source}: its address now leads to another store",
+                    where=source.where,
+                    todo="Make the address lead to the original store or to an empty one",
+                )
+        await source.clear()
+
+
+async def _find_missing(source: ObjectStore, target: ObjectStore) -> AsyncIterator[list[tuple[str, int]]]:
+    """Yield pages of the objects of `source` that `target` does not list with the same size."""
+    after = ""
+    async for page in list_pages(source):
+        missing, last = {each for each in page if OBJECT_NAME.fullmatch(each[0])}, page[-1][0]
+        while after < last and (present := await target.listing(after)):
+            missing.difference_update(present)
+            after = present[-1][0]
+        after = last
+        yield sorted(missing)

@@ -1,0 +1,76 @@
+"""Move files that have not changed for a long time to the cold store.
+
+A move is a compaction that replaces each slice with an equal one, so mounts and their caches do not notice it. Reading
+a file does not move it back, and new writes to it go to the regular stores.
+
+A snapshot keeps the original objects until it is deleted. Data that a clone has borrowed stays for as long as it is
+shared, because every clone would otherwise get its own copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from curve_storage.errors import Corruption
+from curve_storage.fs.maintenance import policy
+from curve_storage.fs.maintenance.compactor import Compactor, chunk_indexes, load_chunk
+from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.protocol.requests import ListUnchangedFiles
+from curve_storage.units import MiB
+
+MIN_FILE_BYTES = MiB
+"""Smaller files stay in the regular stores, because S3 is slow and expensive for small objects."""
+_SCANS_PER_AGE: Final = 10
+_MAX_SCAN_INTERVAL: Final = 86400.0
+
+
+def scan_interval(cold_after: int) -> float:
+    """Return the seconds between two searches for files that have been unchanged for `cold_after` seconds."""
+    return min(_MAX_SCAN_INTERVAL, cold_after / _SCANS_PER_AGE)
+
+
+async def move_unchanged(
+    session: MaintenanceSession,
+    compactor: Compactor,
+    partition_ino: int,
+    on_moved: Callable[[int], None] = lambda _: None,
+) -> None:
+    """Move a partition's unchanged files to the cold store, if there is one. `on_moved` receives numbers of bytes.
+
+    Raises CurveError. Corruption is raised only after the intact files have been moved.
+    """
+    metadata, table = session.metadata, session.stores.table
+    if table.cold is None:
+        return
+    before = int((metadata.clock.wall() - table.entries[table.cold].cold_after) * 1e9)
+
+    async def move_chunk(ino: int, index: int) -> None:
+        while (chunk := await load_chunk(metadata, ino, index)) is not None and chunk.inode.mtime < before:
+            current = session.stores.table
+            plan = policy.move(
+                [
+                    (seq, each)
+                    for seq, each in chunk.slices
+                    if each.objects
+                    and current.resolve(each.objects.store) != current.cold
+                    and not (each.objects.origin and seq in chunk.shared)
+                ]
+            )
+            if plan is None or not await compactor.execute(chunk, plan, cold=True):
+                return
+            on_moved(plan.rewritten_bytes)
+
+    after, damage = 0, None
+    while True:
+        page = await metadata.query(partition_ino, ListUnchangedFiles(before, MIN_FILE_BYTES, after))
+        for ino in page.inos:
+            async for index in chunk_indexes(metadata, ino):
+                try:
+                    await move_chunk(ino, index)
+                except Corruption as error:
+                    damage = error
+        if not (after := page.next_after):
+            break
+    if damage is not None:
+        raise damage

@@ -1,0 +1,57 @@
+"""Keep the table of a file system's object stores, and find files for the cold store."""
+
+from __future__ import annotations
+
+import errno
+
+from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata.partition import Partition, decode_inode, fail
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.store_table import StoreTable
+
+
+def load(partition: Partition) -> StoreTable:
+    """Return the partition's store table."""
+    return StoreTable.decode(partition.get(keys.STORE_TABLE))
+
+
+def newer_than(partition: Partition, version: int) -> StoreTable | None:
+    """Return the partition's store table if its version is higher than this one."""
+    table = load(partition)
+    return table if table.version > version else None
+
+
+def set_table(partition: Partition, request: r.SetStores) -> r.Reply:
+    """Store a new table. Fails as `SetStores` describes."""
+    current = load(partition)
+    if not partition.number and request.stores != current:
+        if request.stores.version != current.version + 1:
+            fail(errno.ESTALE)
+        if any(each.level < r.MOUNT_LEVEL for each in sessions.list_open(partition).values()):
+            fail(errno.EPROTO)
+    if request.stores.version > current.version:
+        partition.put(keys.STORE_TABLE, request.stores.encode())
+    return r.Reply()
+
+
+def check_mount_level(partition: Partition, level: int) -> None:
+    """Fail with EPROTO if a mount of this level would look for objects in the wrong store."""
+    if level < r.MOUNT_LEVEL and load(partition).version:
+        fail(errno.EPROTO)
+
+
+def list_unchanged(partition: Partition, query: r.ListUnchangedFiles) -> r.UnchangedFilesReply:
+    """Return the old and large files among one page of inodes, without recalling any lease."""
+    found = partition.scan(keys.key(keys.INODE, query.after + 1), keys.prefix_end(keys.INODE), r.MAX_PAGE_ITEMS)
+    inodes = [decode_inode(value) for _, value in found]
+    return r.UnchangedFilesReply(
+        inos=[
+            each.ino
+            for each in inodes
+            if each.links
+            and each.used_bytes >= query.min_bytes
+            and each.mtime < query.modified_before
+            and each.lease not in partition.state.leases
+        ],
+        next_after=inodes[-1].ino if len(inodes) == r.MAX_PAGE_ITEMS else 0,
+    )

@@ -1,0 +1,72 @@
+"""The worker's tasks for a file system that has several stores: drains, tiering and the metrics of each store."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import Corruption
+from curve_storage.fs.admin import stores
+from curve_storage.fs.maintenance import tiering
+from curve_storage.fs.maintenance.compactor import Compactor
+from curve_storage.fs.maintenance.drain import Drain
+from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.protocol.store_table import StorePhase
+from curve_storage.fs.worker import metrics
+from curve_storage.telemetry import logs
+
+_log = logs.get("fs-worker")
+
+
+class StoreTasks:
+    """Steps that a `Maintainer` repeats. They raise CurveError, and do nothing if no store was ever added."""
+
+    def __init__(self, cluster: Cluster, session: MaintenanceSession, compactor: Compactor) -> None:
+        self._cluster = cluster
+        self._session = session
+        self._name = session.filesystem.name
+        self._compactor = compactor
+        self._published_version = 0
+        self._turn = 0
+        self._last_scan = -math.inf
+
+    async def drain(self) -> None:
+        """Send the store table to the MDS in case its author has crashed, and advance one drain."""
+        table = self._session.stores.table
+        pending = table.in_phase(StorePhase.DRAINING, StorePhase.MOVED)
+        if not pending and table.version == self._published_version:
+            return
+        async with stores.administer(self._cluster, self._name) as connected:
+            # The session's clients learn of new credentials, and of the cancellation of a drain.
+            admin = replace(connected, stores=self._session.stores)
+            await admin.publish(table)
+            self._published_version = table.version
+            if pending:
+                # Drains take turns, so that one that keeps failing does not block the others.
+                self._turn += 1
+                store_id, copied = pending[self._turn % len(pending)], metrics.MOVED.labels(self._name, "drain")
+                if await Drain(admin, table, store_id, self._compactor.bandwidth, copied.inc).advance():
+                    phase = admin.stores.table.entries[store_id].phase
+                    _log.info("a drain has advanced", filesystem=self._name, store=store_id, phase=phase.value)
+
+    async def move_cold_files(self, partition_ino: int) -> None:
+        """Move a partition's unchanged files to the cold store, if a search for them is due."""
+        table, now = self._session.stores.table, self._cluster.clock.monotonic
+        if table.cold is None or now() - self._last_scan < tiering.scan_interval(table.entries[table.cold].cold_after):
+            return
+        # During an outage, this fails before the expensive search.
+        await self._session.stores.check_all()
+        moved = metrics.MOVED.labels(self._name, "tiering")
+        try:
+            await tiering.move_unchanged(self._session, self._compactor, partition_ino, moved.inc)
+        except Corruption as error:
+            _log.error("a file has unreadable data and is not moved", filesystem=self._name, reason=str(error))
+        self._last_scan = now()
+
+    async def measure(self) -> None:
+        """Update the metrics of each store."""
+        if self._session.stores.table.version:
+            metrics.record_stores(
+                self._name, self._session.stores.table, await stores.read_status(self._session.stores)
+            )
