@@ -70,6 +70,7 @@ META_POOL_RULES = [
         "metaserver.pool cannot change after the pool is created. Revert the change",
     ),
 ]
+_ACCOUNT_NAME = Annotated[str, Field(max_length=253, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
 
 
 class Placement(ApiModel):
@@ -373,10 +374,8 @@ class Worker(Daemon):
             )
         )
     )
-    service_account_name: str | None = Field(
+    service_account_name: _ACCOUNT_NAME | None = Field(
         default=None,
-        max_length=253,
-        pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$",
         description="Existing ServiceAccount for the pod, if a bucket is accessed with a workload identity",
     )
 
@@ -436,9 +435,14 @@ class SnapShotClone(Daemon):
         default=None, description="Whether to run the service. Defaults to true if s3.bucket is set"
     )
     count: int = Field(default=2, ge=1, le=7, description="Number of pods, of which one is active")
-    s3: VolumeBackupS3 | None = Field(default=None, description="S3 bucket for the backups of volumes")
+    s3: VolumeBackupS3 | None = Field(default=None, description="S3 bucket for the backups of volumes and shared files")
     bytes_per_second: QUANTITY | None = Field(
-        default=None, description="Limit on the volume data that all tasks together transfer. Defaults to 128Mi"
+        default=None, description="Limit on the data that all tasks together transfer. Defaults to 128Mi"
+    )
+    service_account_name: _ACCOUNT_NAME | None = Field(
+        default=None,
+        description="Existing ServiceAccount for the pods, if the bucket of the backups or of a file system is "
+        "accessed with a workload identity",
     )
     rest_users_secret: str | None = Field(
         default=None,
@@ -519,7 +523,7 @@ class _Cluster(ApiModel):
     log_dir: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
     log_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
     snap_shot_clone: SnapShotClone | None = Field(
-        default=None, description="The service that backs up, restores and copies volumes. It does not run by default"
+        default=None, description="The service that makes backups and copies volumes. It does not run by default"
     )
     snapshotclone: SnapshotCloneAlias | None = None
     monitor: Monitor | None = None

@@ -141,6 +141,7 @@ def workload(
         replicas=options.count,
         image=settings.image,
         pods=options.pods,
+        account="",
         affinity=manifests.affinity(settings, "mds", options.pods, *nodes),
         resources=options.pods.resources or REQUESTS,
         require_role=legacy_certificate.REQUIRE_ROLE if require_role else "",

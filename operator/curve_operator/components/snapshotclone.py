@@ -49,8 +49,9 @@ def parse_spec(reader: SpecReader, *, has_volumes: bool) -> SnapshotCloneSetting
         )
     if not (s3.bucket if section.enable is None else section.enable):
         return None
-    if not has_volumes:
-        reader.notes.append("snapShotClone.enable is ignored: this cluster has no block volumes")
+    # In the earlier operator's Curvefs resources, the older fields name the bucket for file data and not for backups.
+    if not (has_volumes or s3.bucket):
+        reader.notes.append("snapShotClone.enable is ignored: a cluster without block volumes also needs s3.bucket")
         return None
     if not (bucket := s3.bucket or _given(older.bucket_name)):
         reader.notes.append("snapShotClone.enable is set without s3.bucket, so the service cannot make backups")
@@ -71,6 +72,7 @@ def parse_spec(reader: SpecReader, *, has_volumes: bool) -> SnapshotCloneSetting
         credentials_secret=s3.secret_ref.name if s3.secret_ref else "",
         inline_credentials=keys if all(keys.values()) and not s3.secret_ref else {},
         users_secret=section.rest_users_secret or "",
+        account=section.service_account_name or "default",
         bytes_per_second=section.bytes_per_second or "",
         pods=options_of(section, reader.common, reader.config("snapShotClone", section.config)),
     )
@@ -179,6 +181,7 @@ def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
         replicas=desired.count,
         image=settings.image,
         pods=desired.pods,
+        account=desired.account,
         affinity=manifests.affinity(settings, NAME, desired.pods),
         resources=desired.pods.resources or REQUESTS,
         require_role="",

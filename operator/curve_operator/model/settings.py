@@ -149,6 +149,7 @@ class SnapshotCloneSettings:
     credentials_secret: str
     inline_credentials: dict[str, str] = field(repr=False)
     users_secret: str
+    account: str
     bytes_per_second: str
     pods: PodOptions
 

@@ -1,4 +1,4 @@
-"""The client of the snapshotclone service, which makes backups, restores and full copies of block volumes."""
+"""The client of the snapshotclone service, which makes and restores backups, and copies block volumes."""
 
 from __future__ import annotations
 

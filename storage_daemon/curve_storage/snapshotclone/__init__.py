@@ -1,6 +1,7 @@
-"""The snapshotclone service, which runs the long operations on block volumes: backups, restores and full copies.
+"""The snapshotclone service, which backs up and restores block volumes and quota directories, and copies volumes.
 
 `manager` validates requests and stores them as tasks in etcd. `runner` takes each task through the steps that
-`backup_steps` or `volume_steps` defines. The backups themselves are described only in the object store (`repository`),
-so any cluster can restore them.
+`backup_steps`, `volume_steps` or `directory_steps` defines. The backups themselves are described only in the object
+store (`repository`), so any cluster can restore them. Every backup is a list of chunks, and `directory_format` maps a
+directory tree to such a list.
 """

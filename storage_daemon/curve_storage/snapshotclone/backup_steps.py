@@ -8,19 +8,19 @@ writes its index and then reads the markers. At least one of them therefore sees
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from curve_storage.block.client.snapshot_reader import ChunkChange
 from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion, NoSpace, NotFound
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone import format
 from curve_storage.snapshotclone.context import TaskRun, data_bytes, read_chunk
-from curve_storage.snapshotclone.format import StoredChunk
+from curve_storage.snapshotclone.format import Content, StoredChunk
 from curve_storage.snapshotclone.repository import DAMAGED_SUFFIX
-from curve_storage.snapshotclone.tasks import Task
 from curve_storage.telemetry import logs, metrics
 
 MAX_LISTED_PROBLEMS = 100
@@ -30,54 +30,101 @@ _damaged = metrics.counter("curve_snapshotclone_damaged_objects_total", "Reads o
 log = logs.get("snapshotclone")
 
 
-async def upload(run: TaskRun) -> None:
+class SourceChunk(NamedTuple):
+    """A chunk that a new backup must contain, and the function that reads it. See `StoredChunk` for the fields."""
+
+    position: int
+    version: tuple[int, int]
+    data_bytes: int
+    content: Content
+    read: Callable[[], Awaitable[bytes]]
+
+
+class Uploader:
+    """Collects the chunks of a new backup in `stored`, by position, and uploads those that the store lacks.
+
+    Args:
+        objects: The sizes of the objects of the backup's series, by name.
+        parent: The chunks of the backup with which to share objects.
+    """
+
+    def __init__(self, run: TaskRun, objects: Mapping[str, int], parent: Sequence[StoredChunk]) -> None:
+        self._run = run
+        self._own = format.uploader_of(run.task.id)
+        self._shared = {
+            _identity(chunk.index, chunk): chunk for chunk in parent if _is_usable(run.task.id, chunk, objects)
+        }
+        self._uploaded = _find_uploaded(run, objects)
+        self.stored: dict[int, StoredChunk] = {}
+
+    async def add(self, chunks: Sequence[SourceChunk], *, earlier_bytes: int = 0, later_bytes: int = 0) -> None:
+        """Add chunks that follow all earlier ones. The other arguments are for the progress across several calls."""
+        missing: dict[int, SourceChunk] = {}
+        total = earlier_bytes + later_bytes
+        for chunk in chunks:
+            if shared := self._shared.get(_identity(chunk.position, chunk)):
+                self.stored[chunk.position] = shared
+                continue
+            total += chunk.data_bytes
+            if uploaded := self._uploaded.get(chunk.position):
+                self.stored[chunk.position] = self._describe(chunk, uploaded.length, uploaded.digest)
+            else:
+                missing[chunk.position] = chunk
+        remaining = {position: chunk.data_bytes for position, chunk in missing.items()}
+        await self._run.transfer(remaining, total, lambda position: self._upload(missing[position]), later_bytes)
+
+    async def _upload(self, chunk: SourceChunk) -> None:
+        encoded, digest = await asyncio.to_thread(format.encode_chunk, await chunk.read())
+        self.stored[chunk.position] = stored = self._describe(chunk, len(encoded), digest)
+        await self._run.context.repository.write_data(self._run.task.id, stored, encoded)
+        _uploaded.inc(len(encoded))
+
+    def _describe(self, chunk: SourceChunk, length: int, digest: bytes) -> StoredChunk:
+        return StoredChunk(chunk.position, chunk.version, chunk.data_bytes, length, self._own, digest, chunk.content)
+
+
+ChunkSource = Callable[[TaskRun, Uploader], Awaitable[None]]
+"""Adds all chunks of a task's snapshot to an uploader. Every call must add the same chunks at the same positions."""
+
+
+async def upload(source: ChunkSource, run: TaskRun) -> None:
     """Upload the chunks that the store lacks, and then the index, which makes the backup visible."""
     async with run.context.lock(format.series_of(run.task.id)):
         if not await is_complete(run):
-            await _upload(run)
+            await _upload(source, run)
             if not await is_complete(run):
                 raise Aborted("objects of the backup were deleted or damaged during its upload, which will be repeated")
         await run.save(source=await run.context.repository.read_header(run.task.id))
 
 
-async def _upload(run: TaskRun) -> None:
-    repository, backup_id = run.context.repository, run.task.id
-    uploader = format.uploader_of(backup_id)
-    async with await run.open_snapshot() as reader:
-        wanted = {chunk.index: chunk async for chunk in reader.chunks() if chunk.bitmap}
-        objects = await repository.list_objects(backup_id)
-        stored = {
-            chunk.index: chunk
-            for chunk in await _read_parent(run)
-            if chunk.index in wanted
-            and _version_of(wanted[chunk.index]) == chunk.version
-            and _is_usable(backup_id, chunk, objects)
-        }
-        changed = {index: data_bytes(chunk) for index, chunk in wanted.items() if index not in stored}
-        stored |= _find_uploaded(run.task, wanted, objects)
-
-        async def move(index: int) -> None:
-            encoded, digest = await asyncio.to_thread(format.encode_chunk, await read_chunk(reader, wanted[index]))
-            stored[index] = StoredChunk(
-                index, _version_of(wanted[index]), changed[index], len(encoded), uploader, digest
-            )
-            await repository.write_data(backup_id, stored[index], encoded)
-            _uploaded.inc(len(encoded))
-
-        remaining = {index: size for index, size in changed.items() if index not in stored}
-        await run.transfer(remaining, sum(changed.values()), move)
-    chunks = [stored[index] for index in sorted(wanted)]
+async def _upload(source: ChunkSource, run: TaskRun) -> None:
+    repository, own = run.context.repository, format.uploader_of(run.task.id)
+    uploader = Uploader(run, await repository.list_objects(run.task.id), await _read_parent(run))
+    await source(run, uploader)
+    chunks = [uploader.stored[position] for position in sorted(uploader.stored)]
     header = replace(
         run.task.source,
-        stored_bytes=sum(chunk.length for chunk in chunks),
-        uploaded_bytes=sum(chunk.length for chunk in chunks if chunk.uploader == uploader),
+        stored_bytes=sum(chunk.length for chunk in set(chunks)),
+        uploaded_bytes=sum(chunk.length for chunk in chunks if chunk.uploader == own),
     )
     await run.save()  # A deposed instance stops here.
     await repository.write_index(header, chunks)
 
 
-def _version_of(chunk: ChunkChange) -> tuple[int, int]:
-    return chunk.chunk_id, chunk.version
+async def add_volume_chunks(run: TaskRun, uploader: Uploader) -> None:
+    """Add the written chunks of the task's volume snapshot."""
+    async with await run.open_snapshot() as reader:
+        chunks = []
+        async for chunk in reader.chunks():
+            if chunk.bitmap:
+                version, read = (chunk.chunk_id, chunk.version), partial(read_chunk, reader, chunk)
+                chunks.append(SourceChunk(chunk.index, version, data_bytes(chunk), Content.VOLUME, read))
+        await uploader.add(chunks)
+
+
+def _identity(position: int, chunk: SourceChunk | StoredChunk) -> tuple[int, ...]:
+    """Return what must be equal for two backups to share a chunk. The chunks of a directory may change position."""
+    return chunk.content, position if chunk.content is Content.VOLUME else 0, *chunk.version
 
 
 def _is_usable(backup_id: str, chunk: StoredChunk, objects: Mapping[str, int]) -> bool:
@@ -85,15 +132,15 @@ def _is_usable(backup_id: str, chunk: StoredChunk, objects: Mapping[str, int]) -
     return objects.get(name) == chunk.length and name + DAMAGED_SUFFIX not in objects
 
 
-def _find_uploaded(task: Task, wanted: Mapping[int, ChunkChange], objects: Mapping[str, int]) -> dict[int, StoredChunk]:
-    """Return the chunks that earlier attempts of the task have certainly uploaded in full."""
-    own = format.uploader_of(task.id)
+def _find_uploaded(run: TaskRun, objects: Mapping[str, int]) -> dict[int, StoredChunk]:
+    """Return what the object names tell about the chunks that earlier attempts have certainly uploaded in full."""
+    task, own = run.task, format.uploader_of(run.task.id)
     found: dict[int, list[StoredChunk]] = {}
     for name, length in objects.items():
         if parsed := format.parse_object_name(name):
             index, uploader, digest = parsed
-            if uploader == own and index < task.cursor and index in wanted:
-                chunk = StoredChunk(index, _version_of(wanted[index]), data_bytes(wanted[index]), length, own, digest)
+            if uploader == own and index < task.cursor:
+                chunk = StoredChunk(index, (0, 0), 0, length, own, digest)
                 # The name includes the intended length, so it differs if the object is truncated.
                 if name == format.object_name(task.id, chunk):
                     found.setdefault(index, []).append(chunk)
@@ -124,7 +171,9 @@ async def _read_parent(run: TaskRun) -> list[StoredChunk]:
     distances: dict[str, int] = {}
     for sibling in await _list_siblings(run) - _list_unfinished(run):
         with suppress(NotFound, Corruption, NewerVersion):
-            distances[sibling] = abs((await repository.read_header(sibling)).sn - run.task.source.sn)
+            own, other = run.task.source, await repository.read_header(sibling)
+            # The IDs of file system snapshots are random.
+            distances[sibling] = abs(other.created_ms - own.created_ms if own.filesystem else other.sn - own.sn)
     for sibling in sorted(distances, key=lambda each: (distances[each], each)):
         with suppress(NotFound, Corruption, NewerVersion):
             return await repository.read_chunks(sibling)
@@ -149,6 +198,11 @@ async def is_complete(run: TaskRun) -> bool:
 async def clean_up(run: TaskRun) -> None:
     """Delete the temporary snapshot, and also the objects of a backup that has failed or is to be deleted."""
     await run.delete_temporary_snapshot()
+    await delete_if_discarded(run)
+
+
+async def delete_if_discarded(run: TaskRun) -> None:
+    """Delete the objects of the task's backup if it has failed or is to be deleted."""
     if run.task.kind != "delete" and not run.task.error:
         return
     repository, backup_id = run.context.repository, run.task.id
@@ -223,7 +277,7 @@ async def download(run: TaskRun, chunk: StoredChunk) -> bytes:
 
 async def verify(run: TaskRun) -> None:
     """Read every object of a backup, and fail at the end if any is missing or damaged."""
-    chunks = {chunk.index: chunk for chunk in await run.context.repository.read_chunks(run.task.source.id)}
+    chunks = dict(enumerate(await run.context.repository.read_chunks(run.task.source.id)))
 
     async def check(index: int) -> None:
         try:

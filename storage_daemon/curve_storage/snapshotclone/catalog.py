@@ -50,18 +50,21 @@ class Catalog:
         return [stored[key] for key in sorted(stored)]
 
     async def find(self, reference: str) -> pb.Backup:
-        """Return the backup with an ID or a name of the form /volume@name."""
+        """Return the backup with an ID or a name of the form /volume@name or filesystem/directory@name."""
         path, _, name = reference.rpartition("@")
         if format.is_id(reference):
             # An unfinished backup can be inspected and cancelled even while the store is unreachable.
             if reference in self._list_changing() and not (task := self._runner.get(reference)).ended:
                 return self.describe(task)
             found = await self.list_backups(lambda backup_id: backup_id == reference)
-        elif path.startswith("/"):
+        elif "/" in path:
             found = [each for each in await self.list_backups() if (each.volume_path, each.name) == (path, name)]
             found = [each for each in found if each.state in (pb.STATE_RUNNING, pb.STATE_DONE)] or found[:1]
         else:
-            raise InvalidArgument(f"{reference[:80]!r} does not name a backup", todo="Give its ID or /VOLUME@NAME")
+            raise InvalidArgument(
+                f"{reference[:80]!r} does not name a backup",
+                todo="Give its ID, /VOLUME@NAME or FILESYSTEM/DIRECTORY@NAME",
+            )
         if not found:
             raise NotFound("there is no such backup", where=reference[:300], todo="List them: curve backup list")
         if len(found) > 1:

@@ -75,9 +75,11 @@ class SnapshotCloneConfig(ConfigModel):
     store: StoreConfig | None = Field(default=None, description="Without a store, the service makes only copies")
     rest: RestConfig | None = None
     bytes_per_second: Size = Field(
-        default=128 * MiB, ge=0, description="Limit on the volume data that all tasks together transfer; 0 for none"
+        default=128 * MiB, ge=0, description="Limit on the data that all tasks together transfer; 0 for none"
     )
-    parallel_chunks: int = Field(default=2, ge=1, le=64, description="Number of 16 MiB chunks in transfer at a time")
+    parallel_chunks: int = Field(
+        default=2, ge=1, le=64, description="Number of chunks, of up to 16 MiB, in transfer at a time"
+    )
     task_retention: float = Field(default=3600.0, gt=0, description="Seconds for which a finished task is remembered")
     election_ttl: float = Field(default=5.0, ge=1)
     log_level: Literal["debug", "info", "warning", "error"] = "info"

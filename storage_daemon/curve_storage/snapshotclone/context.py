@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -28,7 +28,7 @@ IO_TIMEOUT_SECONDS = 60.0
 CHECKPOINT_SECONDS = 1.0
 
 _transferred = metrics.counter(
-    "curve_snapshotclone_transferred_bytes_total", "Volume data that tasks have transferred, uncompressed", ("kind",)
+    "curve_snapshotclone_transferred_bytes_total", "Data that tasks have transferred, uncompressed", ("kind",)
 )
 
 
@@ -69,6 +69,16 @@ class TermContext:
     async def get_cluster_id(self) -> str:
         return str((await self.mds.admin.GetStatus(mds_pb2.Empty())).cluster_id)
 
+    async def is_orphaned(self, labels: Mapping[str, str]) -> bool:
+        """Return whether a snapshot with these labels is a temporary one whose task no longer exists.
+
+        Task records are not part of a metadata backup, so a restore can leave such a snapshot without its task.
+        """
+        if TASK_LABEL not in labels or labels[TASK_LABEL] in self.table.tasks:
+            return False
+        await self.table.confirm_leadership()
+        return True
+
     async def delete_snapshot(self, volume_id: int, name: str) -> None:
         reference = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=volume_id), name=name)
         with suppress(NotFound):
@@ -88,22 +98,34 @@ class TaskRun:
         await self.context.table.put(task)
         self.task = task
 
+    @asynccontextmanager
+    async def within_limits(self, size: int) -> AsyncIterator[None]:
+        """Wait until the limits on rate and memory allow the transfer of a chunk of `size` bytes, and count it."""
+        context = self.context
+        async with context.buffers:
+            await asyncio.sleep(context.rate_limit.take(size, context.clock.monotonic()))
+            yield
+        _transferred.labels(self.task.kind).inc(size)
+
     async def transfer(
-        self, remaining: Mapping[int, int], total_bytes: int, move: Callable[[int], Awaitable[None]]
+        self,
+        remaining: Mapping[int, int],
+        total_bytes: int,
+        move: Callable[[int], Awaitable[None]],
+        later_bytes: int = 0,
     ) -> None:
         """Call `move` for chunks within the limits on rate and memory, and record the progress.
 
-        `remaining` has the bytes of data in each chunk, by chunk index. The rest of `total_bytes` counts as done.
+        `remaining` has the bytes of data in each chunk, by chunk index. The rest of `total_bytes` counts as done,
+        except for the `later_bytes` that further calls will transfer.
         """
         context, clock = self.context, self.context.clock
         indexes, width = sorted(remaining), context.config.parallel_chunks
-        done = total_bytes - sum(remaining.values())
+        done = total_bytes - later_bytes - sum(remaining.values())
 
         async def move_limited(index: int) -> None:
-            async with context.buffers:
-                await asyncio.sleep(context.rate_limit.take(remaining[index], clock.monotonic()))
+            async with self.within_limits(remaining[index]):
                 await move(index)
-            _transferred.labels(self.task.kind).inc(remaining[index])
 
         await self.save(done_bytes=done, total_bytes=total_bytes, cursor=min([self.task.cursor, *indexes[:1]]))
         saved = clock.monotonic()
@@ -118,7 +140,7 @@ class TaskRun:
                 saved = clock.monotonic()
 
     @property
-    def _snapshot_name(self) -> str:
+    def temporary_snapshot_name(self) -> str:
         return f"snapshotclone-{self.task.id}"
 
     async def take_snapshot(self) -> None:
@@ -128,7 +150,7 @@ class TaskRun:
             return
         request = snapshots_pb2.CreateRequest(
             volumes=[mds_pb2.VolumeRef(id=source.volume_id)],
-            name=self._snapshot_name,
+            name=self.temporary_snapshot_name,
             labels={TASK_LABEL: self.task.id},
         )
         snapshot = (await self.context.mds.snapshots.Create(request)).snapshots[0]
@@ -136,7 +158,7 @@ class TaskRun:
 
     async def delete_temporary_snapshot(self) -> None:
         if self.task.temporary_snapshot:
-            await self.context.delete_snapshot(self.task.source.volume_id, self._snapshot_name)
+            await self.context.delete_snapshot(self.task.source.volume_id, self.temporary_snapshot_name)
 
     async def open_snapshot(self) -> aclosing[SnapshotReader]:
         source = self.task.source

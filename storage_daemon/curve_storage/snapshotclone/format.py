@@ -7,12 +7,14 @@ import re
 import struct
 import uuid
 from collections.abc import Sequence
-from typing import TypeVar
+from enum import IntEnum
+from typing import Annotated, TypeVar
 
 import msgspec
 import zstandard
 
 from curve_storage.errors import Corruption, NewerVersion
+from curve_storage.fs.protocol.model import Number, Uint32
 from curve_storage.units import CHUNK_SIZE
 
 T = TypeVar("T")
@@ -32,43 +34,57 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     name: str = ""
     cluster_id: str = ""
-    volume_id: int = 0
+    volume_id: Number = 0
     volume_path: str = ""
     owner: str = ""
     poolset: str = ""
-    size: int = 0
-    sn: int = 0
-    created_ms: int = 0
+    size: Number = 0
+    sn: Number = 0
+    created_ms: Number = 0
     labels: dict[str, str] = {}
     volume_labels: dict[str, str] = {}
-    stored_bytes: int = 0
-    uploaded_bytes: int = 0
+    stored_bytes: Number = 0
+    uploaded_bytes: Number = 0
+    filesystem: str = ""
+    used_bytes: Number = 0
+    files: Number = 0
+    max_files: Number = 0
+
+
+class Content(IntEnum):
+    """What a chunk holds."""
+
+    VOLUME = 0
+    FILE_METADATA = 1
+    FILE_DATA = 2
 
 
 class StoredChunk(msgspec.Struct, frozen=True, array_like=True):
     """One chunk of a backup.
 
     Attributes:
-        index: The chunk's position in the volume.
-        version: The chunk's ID and its version. They are equal in two snapshots only if the content is equal.
+        index: The chunk's position in the volume. For a directory, its position in the backup that uploaded it.
+        version: Equal in two snapshots only if the content is equal. For a volume, the chunk's ID and its version.
         data_bytes: The size of the chunk's written blocks.
         length: The size of its data object.
         uploader: The `uploader_of` the backup that uploaded the object.
         digest: The SHA-256 of the object.
     """
 
-    index: int
+    index: Uint32
     version: tuple[int, int]
-    data_bytes: int
-    length: int
+    data_bytes: Annotated[int, msgspec.Meta(ge=0, le=CHUNK_SIZE)]
+    length: Annotated[int, msgspec.Meta(gt=0, le=2 * CHUNK_SIZE)]
     uploader: bytes
     digest: bytes
+    content: Content = Content.VOLUME
 
 
-def make_id(random: bytes, cluster_id: str, volume_id: int, volume_created_ms: int) -> str:
+def make_id(random: bytes, cluster_id: str, volume_id: int | str, volume_created_ms: int) -> str:
     """Return a backup ID that consists of eight random bytes and the volume's series.
 
     The creation time is part of the series because a rebuilt cluster may repeat both its own ID and its volumes' IDs.
+    For a quota directory, pass its path and the creation time of its file system.
     """
     series = hashlib.sha256(f"{cluster_id}/{volume_id}/{volume_created_ms}".encode()).digest()[:8]
     return str(uuid.UUID(bytes=random + series))

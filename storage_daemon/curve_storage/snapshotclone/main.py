@@ -17,7 +17,7 @@ _RELOAD_SECONDS = 5.0
 
 
 def main() -> None:
-    run_daemon("curve-snapshotclone", "Back up, restore and copy Curve volumes.", _serve)
+    run_daemon("curve-snapshotclone", "Back up and restore Curve volumes and shared files.", _serve)
 
 
 async def _serve(path: Path, stop: asyncio.Event) -> None:

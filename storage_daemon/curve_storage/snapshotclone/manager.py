@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 import uuid
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -23,7 +24,7 @@ from curve_storage.errors import (
 )
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, snapshots_pb2
-from curve_storage.snapshotclone import format
+from curve_storage.snapshotclone import directory_steps, format
 from curve_storage.snapshotclone.catalog import Catalog, error_message
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.format import BackupHeader
@@ -52,8 +53,16 @@ class Manager:
             raise InvalidArgument(
                 f"{name[:80]!r} is not a valid backup name", todo="Use 1 to 255 printable characters except / and @"
             )
-        source, volume_created_ms = await self._describe_source(request.volume, request.sn)
-        backup_id = format.make_id(secrets.token_bytes(8), source.cluster_id, source.volume_id, volume_created_ms)
+        if (request.directory or request.snapshot) and (request.HasField("volume") or request.sn):
+            raise InvalidArgument("cannot back up both a volume and a quota directory", todo="Give only one of them")
+        if request.directory:
+            source, created_ms = await directory_steps.describe_source(
+                self.context, request.directory, request.snapshot
+            )
+        else:
+            source, created_ms = await self._describe_source(request.volume, request.sn)
+        subject = request.directory or source.volume_id
+        backup_id = format.make_id(secrets.token_bytes(8), source.cluster_id, subject, created_ms)
         series = format.series_of(backup_id)
         async with self.context.lock(f"{series}@{name}"):
             siblings = await self.catalog.list_backups(lambda other: format.series_of(other) == series)
@@ -63,10 +72,15 @@ class Manager:
                 source = replace(source, id=backup_id, name=name, labels=dict(request.labels))
                 await self._submit(
                     Task(
-                        id=backup_id, kind="backup", source=source, temporary_snapshot=not source.sn, full=request.full
+                        id=backup_id,
+                        kind="backup",
+                        source=source,
+                        temporary_snapshot=not source.sn,
+                        snapshot=request.snapshot,
+                        full=request.full,
                     )
                 )
-            elif request.sn not in (0, existing.sn):
+            elif source.sn not in (0, existing.sn):
                 raise AlreadyExists(
                     "a backup of another snapshot has this name",
                     where=f"{source.volume_path}@{name}",
@@ -108,7 +122,8 @@ class Manager:
 
     async def restore(self, reference: str, target: TargetVolume, *, user: str = "") -> Task:
         source = _finished_header(await self.catalog.find(reference))
-        return await self._create_volume(Task(id="", kind="restore", source=source, target=target, user=user))
+        task = Task(id="", kind="restore", source=source, target=target, user=user)
+        return await (self._create_directory(task) if source.filesystem else self._create_volume(task))
 
     async def copy(self, volume: mds_pb2.VolumeRef, sn: int, target: TargetVolume, *, user: str = "") -> Task:
         source, _ = await self._describe_source(volume, sn)
@@ -171,6 +186,8 @@ class Manager:
         refused = ("//", f"{STAGING_DIRECTORY}/", "/RecycleBin/")
         if not target.path.startswith("/") or f"{target.path}/".startswith(refused):
             raise InvalidArgument(f"cannot create a volume at {target.path[:80]!r}", todo="Use a path such as /team/db")
+        if target.max_files is not None:
+            raise InvalidArgument("a volume has no limit on files", where=target.path, todo="Leave it out")
         if 0 < target.size < task.source.size:
             raise OutOfRange(
                 f"a size of {format_size(target.size)} is smaller than the source",
@@ -178,19 +195,33 @@ class Manager:
                 todo=f"Ask for at least {format_size(task.source.size)}",
             )
         async with self.context.lock(target.path):
-            started = await self._find_earlier(task) or await self._submit(
+            started = await self._find_earlier(task, self._find_volume_id) or await self._submit(
                 replace(task, restored_ms=await get_restore_time(self.context))
             )
         return await self._wait_until(started.id, lambda task: bool(task.volume_id))
 
-    async def _find_earlier(self, task: Task) -> Task | None:
-        """Return the task that `task` repeats, or None if its target is free. Raise AlreadyExists otherwise."""
+    async def _create_directory(self, task: Task) -> Task:
+        """Start a task that restores a quota directory, unless it does not fit."""
+        async with self.context.lock(task.target.path):
+            if earlier := await self._find_earlier(task, partial(directory_steps.find_ino, self.context)):
+                return earlier
+            await directory_steps.check_target(self.context, task)
+            return await self._submit(replace(task, id=str(uuid.uuid4())))
+
+    async def _find_volume_id(self, path: str) -> int:
+        try:
+            return (await self.context.get_volume(mds_pb2.VolumeRef(path=path))).id
+        except NotFound:
+            return 0
+
+    async def _find_earlier(self, task: Task, find_id: Callable[[str], Awaitable[int]]) -> Task | None:
+        """Return the task that `task` repeats, or None if its target is free. Raise AlreadyExists otherwise.
+
+        `find_id` returns the `Task.volume_id` of whatever has a path, or 0.
+        """
         path = task.target.path
         earlier = [each for each in self.runner.list_tasks() if each.target.path == path and not each.error]
-        try:
-            present = (await self.context.get_volume(mds_pb2.VolumeRef(path=path))).id
-        except NotFound:
-            present = 0
+        present = await find_id(path)
         occupied = present != task.target.replaces
         for other in earlier:
             if not other.ended or (occupied and other.volume_id == present):
@@ -198,8 +229,9 @@ class Manager:
                     return other
                 occupied = True
         if occupied:
+            kind = "file or directory" if task.source.filesystem else "volume"
             raise AlreadyExists(
-                "a volume exists or is being created at this path", where=path, todo="Choose another path"
+                f"a {kind} exists or is being created at this path", where=path, todo="Choose another path"
             )
         return None
 
@@ -231,7 +263,8 @@ def _request_of(task: Task) -> tuple[object, ...]:
     """Return what must be equal for a request to count as a repetition."""
     source, target = task.source, task.target
     sn = 0 if task.temporary_snapshot else source.sn
-    return task.kind, source.id, source.volume_id, sn, target.size, target.poolset, target.owner, task.user
+    settings = target.size, target.max_files, target.poolset, target.owner
+    return task.kind, source.id, source.volume_id, sn, settings, task.user
 
 
 def _finished_header(backup: pb.Backup) -> BackupHeader:

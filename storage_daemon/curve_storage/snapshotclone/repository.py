@@ -60,7 +60,7 @@ class Repository:
         return self._headers[backup_id]
 
     async def read_chunks(self, backup_id: str) -> list[StoredChunk]:
-        """Return a backup's chunks in ascending order. Raise NotFound, Corruption or NewerVersion."""
+        """Return a backup's chunks in order. Raise NotFound, Corruption or NewerVersion."""
         _, data = await self._read_index(backup_id, _MAX_INDEX_BYTES)
         with self._naming(_INDEX + backup_id):
             return await asyncio.to_thread(format.decode_chunks, data)

@@ -143,6 +143,7 @@ class _Request:
                 "Progress": backup.percent,
             }
             for backup in sorted(await self._manager.catalog.list_backups(), key=lambda backup: backup.created_ms)
+            if not backup.filesystem
         ]
         return self._page("Snapshots", rows, UUID="UUID", File="File", Status="Status")
 
@@ -293,6 +294,8 @@ class _Request:
     async def _get_backup(self, parameter: str, path_parameter: str = "") -> pb.Backup:
         backup = await self._manager.catalog.find(self._require(parameter))
         self._check_owner(backup.owner)
+        if backup.filesystem:
+            raise _Refusal(Code.UNSUPPORTED, "this is a backup of shared files. Use `curve backup` instead")
         if self._parameters.get(path_parameter, backup.volume_path) != backup.volume_path:
             raise _Refusal(Code.NAME_MISMATCH, f"the snapshot belongs to {backup.volume_path}")
         return backup

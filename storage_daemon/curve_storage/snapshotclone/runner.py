@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -16,14 +17,19 @@ from msgspec.structs import replace
 from curve_storage.client.retry import Backoff
 from curve_storage.errors import CurveError, Internal, NotFound, NotLeader, Overloaded, Unauthenticated
 from curve_storage.proto import snapshots_pb2
-from curve_storage.snapshotclone import backup_steps, volume_steps
-from curve_storage.snapshotclone.context import TASK_LABEL, TaskRun, TermContext
+from curve_storage.snapshotclone import backup_steps, directory_steps, volume_steps
+from curve_storage.snapshotclone.context import TaskRun, TermContext
 from curve_storage.snapshotclone.tasks import CLEAN_UP, ENDED, Kind, Task, TaskError
 from curve_storage.telemetry import logs, metrics
 
 MAX_TASKS = 10_000
-STEPS: Mapping[Kind, Mapping[str, Callable[[TaskRun], Awaitable[None]]]] = {
-    "backup": {"snapshot": TaskRun.take_snapshot, "upload": backup_steps.upload, CLEAN_UP: backup_steps.clean_up},
+Steps = Mapping[str, Callable[[TaskRun], Awaitable[None]]]
+STEPS: Mapping[Kind, Steps] = {
+    "backup": {
+        "snapshot": TaskRun.take_snapshot,
+        "upload": partial(backup_steps.upload, backup_steps.add_volume_chunks),
+        CLEAN_UP: backup_steps.clean_up,
+    },
     "delete": {CLEAN_UP: backup_steps.clean_up},
     "verify": {"verify": backup_steps.verify},
     "restore": {
@@ -42,6 +48,17 @@ STEPS: Mapping[Kind, Mapping[str, Callable[[TaskRun], Awaitable[None]]]] = {
     "clone": {"clone": volume_steps.clone, "flatten": volume_steps.flatten},
 }
 """The steps of each kind of task, in order. Their names are stored in etcd."""
+DIRECTORY_STEPS: Mapping[Kind, Steps] = {
+    "backup": {
+        "snapshot": directory_steps.take_snapshot,
+        "upload": partial(backup_steps.upload, directory_steps.add_chunks),
+        CLEAN_UP: directory_steps.clean_up,
+    },
+    "delete": {CLEAN_UP: directory_steps.clean_up},
+    "verify": {"verify": backup_steps.verify, "check metadata": directory_steps.check_metadata},
+    "restore": {"fill": directory_steps.fill},
+}
+"""The same for the tasks that concern a quota directory."""
 
 _unfinished = metrics.gauge(
     "curve_snapshotclone_tasks", "Unfinished tasks that are running, or waiting after an error", ("kind", "state")
@@ -52,8 +69,12 @@ _finished = metrics.counter(
 log = logs.get("snapshotclone")
 
 
+def _steps_of(task: Task) -> Steps:
+    return (DIRECTORY_STEPS if task.source.filesystem else STEPS)[task.kind]
+
+
 def step_after_failure(task: Task) -> str:
-    return CLEAN_UP if CLEAN_UP in STEPS[task.kind] else ENDED
+    return CLEAN_UP if CLEAN_UP in _steps_of(task) else ENDED
 
 
 class TaskRunner:
@@ -98,7 +119,7 @@ class TaskRunner:
         if len(self._table.tasks) >= MAX_TASKS:
             raise Overloaded(f"the snapshotclone service has {MAX_TASKS} tasks", todo="Retry when some have expired")
         created_ms = int(self._context.clock.wall() * 1000)
-        await self._table.put(replace(task, step=next(iter(STEPS[task.kind])), created_ms=created_ms))
+        await self._table.put(replace(task, step=next(iter(_steps_of(task))), created_ms=created_ms))
         self._spawn(task.id)
         return self.get(task.id)
 
@@ -148,7 +169,7 @@ class TaskRunner:
 
     async def _run_step(self, run: TaskRun) -> None:
         """Run the current step and record the next one. Raise CurveError if the step must be retried."""
-        steps, step = STEPS[run.task.kind], run.task.step
+        steps, step = _steps_of(run.task), run.task.step
         try:
             await steps[step](run)
         except Exception as raised:
@@ -174,17 +195,16 @@ class TaskRunner:
                 except CurveError as error:
                     log.warning("cannot clean up after an expired task; will retry", task=task.id, error=str(error))
         for snapshot in (await self._context.mds.snapshots.List(snapshots_pb2.ListRequest())).snapshots:
-            # Task records are not part of a metadata backup, so a restore can leave such a snapshot without its task.
-            if TASK_LABEL in snapshot.labels and snapshot.labels[TASK_LABEL] not in self._table.tasks:
-                await self._table.confirm_leadership()
+            if await self._context.is_orphaned(snapshot.labels):
                 await self._context.delete_snapshot(snapshot.volume_id, snapshot.name)
+        await directory_steps.delete_orphaned_snapshots(self._context)
 
     async def forget(self, task: Task) -> None:
         """Remove an ended task, after cleaning up once more whatever late requests of a deposed instance created."""
         run = TaskRun(self._context, task)
         # An administrator may have recovered a deleted backup from a copy of the store.
         is_recovered = task.kind == "delete" and await backup_steps.is_complete(run)
-        if not is_recovered and (clean_up := STEPS[task.kind].get(CLEAN_UP)):
+        if not is_recovered and (clean_up := _steps_of(task).get(CLEAN_UP)):
             await clean_up(run)
         async with self._context.lock(task.id):
             if self._table.tasks.get(task.id) == task:

@@ -37,7 +37,10 @@ class TaskError(msgspec.Struct, frozen=True):
 
 
 class TargetVolume(msgspec.Struct, frozen=True, kw_only=True):
-    """The volume that a task creates. `replaces` is the ID of the volume that it displaces into the recycle bin."""
+    """The volume or quota directory that a task creates.
+
+    `replaces` is the ID of the volume that it displaces into the recycle bin.
+    """
 
     path: str = ""
     size: int = 0
@@ -47,6 +50,7 @@ class TargetVolume(msgspec.Struct, frozen=True, kw_only=True):
     iops: int = 0
     bytes_per_second: int = 0
     replaces: int = 0
+    max_files: int | None = None
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,7 +61,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         step: The step to run next.
         cursor: All chunks before this index have been transferred.
         temporary_snapshot: Whether the task takes a snapshot of its own.
-        volume_id: The ID of the target volume, once it exists.
+        snapshot: The name of the existing file system snapshot that the task backs up.
+        volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
         restored_ms: When the cluster's metadata had last been restored as the task began.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.
     """
@@ -72,6 +77,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     done_bytes: int = 0
     total_bytes: int = 0
     temporary_snapshot: bool = False
+    snapshot: str = ""
     full: bool = False
     lazy: bool = False
     flatten: bool = False

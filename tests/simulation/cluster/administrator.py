@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing, suppress
+from contextlib import AbstractContextManager, aclosing, suppress
 from typing import Any
 
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
@@ -43,15 +43,18 @@ class Administrator(ClientMachine):
 
     async def work(self, cluster: Cluster) -> None:
         self.connection, self.mds = cluster, cluster.mds
-        pool = mds_pb2.CreatePoolRequest(name="pool", copysets=2)
-        await retry_until_ready(lambda: self.mds.topology.CreatePool(pool, timeout=10))
-        await retry_until_ready(lambda: self.mds.admin.RaiseFeatureLevel(mds_pb2.Empty()))
+        await self.prepare()
         try:
             await self._scenario(self)
         except Exception as error:
             self.outcome.append(error)
         else:
             self.outcome.append(None)
+
+    async def prepare(self) -> None:
+        pool = mds_pb2.CreatePoolRequest(name="pool", copysets=2)
+        await retry_until_ready(lambda: self.mds.topology.CreatePool(pool, timeout=10))
+        await retry_until_ready(lambda: self.mds.admin.RaiseFeatureLevel(mds_pb2.Empty()))
 
     async def call(self, method: Any, request: Any) -> Any:
         for _ in range(5):
@@ -226,8 +229,13 @@ def run_scenario(scenario: Callable[[Administrator], Awaitable[None]]) -> None:
     world = World(5)
     world.is_new_cluster, world.storm = True, False
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
-    administrator = Administrator(world, scenario)
-    with simulated(world):
+    run_to_end(Administrator(world, scenario), simulated(world))
+
+
+def run_to_end(administrator: Administrator, patches: AbstractContextManager[None], *others: Process) -> None:
+    """Start the administrator's cluster, and raise the scenario's exception. The scenario may start `others`."""
+    world = administrator.world
+    with patches:
         try:
             for process in [*world.processes(), administrator.process]:
                 process.start()
@@ -235,6 +243,6 @@ def run_scenario(scenario: Callable[[Administrator], Awaitable[None]]) -> None:
                 assert world.scheduler.time < 5000, "the scenario does not end"
                 world.step()
         finally:
-            world.dispose([administrator.process])
+            world.dispose([administrator.process, *others])
     if (error := administrator.outcome[0]) is not None:
         raise error

@@ -29,16 +29,19 @@ class BackupService:
         self.store = store
 
     @classmethod
-    async def start(cls, admin: Administrator) -> BackupService:
+    async def start(cls, admin: Administrator, store: Store | None = None, ttl: float = 60) -> BackupService:
+        """Win the election with a lease of `ttl` seconds, and resume the tasks of any earlier instance."""
         config = SnapshotCloneConfig(
             name="one", advertise="one:5556", mds=list(MDS), etcd=EtcdConfig(endpoints=[ETCD]), parallel_chunks=1
         )
-        etcd, store = EtcdClient(config.etcd), Store(admin.world)
-        election = EtcdElection(etcd, SNAPSHOTCLONE_ELECTION, config.name, config.advertise, 60, admin.process)
+        etcd, store = EtcdClient(config.etcd), store or Store(admin.world)
+        election = EtcdElection(etcd, SNAPSHOTCLONE_ELECTION, config.name, config.advertise, ttl, admin.process)
         await election.campaign()
         table = TaskTable(etcd, FencedStore(etcd, election))
         context = TermContext(config, admin.connection, table, Repository(store, 60), election.term)
-        return cls(admin, Manager(context), store)
+        service = cls(admin, Manager(context), store)
+        await service.runner.resume()
+        return service
 
     async def finish(self, task_id: str, *, check: bool = True) -> Task:
         await self._admin.until("the task ends", lambda: self.runner.get(task_id).ended)

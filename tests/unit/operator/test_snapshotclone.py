@@ -63,3 +63,12 @@ def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tm
     condition = next(each for each in status.conditions if each.type == "SnapShotCloneReady")
     assert (status.phase, status.health, condition.status) == ("Ready", "Degraded", "False")
     assert "Secret keys" in condition.message
+
+
+def test_cluster_without_volumes_runs_the_service_under_the_given_account(make_world: Any, tmp_path: Path) -> None:
+    world = make_world({"snapShotClone": {"enable": True, "s3Config": {"bucketName": "file-data"}}})
+    world.resource["kind"] = "Curvefs"
+    assert world.settings.snapshotclone is None
+    config, _ = start(world, tmp_path, snapShotClone={"s3": S3, "serviceAccountName": "backups"})
+    assert config.store.location == "s3://b/p"
+    assert world.objects["StatefulSet", NAME]["spec"]["template"]["spec"]["serviceAccountName"] == "backups"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.snapshotclone import format
@@ -44,3 +45,9 @@ def test_restore_skips_only_runs_of_zeros() -> None:
     unit = 64 * KiB
     data = bytes(2 * unit - 1) + b"ab" + bytes(2 * unit) + b"c"
     assert list(nonzero_ranges(data)) == [(unit, 3 * unit), (4 * unit, len(data))]
+
+
+def test_forged_index_with_impossible_numbers_counts_as_damaged() -> None:
+    for header, chunk in ((replace(HEADER, files=-1), CHUNKS[0]), (HEADER, replace(CHUNKS[0], length=1 << 40))):
+        with pytest.raises(Corruption):
+            format.decode_chunks(format.encode_index(header, [chunk]))

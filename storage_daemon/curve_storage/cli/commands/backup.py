@@ -1,4 +1,4 @@
-"""The `curve backup` commands, which back up block volumes through the snapshotclone service."""
+"""The `curve backup` commands, which back up volumes and shared files through the snapshotclone service."""
 
 from __future__ import annotations
 
@@ -13,21 +13,30 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
+from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.commands.filesystem_tools import EXIT_DAMAGED
 from curve_storage.cli.commands.volume import parse_labels, short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, show_rows, size, styled_state
 from curve_storage.cli.progress import progress_bar
 from curve_storage.client.backups import BackupClient, to_exception
+from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.errors import AlreadyExists, Cancelled, Corruption
+from curve_storage.errors import AlreadyExists, Cancelled, Corruption, InvalidArgument, Unavailable
+from curve_storage.fs.admin.lifecycle import admin_access
+from curve_storage.fs.protocol.model import MAX_INT64
+from curve_storage.fs.snapshots import catalog
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
 from curve_storage.units import parse_size
 
-app = typer.Typer(help="Back up volumes to an object store, and restore them in any cluster.", no_args_is_help=True)
+app = typer.Typer(
+    help="Back up volumes and shared files to an object store, and restore them in any cluster.", no_args_is_help=True
+)
 
-BackupArgument = Annotated[str, typer.Argument(metavar="BACKUP", help="The backup's ID, or /VOLUME@NAME.")]
+BackupArgument = Annotated[
+    str, typer.Argument(metavar="BACKUP", help="The backup's ID, /VOLUME@NAME or FILESYSTEM/DIRECTORY@NAME.")
+]
 LabelOption = Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")]
 WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the task has ended.")]
 
@@ -36,7 +45,7 @@ BACKUP_COLUMNS = (
     Column("BACKUP", lambda r: Text(f"{r['volume_path']}@{r['name']}" if r["name"] else "-")),
     Column("STATE", lambda r: f"{r['percent']} %" if r["state"] == "running" else styled_state(r["state"])),
     Column("CREATED", lambda r: short_time(r["created"])),
-    Column("SIZE", lambda r: size(r["size"]), right=True),
+    Column("SIZE", lambda r: size(r["size"] or r["used_bytes"]), right=True),
     Column("UPLOADED", lambda r: size(r["uploaded_bytes"]), right=True),
     Column("ID", lambda r: r["id"]),
 )
@@ -90,7 +99,14 @@ def _show_list(rows: list[dict[str, Any]], columns: tuple[Column, ...], output: 
 
 @app.command()
 def create(
-    source: Annotated[str, typer.Argument(metavar="SOURCE", help="A volume, or a snapshot as /VOLUME@SNAPSHOT.")],
+    source: Annotated[
+        str,
+        typer.Argument(
+            metavar="SOURCE",
+            help="/VOLUME or FILESYSTEM/DIRECTORY, optionally followed by @SNAPSHOT. FILESYSTEM@SNAPSHOT makes one "
+            "backup for each quota directory in that snapshot, and one for all other files.",
+        ),
+    ],
     name: Annotated[str, typer.Option(help="The backup's name. Default: the snapshot's name, or the time.")] = "",
     label: LabelOption = None,
     full: Annotated[bool, typer.Option("--full", help="Upload all data, sharing none with earlier backups.")] = False,
@@ -98,41 +114,82 @@ def create(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Back up a volume or a snapshot. Only the chunks that changed since its last backup are uploaded."""
+    """Back up a volume, a quota directory or a snapshot. Only what changed since its last backup is uploaded."""
 
-    async def work() -> None:
-        default_name, sn = f"{datetime.now(UTC):%Y%m%d-%H%M%S}", 0
-        if "@" in source:
-            async with connect_mds(config) as mds:
-                snapshot = await mds.snapshots.Get(snapshot_ref(source))
-            volume, default_name, sn = mds_pb2.VolumeRef(id=snapshot.volume_id), snapshot.name, snapshot.sn
-        else:
-            volume = volume_ref(source)
-        request = pb.CreateBackupRequest(
-            volume=volume, name=name or default_name, sn=sn, labels=parse_labels(label or []), full=full
-        )
+    async def work(cluster: Cluster) -> list[pb.Backup]:
+        default_name = source.rpartition("@")[2] if "@" in source else f"{datetime.now(UTC):%Y%m%d-%H%M%S}"
+        settings = pb.CreateBackupRequest(name=name or default_name, labels=parse_labels(label or []), full=full)
+        requests, made = await _resolve_source(cluster, source), []
         async with _connect(config) as client:
-            finished = {each.id for each in await client.list_backups(name=request.name) if each.state == pb.STATE_DONE}
-            backup = await client.rpc.Create(request)
-            if backup.id in finished and not sn:
-                raise AlreadyExists(
-                    "a backup with this name exists, so no new one was made",
-                    where=f"{backup.volume_path}@{backup.name}",
-                    todo="Choose another --name, or delete that backup",
-                )
-            if wait and backup.state == pb.STATE_RUNNING:
-                if (await _follow(client, backup.id, f"Backing up {source}")).kind == "delete":
-                    raise Cancelled("the backup was deleted before it finished", where=backup.id)
-                backup = await client.rpc.Get(pb.BackupRef(backup=backup.id))
+            listed = await client.list_backups(name=settings.name)
+            finished = {each.id for each in listed if each.state == pb.STATE_DONE}
+            for request in requests:
+                request.MergeFrom(settings)
+                backup = await _start_backup(client, request)
+                if backup.id in finished and "@" not in source:
+                    raise AlreadyExists(
+                        "a backup with this name exists, so no new one was made",
+                        where=f"{backup.volume_path}@{backup.name}",
+                        todo="Choose another --name, or delete that backup",
+                    )
+                made.append(await _finish_backup(client, backup) if wait else backup)
+        return made
+
+    backups = run_on_cluster(config, work)
+    if _is_filesystem_snapshot(source):
+        _show_list(list(map(message_to_dict, backups)), BACKUP_COLUMNS, output, "")
+    else:
+        (backup,) = backups
         sizes = f"uploaded {size(backup.uploaded_bytes)} of {size(backup.stored_bytes)}"
         _show_result(backup, output, f"Created backup {backup.volume_path}@{backup.name} ({sizes}).")
 
-    run(work())
+
+def _is_filesystem_snapshot(source: str) -> bool:
+    path = source.rpartition("@")[0]
+    return bool(path) and "/" not in path and not path.isdecimal()
+
+
+async def _resolve_source(cluster: Cluster, source: str) -> list[pb.CreateBackupRequest]:
+    """Return a request, with only its source set, for each backup that the argument of `create` asks for."""
+    path, snapshot_name = source.rsplit("@", 1) if "@" in source else (source, "")
+    if source.endswith("@"):
+        raise InvalidArgument(f"{source!r} does not name a snapshot", todo="Add the snapshot's name after the @")
+    if _is_filesystem_snapshot(source):
+        async with admin_access(cluster, path) as (_, metadata):
+            if (found := await catalog.find(metadata, snapshot_name)) is None:
+                raise catalog.not_found_error(path, snapshot_name)
+        directories = (f"{path}/{tree.name.decode(errors='replace')}" for tree in found.trees)
+        return [pb.CreateBackupRequest(directory=each, snapshot=snapshot_name) for each in directories]
+    if "/" in path and not path.startswith("/"):
+        return [pb.CreateBackupRequest(directory=path, snapshot=snapshot_name)]
+    if not snapshot_name:
+        return [pb.CreateBackupRequest(volume=volume_ref(source))]
+    snapshot = await cluster.mds.snapshots.Get(snapshot_ref(source))
+    return [pb.CreateBackupRequest(volume=mds_pb2.VolumeRef(id=snapshot.volume_id), sn=snapshot.sn)]
+
+
+async def _start_backup(client: BackupClient, request: pb.CreateBackupRequest) -> pb.Backup:
+    try:
+        backup: pb.Backup = await client.rpc.Create(request)
+    except Unavailable as error:
+        # The snapshot of a directory with many files can take longer than the service lets a call wait.
+        if not (request.directory and error.where.startswith("task ")):
+            raise
+        backup = await client.rpc.Get(pb.BackupRef(backup=error.where.removeprefix("task ")))
+    return backup
+
+
+async def _finish_backup(client: BackupClient, backup: pb.Backup) -> pb.Backup:
+    if backup.state != pb.STATE_DONE:
+        if (await _follow(client, backup.id, f"Backing up {backup.volume_path}")).kind == "delete":
+            raise Cancelled("the backup was deleted before it finished", where=backup.id)
+        backup = await client.rpc.Get(pb.BackupRef(backup=backup.id))
+    return backup
 
 
 @app.command("list")
 def list_backups(
-    volume: Annotated[str, typer.Argument(help="List only the backups of the volume that had this path.")] = "",
+    volume: Annotated[str, typer.Argument(help="List only the backups of this /VOLUME or FILESYSTEM/DIRECTORY.")] = "",
     label: LabelOption = None,
     latest: Annotated[bool, typer.Option("--latest", help="List only each volume's newest finished backup.")] = False,
     config: ConfigOption = None,
@@ -175,16 +232,21 @@ def verify(backup: BackupArgument, config: ConfigOption = None, output: OutputOp
 @app.command()
 def restore(
     backup: BackupArgument,
-    path: Annotated[str, typer.Argument(help="Path of the new volume. Missing directories are created.")],
-    new_size: Annotated[str, typer.Option("--size", help="A larger size than the backup's, such as 20Gi.")] = "",
+    path: Annotated[str, typer.Argument(help="Path of the new volume, or FILESYSTEM/DIRECTORY for shared files.")],
+    new_size: Annotated[str, typer.Option("--size", help="The new size or quota, such as 20Gi.")] = "",
+    files: Annotated[
+        int | None, typer.Option(min=0, max=MAX_INT64, help="The new directory's limit on files; 0 for none.")
+    ] = None,
     poolset: Annotated[str, typer.Option(help="Poolset that provides the space. Default: the default poolset.")] = "",
     label: LabelOption = None,
     wait: WaitOption = True,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Restore a backup as a new volume, which appears only when all its data has been checked and written."""
-    target = pb.Target(path=path, size=parse_size(new_size or 0), poolset=poolset, labels=parse_labels(label or []))
+    """Restore a backup as a new volume or quota directory, which appears only when it is complete and verified."""
+    target = pb.Target(
+        path=path, size=parse_size(new_size or 0), max_files=files, poolset=poolset, labels=parse_labels(label or [])
+    )
 
     async def work() -> None:
         async with _connect(config) as client:

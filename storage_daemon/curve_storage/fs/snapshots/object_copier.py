@@ -30,7 +30,7 @@ def reader_of(session: MaintenanceSession) -> ObjectReader:
             return await objects.read(item.ino, item.file_slice, start, min(start + OBJECT_SIZE, item.file_slice.end))
         except NotFound as error:
             raise Corruption(
-                "cannot restore the snapshot: one of its objects is missing from the object store",
+                "cannot read the snapshot: one of its objects is missing from the object store",
                 where=error.where,
                 todo=f"Run `curve fs fsck {session.filesystem.name}`",
             ) from error

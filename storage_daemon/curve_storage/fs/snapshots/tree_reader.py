@@ -22,7 +22,7 @@ from curve_storage.units import KiB
 
 ITEMS_PER_PAGE: Final = 256
 """The most items in a page. Storing or restoring a page is one command, which blocks all others."""
-_BYTES_PER_PAGE: Final = 128 * KiB
+BYTES_PER_PAGE: Final = 128 * KiB
 
 
 class View:
@@ -88,7 +88,7 @@ class TreeReader:
         size = 0
         async for names in self._list_names():
             async for item in self._read_inodes(names):
-                if len(page) >= ITEMS_PER_PAGE or size >= _BYTES_PER_PAGE:
+                if len(page) >= ITEMS_PER_PAGE or size >= BYTES_PER_PAGE:
                     yield page
                     page, size = [], 0
                 page.append(item)

@@ -10,6 +10,7 @@ spec:
     count: 3
     bytesPerSecond: 36Mi
     restUsersSecret: rest-users
+    serviceAccountName: backups-account
     resources: {requests: {cpu: 37m}}
     placement:
       nodeSelector: {for: backups}

@@ -1,0 +1,13 @@
+# A cluster without block volumes that can back up its shared files to S3. See docs/how-to/back-up-shared-files.md.
+apiVersion: operator.curve.io/v1
+kind: Curvefs
+metadata:
+  name: curve
+  namespace: curve-system
+spec:
+  snapShotClone:
+    # This ServiceAccount has a workload identity for the bucket below and for the buckets of the file systems.
+    serviceAccountName: backups
+    s3:
+      bucket: backups
+      region: eu-west-1

@@ -1,0 +1,129 @@
+"""Run the guide to backups of shared files on real mounts and a real S3 server, and restore in a new cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import os
+import stat
+import struct
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.processes import kill
+from curve_storage.snapshotclone.repository import PREFIX
+from curve_storage.units import KiB, MiB
+from tests.integration.fs.cluster import KEYS, LOG_SIZE, until
+from tests.support.s3_server import s3_server
+from tests.unit.docs.documents import ROOT, blocks, commands
+
+GUIDE = "docs/how-to/back-up-shared-files.md"
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(600),
+    pytest.mark.shard(4, GUIDE),
+    pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
+]
+OPTIONS = PlaygroundOptions(chunkservers=1, sparse=True, files=True, log_size=LOG_SIZE)
+_ACL_ENTRIES = ((0x01, 7, -1), (0x02, 5, 1234), (0x04, 5, -1), (0x10, 5, -1), (0x20, 0, -1))
+ACL = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in _ACL_ENTRIES)
+
+
+def populate(top: Path) -> None:
+    (nested := top / "a/b").mkdir(parents=True)
+    os.setxattr(nested, "system.posix_acl_default", ACL)
+    for number in range(200):
+        (nested / str(number)).write_bytes(os.urandom(number * 200))
+    (large := top / "large").write_bytes(os.urandom(41 * MiB))
+    with (top / "sparse").open("wb", buffering=0) as sparse:
+        for offset in (0, 50 * KiB, 64 * MiB - 9):
+            os.pwrite(sparse.fileno(), os.urandom(100 * KiB), offset)
+            os.fsync(sparse.fileno())
+        sparse.truncate(64 * MiB + 5)
+        sparse.truncate(65 * MiB)
+    os.link(large, nested / "link")
+    os.symlink("../nowhere", top / os.fsdecode(b"not-utf-8-\xff"))
+    os.mkfifo(top / "fifo")
+    for path in (top, large):
+        os.chown(path, 1234, 5678)
+        os.chmod(path, 0o6751)
+        os.setxattr(path, "user.note", b"\0binary")
+        os.utime(path, ns=(123_456_789, 987_654_321))
+
+
+def describe(top: Path) -> dict[Path, tuple[Any, ...]]:
+    found, first_names = {}, {}
+    for path in sorted([top, *top.rglob("*")]):
+        name, info = path.relative_to(top), path.lstat()
+        if stat.S_ISLNK(info.st_mode):
+            content: Any = os.readlink(path)
+        else:
+            digest = stat.S_ISREG(info.st_mode) and hashlib.sha256(path.read_bytes()).hexdigest()
+            content = digest, {each: os.getxattr(path, each) for each in os.listxattr(path)}
+        attributes = info.st_mode, info.st_uid, info.st_gid, info.st_nlink, info.st_atime_ns, info.st_mtime_ns
+        found[name] = *attributes, first_names.setdefault(info.st_ino, name), content
+    return found
+
+
+def test_killed_upload_resumes_and_a_new_cluster_restores_the_files_from_the_bucket(
+    playground: Playground, curve: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps = [each.words[1:] for block in blocks(ROOT / GUIDE) if block.language == "sh" for each in commands(block)]
+    create, verify, snapshot, create_all, find, restore, usage, delete = steps
+    options, bucket = replace(OPTIONS, backup_store="s3://bucket/site"), tmp_path / "bucket/site" / PREFIX
+    (mount := tmp_path / "mnt").mkdir()
+
+    def start() -> None:
+        asyncio.run(playground.up(options, timeout=180))
+        curve("fs", "create", "shared")
+        curve("fs", "mount", "shared", str(mount))
+
+    with s3_server(tmp_path) as endpoint:
+        for name, value in {**KEYS, "AWS_ENDPOINT_URL": endpoint}.items():
+            monkeypatch.setenv(name, value)
+        start()
+        curve("fs", "quota", "shared", "--tree", "reports", "--size", "1Gi", "--files", "1000")
+        populate(mount / "reports")
+        (mount / "loose").write_text("outside")
+        monday, service = describe(mount / "reports"), playground.identity("snapshotclone")
+
+        with ThreadPoolExecutor() as background:
+            creating = background.submit(curve, *create)
+            until(lambda: any(bucket.glob("data-*/*")) or (creating.done() and creating.result()))
+            kill([service])
+            assert not any(bucket.glob("index/*"))
+            (mount / "reports/large").rename(mount / "reports/a/moved")
+            (mount / "reports/a/b/150").write_text("changed")
+            asyncio.run(playground.up(options, timeout=180))
+            print(creating.result().stdout, curve(*verify).stdout)
+        tuesday = describe(mount / "reports")
+        curve(*snapshot)
+        _, second = json.loads(curve(*create_all, "-o", "json").stdout)
+        assert second["uploaded_bytes"] < 5 * MiB and second["stored_bytes"] > 41 * MiB
+
+        assert not asyncio.run(playground.down(delete=True))
+        start()
+        assert not os.listdir(mount)
+        print(curve(*find).stdout, curve(*restore).stdout, curve(*usage).stdout)
+        assert describe(mount / "restored") == monday
+        assert (mount / "restored/sparse").stat().st_blocks * 512 < MiB
+        assert os.statvfs(mount / "restored").f_files == 1000
+
+        curve(*delete)
+        curve("backup", "restore", second["id"], "shared/second", "--files", "2000")
+        assert describe(mount / "second") == tuesday and os.statvfs(mount / "second").f_files == 2000
+        curve("backup", "restore", "shared/@tuesday", "shared/rest")
+        assert [(each.name, each.read_text()) for each in (mount / "rest").iterdir()] == [("loose", "outside")]
+        curve("backup", "delete", "shared/@tuesday")
+
+        os.unlink(victim := min(bucket.glob("data-*/*")))
+        damaged = curve("backup", "verify", second["id"], check=False)
+        assert damaged.returncode == 8 and victim.name in damaged.stdout
+        curve("backup", "delete", second["id"])
+        assert not any(bucket.glob("*/*"))
