@@ -5,6 +5,7 @@ metadata:
   name: curve
   namespace: curve-system
 spec:
+  nodes: [node-1, node-2, node-3]
   snapShotClone:
     # This ServiceAccount has a workload identity for the bucket below and for the buckets of the file systems.
     serviceAccountName: backups

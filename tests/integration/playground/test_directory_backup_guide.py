@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import json
 import os
+import shutil
 import stat
 import struct
 from concurrent.futures import ThreadPoolExecutor
@@ -79,18 +80,20 @@ def test_killed_upload_resumes_and_a_new_cluster_restores_the_files_from_the_buc
     options, bucket = replace(OPTIONS, backup_store="s3://bucket/site"), tmp_path / "bucket/site" / PREFIX
     (mount := tmp_path / "mnt").mkdir()
 
-    def start() -> None:
+    def start(store: str) -> None:
         asyncio.run(playground.up(options, timeout=180))
         curve("fs", "create", "shared")
+        curve("fs", "partitions", "shared", "--add", "1")
+        curve("fs", "store", "add", "shared", store, "--endpoint", endpoint)
         curve("fs", "mount", "shared", str(mount))
 
     with s3_server(tmp_path) as endpoint:
         for name, value in {**KEYS, "AWS_ENDPOINT_URL": endpoint}.items():
             monkeypatch.setenv(name, value)
-        start()
+        start("s3://bucket/old-files")
+        (mount / "loose").write_text("outside")
         curve("fs", "quota", "shared", "--tree", "reports", "--size", "1Gi", "--files", "1000")
         populate(mount / "reports")
-        (mount / "loose").write_text("outside")
         monday, service = describe(mount / "reports"), playground.identity("snapshotclone")
 
         with ThreadPoolExecutor() as background:
@@ -108,7 +111,8 @@ def test_killed_upload_resumes_and_a_new_cluster_restores_the_files_from_the_buc
         assert second["uploaded_bytes"] < 5 * MiB and second["stored_bytes"] > 41 * MiB
 
         assert not asyncio.run(playground.down(delete=True))
-        start()
+        shutil.rmtree(tmp_path / "bucket/old-files")
+        start("s3://bucket/new-files")
         assert not os.listdir(mount)
         print(curve(*find).stdout, curve(*restore).stdout, curve(*usage).stdout)
         assert describe(mount / "restored") == monday
