@@ -84,11 +84,11 @@ sidecars:
   timeout: 60s
   logLevel: 2
 
-# VolumeSnapshots and VolumeGroupSnapshots of block volumes. Cloning a PVC works without them.
+# VolumeSnapshots of all PVCs, and VolumeGroupSnapshots of block PVCs. Cloning a PVC works without them.
 snapshots:
   enabled: true
-  # Create the VolumeSnapshotClasses <prefix>-snapshot and <prefix>-backup, and the VolumeGroupSnapshotClass
-  # <prefix>-group.
+  # Create the VolumeSnapshotClasses <prefix>-snapshot, <prefix>-backup, <prefix>-fs-snapshot and <prefix>-fs-backup,
+  # and the VolumeGroupSnapshotClass <prefix>-group.
   classes:
     enabled: true
     prefix: ""  # Defaults to "curve", or to driverName if you have changed that.
@@ -180,8 +180,8 @@ serviceAccount:
 rbac:
   create: true
 
-# Make `helm uninstall` fail, before it deletes anything, while a PVC is bound to a volume of these drivers, or the
-# block driver has a VolumeSnapshotContent. This needs Kubernetes 1.30 or later.
+# Make `helm uninstall` fail, before it deletes anything, while a PVC is bound to a volume of these drivers, or one of
+# them has a VolumeSnapshotContent. This needs Kubernetes 1.30 or later.
 deletionProtection:
   enabled: true
 

@@ -5,8 +5,8 @@ services call the MDS. The node services leave attaching and mounting to the nod
 their own, so a plugin can be restarted at any time without affecting I/O.
 
 Both drivers use `spec` (rules of the CSI specification), `server` (gRPC plumbing), `host` (mounts, commands and the
-volume host) and `kube` (the Kubernetes API). `recovery` runs in the controller, and moves pods off failed nodes and
-dead mounts.
+volume host), `kube` (the Kubernetes API) and `snapshots`. `recovery` runs in the controller, and moves pods off failed
+nodes and dead mounts.
 """
 
 import curve_storage as curve_storage  # first of all: it sets what gRPC reads at its import

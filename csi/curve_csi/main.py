@@ -11,7 +11,6 @@ import uvloop
 from grpc import aio
 
 from curve_csi.block import driver as block
-from curve_csi.block.snapshots import restore_claims
 from curve_csi.fs import driver as fs
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube import client, credentials
@@ -23,6 +22,7 @@ from curve_csi.recovery import controller as rounds
 from curve_csi.server.identity import IdentityService
 from curve_csi.server.interceptor import CsiInterceptor
 from curve_csi.server.registration import Registration, log_until_registered
+from curve_csi.snapshots import restore_claims
 from curve_csi.spec import topology
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig

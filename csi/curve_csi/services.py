@@ -22,7 +22,7 @@ BackgroundTask = Callable[[], Coroutine[Any, Any, None]]
 class Services:
     """The factories for a driver's controller and node services, each of which also returns background tasks.
 
-    `topology` says whether the driver's nodes report topology segments. If the driver has snapshots,
+    `topology` says whether the driver's nodes report topology segments. If the driver has group snapshots,
     `add_snapshot_services` adds its group controller and snapshot metadata services to a server.
     """
 

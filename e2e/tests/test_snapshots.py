@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.smoke.install import CLUSTER, NAMESPACE, STORAGE_CLASS, XFS_CLASS, Installation
+from e2e.smoke.install import CLUSTER, FILES_CLASS, NAMESPACE, STORAGE_CLASS, XFS_CLASS, Installation
 from e2e.smoke.workload import Workload, claim, pod, volume_snapshot
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.host.state import image_cache_lock
@@ -21,7 +21,9 @@ from e2e.tests import postgresql
 from tests.support.guides import Guides
 
 ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "2"))
-SOURCES = "csi/curve_csi/block/snapshots"
+COMMON_SOURCES = "csi/curve_csi/snapshots"
+SOURCES = ("csi/curve_csi/block/snapshots", COMMON_SOURCES)
+BACKUP_PATH = uuid.uuid4().hex
 CLASSES = {"data": XFS_CLASS, "wal": STORAGE_CLASS}
 READY = ("--for=jsonpath={.status.readyToUse}=true", "--timeout=110s")
 pytestmark = [pytest.mark.box, pytest.mark.timeout(1500 + 120 * ROUNDS)]
@@ -55,24 +57,25 @@ def delete_snapshots(workload: Workload) -> None:
     workload.delete("volumesnapshots", "--all")
 
 
-@pytest.mark.shard(2, SOURCES)
+def overwrite(workload: Workload) -> str:
+    """Write without a sync, as the storage tests of Kubernetes do, and return the file's checksum."""
+    script = "dd if=/dev/urandom of=/data/file bs=1M count=4 conv=notrunc status=none; sha256sum /data/file"
+    return workload.run("writer", "sh", "-ec", script)
+
+
+@pytest.mark.shard(2, *SOURCES)
 def test_snapshot_and_clone_keep_their_content_after_the_source_claim_is_deleted(
     box: KubeCluster, workload: Workload, guides: Guides
 ) -> None:
     box.apply(claim("data"), pod("writer", "data", "exec sleep infinity"))
     box.wait("writer ready", lambda: workload.ready("writer"), 180, every=1)
 
-    def overwrite() -> str:
-        """Write without a sync, as the storage tests of Kubernetes do, and return the file's checksum."""
-        script = "dd if=/dev/urandom of=/data/file bs=1M count=4 conv=notrunc status=none; sha256sum /data/file"
-        return workload.run("writer", "sh", "-ec", script)
-
-    in_snapshot = overwrite()
+    in_snapshot = overwrite(workload)
     guides.follow("restore-a-claim")
-    in_clone = overwrite()
+    in_clone = overwrite(workload)
     guides.follow("clone-for-tests")
     box.wait("copies bound", lambda: workload.bound("data-test") and workload.bound("data-restored"), every=1)
-    overwrite()
+    overwrite(workload)
 
     source = box.get("pvc", "data")["spec"]["volumeName"]
     workload.delete("pod/writer", "pvc/data", "pvc/data-restored")
@@ -87,7 +90,7 @@ def test_snapshot_and_clone_keep_their_content_after_the_source_claim_is_deleted
     assert workload.finish("cloned") == in_clone
 
 
-@pytest.mark.shard(4, SOURCES)
+@pytest.mark.shard(4, *SOURCES)
 @pytest.mark.usefixtures("database_image")
 @pytest.mark.parametrize("roles", [("data",), ("data", "wal")], ids=["single", "group"])
 def test_restored_postgresql_has_every_commit_acknowledged_before_the_snapshot(
@@ -130,6 +133,46 @@ def test_restored_postgresql_has_every_commit_acknowledged_before_the_snapshot(
     await_commits_after(count_acknowledged())
 
 
+def configure_backups(box: KubeCluster, installation: Installation) -> None:
+    ensure_bucket(box, Progress(), "backups")
+    secret = {"name": "volume-backups", "namespace": NAMESPACE}
+    box.apply({"apiVersion": "v1", "kind": "Secret", "metadata": secret, "stringData": S3_KEYS})
+    s3 = {"bucket": "backups", "path": BACKUP_PATH, "endpoint": S3_ENDPOINT, "secretRef": {"name": secret["name"]}}
+    installation.values["curve-cluster"]["spec"]["snapShotClone"] = {"s3": s3, "count": 1}
+    installation.release("curve-cluster")
+
+
+def await_backup_service(box: KubeCluster) -> None:
+    condition = ("--for=condition=SnapShotCloneReady", "--timeout=5m")
+    box.kubectl("wait", "-n", NAMESPACE, f"curvecluster/{CLUSTER}", *condition, timeout=330)
+
+
+@pytest.mark.shard(4, "csi/curve_csi/fs/snapshots", COMMON_SOURCES)
+def test_shared_claim_is_snapshotted_cloned_backed_up_and_restored(
+    box: KubeCluster, installation: Installation, workload: Workload, guides: Guides
+) -> None:
+    configure_backups(box, installation)
+    source = claim("uploads", "5Gi", mode="ReadWriteMany", storage_class=FILES_CLASS)
+    box.apply(source, pod("writer", "uploads", "exec sleep infinity"))
+    box.wait("writer ready", lambda: workload.ready("writer"), 180, every=1)
+    await_backup_service(box)
+
+    sections = {"uploads-restored": "Steps", "uploads-test": "Clone a PVC", "uploads-from-backup": "Back up a PVC"}
+    written = {}
+    for name, section in sections.items():
+        written[name] = overwrite(workload)
+        guides.follow("snapshot-a-shared-claim", section)
+    overwrite(workload)
+    workload.delete("pod/writer", "pvc/uploads", "volumesnapshot/uploads-snapshot")
+    guides.follow("snapshot-a-shared-claim", "Restore a backup")
+
+    content = box.get("volumesnapshot", "uploads-backup")["status"]["boundVolumeSnapshotContentName"]
+    box.apply(*(pod(name, name, "sha256sum /data/file") for name in sections))
+    workload.delete("volumesnapshot/uploads-backup")
+    guides.follow("nightly-backups", "Delete a backup", {"CONTENT": content})
+    assert {name: workload.finish(name) for name in sections} == written
+
+
 def destroy(box: KubeCluster, installation: Installation, workload: Workload) -> None:
     """Remove Curve, its disks and every Kubernetes object that refers to a PVC or a backup, but not the bucket."""
     workload.delete("curvesnapshotschedules", "--all")
@@ -151,16 +194,7 @@ def destroy(box: KubeCluster, installation: Installation, workload: Workload) ->
 def test_claims_of_a_destroyed_cluster_come_back_from_the_bucket(
     box: KubeCluster, installation: Installation, workload: Workload, guides: Guides
 ) -> None:
-    ensure_bucket(box, Progress(), "backups")
-    secret = {"name": "volume-backups", "namespace": NAMESPACE}
-    box.apply({"apiVersion": "v1", "kind": "Secret", "metadata": secret, "stringData": S3_KEYS})
-    s3 = {"bucket": "backups", "path": uuid.uuid4().hex, "endpoint": S3_ENDPOINT, "secretRef": {"name": secret["name"]}}
-    installation.values["curve-cluster"]["spec"]["snapShotClone"] = {"s3": s3, "count": 1}
-    installation.release("curve-cluster")
-
-    def await_backup_service() -> None:
-        condition = ("--for=condition=SnapShotCloneReady", "--timeout=5m")
-        box.kubectl("wait", "-n", NAMESPACE, f"curvecluster/{CLUSTER}", *condition, timeout=330)
+    configure_backups(box, installation)
 
     def checksums(script: str) -> list[str]:
         """Run a script on a file of the PVC `data` and on the device `raw`, and return their checksums."""
@@ -175,7 +209,7 @@ def test_claims_of_a_destroyed_cluster_come_back_from_the_bucket(
     box.apply(claim("data"), claim("raw", block=True))
     written = checksums("dd if=/dev/urandom of=$F bs=1M count=20 conv=fsync status=none")
     lost = cluster_id()
-    await_backup_service()
+    await_backup_service(box)
     box.kubectl("label", "pvc", "raw", "backup=nightly")
     guides.follow("nightly-backups")
     # The schedule makes up for a missed night at once.
@@ -185,7 +219,7 @@ def test_claims_of_a_destroyed_cluster_come_back_from_the_bucket(
 
     destroy(box, installation, workload)
     installation.install()
-    await_backup_service()
+    await_backup_service(box)
     guides.follow("recover-a-lost-cluster")
     assert checksums("true") == written
     assert cluster_id() != lost

@@ -1,4 +1,4 @@
-# Take local snapshots of all block PVCs in the namespace, and keep one day. See docs/how-to/nightly-backups.md.
+# Take local snapshots of all Curve PVCs in the namespace, and keep one day. See docs/how-to/nightly-backups.md.
 apiVersion: operator.curve.io/v1
 kind: CurveSnapshotSchedule
 metadata:

@@ -8,5 +8,6 @@ spec:
   timeZone: Europe/Berlin
   selector:
     matchLabels: {backup: nightly}
+  # Shared PVCs get the companion of this class, curve-fs-backup.
   volumeSnapshotClassName: curve-backup
   keep: 14

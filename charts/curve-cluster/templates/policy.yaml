@@ -69,7 +69,9 @@ spec:
   - ports: [{port: data}]
     from: {{- toYaml $clients | nindent 4 }}
     - podSelector:
-        matchLabels: {{ merge (dict "app.kubernetes.io/component" "fs-worker") $own | toJson }}
+        matchLabels: {{ toJson $own }}
+        matchExpressions:
+        - {key: app.kubernetes.io/component, operator: In, values: [fs-worker, snapshotclone]}
   {{- include "curve-cluster.scrapers" . | trim | nindent 2 }}
 {{- end }}
 {{- $monitor := include "curve-cluster.podMonitor" . | fromYaml }}

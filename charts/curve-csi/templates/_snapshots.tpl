@@ -34,7 +34,8 @@ snapshots:
 {{- $defaults := include "curve-csi.snapshotDefaults" . | fromYaml }}
 {{- $_ := set .Values "snapshots" (mergeOverwrite $defaults.snapshots (.Values.snapshots | default dict)) }}
 {{- $_ = set .Values.sidecars "snapshotter" (mergeOverwrite $defaults.snapshotter (.Values.sidecars.snapshotter | default dict)) }}
-{{- if and .Values.snapshots.enabled (include "curve-csi.drivers" . | fromYaml).block }}
+{{- if .Values.snapshots.enabled }}
+{{- $metadata := and (hasKey (include "curve-csi.drivers" . | fromYaml) "block") .Values.snapshots.metadata.enabled }}
 {{- $single := .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}
 {{- $groups := .Capabilities.APIVersions.Has "groupsnapshot.storage.k8s.io/v1" }}
 {{- $mode := .Values.snapshots.controller.install }}
@@ -56,12 +57,13 @@ snapshots:
 {{- /* The sidecar and the controller would not start with CRDs that serve only an older version. */}}
 {{- $groups = not (lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" "volumegroupsnapshots.groupsnapshot.storage.k8s.io") }}
 {{- end }}
-{{- toYaml (dict "controller" $controller "single" (or $single $controller) "groups" $groups "metadata" .Values.snapshots.metadata.enabled) }}
+{{- toYaml (dict "controller" $controller "single" (or $single $controller) "groups" $groups "metadata" $metadata) }}
 {{- end }}
 {{- end }}
 
-{{- /* A class of snapshots, unless its name is taken. Takes a dict with root, group (the API group), kind, suffix, type
-       and annotation (a key to set to "true"). Backups are retained, so that they outlive their namespace. */ -}}
+{{- /* A class of snapshots, unless its name is taken. Takes a dict with root, group (the API group), kind, driver,
+       suffix, type, annotation (a key to set to "true") and optionally companion (the suffix of the other driver's
+       class). Backups are retained, so that they outlive their namespace. */ -}}
 {{- define "curve-csi.snapshotClass" -}}
 {{- $values := .root.Values }}
 {{- $prefix := $values.snapshots.classes.prefix | default (ternary "curve" $values.driverName (eq $values.driverName "block.csi.curve.io")) }}
@@ -78,13 +80,16 @@ metadata:
   annotations:
     argocd.argoproj.io/sync-options: SkipDryRunOnMissingResource=true
     {{ .annotation }}: "true"
+    {{- with .companion }}
+    operator.curve.io/companion-class: {{ $prefix }}-{{ . }}
+    {{- end }}
     {{- if and (not $served) (lookup "v1" "Namespace" "" "kube-system") }}
     # Helm refuses an ordinary object whose CRD is in the same revision. The next upgrade adopts this one.
     helm.sh/hook: post-install,post-upgrade
     meta.helm.sh/release-name: {{ .root.Release.Name | quote }}
     meta.helm.sh/release-namespace: {{ .root.Release.Namespace | quote }}
     {{- end }}
-driver: {{ $values.driverName }}
+driver: {{ .driver }}
 deletionPolicy: {{ eq .type "backup" | ternary "Retain" "Delete" }}
 parameters: {type: {{ .type }}}
 {{- end }}

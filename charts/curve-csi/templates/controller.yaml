@@ -99,25 +99,27 @@ spec:
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
         {{- with $.Values.controller.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- if eq $kind "fs" }}
-      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" (list "--extra-create-metadata")) | nindent 6 }}
-      {{- else }}
-      {{- /* Immediate topology is off. Otherwise the provisioner would take the topology of an arbitrary node,
-             cache it for the PVC, and fail forever if that node loses its zone label. */}}
-      {{- $provisioner := list "--extra-create-metadata" "--default-fstype=ext4" "--feature-gates=Topology=true" "--immediate-topology=false" }}
+      {{- $provisioner := list "--extra-create-metadata" }}
       {{- if $snapshots }}
       {{- /* After a restore that was abandoned, the VolumeSnapshot cannot be deleted until the next sweep. */}}
       {{- $provisioner = append $provisioner "--snapshot-orphan-sweep-interval=15s" }}
       {{- end }}
+      {{- if eq $kind "block" }}
+      {{- /* Immediate topology is off. Otherwise the provisioner would take the topology of an arbitrary node,
+             cache it for the PVC, and fail forever if that node loses its zone label. */}}
+      {{- $provisioner = concat $provisioner (list "--default-fstype=ext4" "--feature-gates=Topology=true" "--immediate-topology=false") }}
       {{- if $.Values.csiDriver.storageCapacity }}
       {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=2") }}
       {{- end }}
-      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" $provisioner) | nindent 6 }}
-      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
-      {{- with $snapshots }}
-      {{- $snapshotter := list "--extra-create-metadata" "--kube-api-qps=50" "--kube-api-burst=100" (printf "--feature-gates=CSIVolumeGroupSnapshot=%t" .groups) }}
-      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "snapshotter" "args" $snapshotter) | nindent 6 }}
       {{- end }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" $provisioner) | nindent 6 }}
+      {{- if eq $kind "block" }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
+      {{- end }}
+      {{- with $snapshots }}
+      {{- $groups := printf "--feature-gates=CSIVolumeGroupSnapshot=%t" (and .groups (eq $kind "block")) }}
+      {{- $snapshotter := list "--extra-create-metadata" "--kube-api-qps=50" "--kube-api-burst=100" $groups }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "snapshotter" "args" $snapshotter) | nindent 6 }}
       {{- end }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
       {{- end }}

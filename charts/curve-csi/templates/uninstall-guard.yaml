@@ -27,6 +27,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     argocd.argoproj.io/hook: Skip
 {{- end }}
+{{- $drivers := include "curve-csi.drivers" . | fromYaml | values | sortAlpha | toJson }}
 {{- $policies := list $guard }}
 {{- if (include "curve-csi.snapshots" . | fromYaml).single }}{{ $policies = append $policies "curve-csi-snapshots-guard" }}{{ end }}
 {{- range $policy := $policies }}
@@ -48,8 +49,8 @@ spec:
   {{- if ne $policy $guard }}
   paramKind: {apiVersion: snapshot.storage.k8s.io/v1, kind: VolumeSnapshotContent}
   validations:
-  - expression: has(namespaceObject.metadata.deletionTimestamp) || params.spec.driver != {{ $.Values.driverName | squote }}
-    message: the block driver has a VolumeSnapshotContent
+  - expression: has(namespaceObject.metadata.deletionTimestamp) || !(params.spec.driver in {{ $drivers }})
+    message: a VolumeSnapshotContent uses the CSI drivers
     messageExpression: >-
       'cannot uninstall {{ $.Release.Name }}: VolumeSnapshotContent ' + params.metadata.name + ' uses the driver '
       + params.spec.driver + '. Delete its VolumeSnapshot first, and then the content if it is retained,'
@@ -60,7 +61,7 @@ spec:
   - expression: >-
       has(namespaceObject.metadata.deletionTimestamp)
       || params.?status.?phase.orValue('') != 'Bound'
-      || !(params.spec.?csi.?driver.orValue('') in {{ include "curve-csi.drivers" $ | fromYaml | values | sortAlpha | toJson }})
+      || !(params.spec.?csi.?driver.orValue('') in {{ $drivers }})
     message: a PVC is bound to a volume of the CSI drivers
     messageExpression: >-
       'cannot uninstall {{ $.Release.Name }}: PVC ' + params.spec.claimRef.namespace + '/' + params.spec.claimRef.name

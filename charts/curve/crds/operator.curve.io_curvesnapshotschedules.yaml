@@ -78,7 +78,7 @@ spec:
                 minLength: 1
                 type: string
               selector:
-                description: Selects PVCs in this namespace. Defaults to all PVCs of the class's driver
+                description: Selects PVCs in this namespace. Defaults to all PVCs that the class covers
                 properties:
                   matchLabels:
                     description: Labels that a PVC must have
@@ -124,7 +124,8 @@ spec:
                 type: object
               volumeSnapshotClassName:
                 default: curve-snapshot
-                description: Class of the VolumeSnapshots. With curve-backup, they are stored in the cluster's bucket
+                description: Class of the VolumeSnapshots. With curve-backup, they are stored in the cluster's bucket.
+                  PVCs of Curve's other driver get the class's companion, such as curve-fs-backup
                 maxLength: 253
                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                 type: string

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from curve_csi.block import volume_id
 from curve_csi.block.volume_id import VolumeId
+from curve_csi.spec.labels import CREATOR_LABEL, SOURCE_LABEL
 from curve_storage.client.backups import BackupClient
 from curve_storage.config import TlsFiles
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound, Unavailable
@@ -18,9 +19,7 @@ MDS_TIMEOUT = 25.0
 # The MDS uses this poolset for a volume that does not name one.
 DEFAULT_POOLSET = "default"
 NAME_LABEL = "csi.name"
-CREATOR_LABEL = "csi.driver"
 FILESYSTEM_LABEL = "csi.fstype"
-SOURCE_LABEL = "csi.source"
 
 
 @dataclass(frozen=True)

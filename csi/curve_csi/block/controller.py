@@ -8,12 +8,14 @@ from google.protobuf.wrappers_pb2 import Int64Value
 
 from curve_csi.block import capabilities, io_limits, parameters, volume_id
 from curve_csi.block.backend import FILESYSTEM_LABEL, BlockBackend
-from curve_csi.block.snapshots.catalog import SnapshotCatalog
+from curve_csi.block.snapshots.backups import BlockBackups
+from curve_csi.block.snapshots.local import LocalSnapshots
 from curve_csi.block.snapshots.sources import VolumeSources
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.server.locks import OperationLocks
+from curve_csi.snapshots.catalog import SnapshotCatalog
 from curve_csi.spec import capacity as sizes
 from curve_csi.spec import topology, validation
 from curve_csi.spec.health import Condition, volume_condition, volume_health
@@ -35,7 +37,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         self._nodes = nodes
         self._driver = driver
         self._locks = OperationLocks()
-        self._snapshots = SnapshotCatalog(backend)
+        self._snapshots = SnapshotCatalog(LocalSnapshots(backend), BlockBackups(backend))
         self._sources = VolumeSources(backend)
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
@@ -252,8 +254,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return csi.ControllerModifyVolumeResponse()
 
     async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: Any) -> csi.CreateSnapshotResponse:
-        with self._locks.hold(f"snapshot {request.name}", "CreateSnapshot"):
-            return csi.CreateSnapshotResponse(snapshot=await self._snapshots.create(request))
+        return csi.CreateSnapshotResponse(snapshot=await self._snapshots.create(request))
 
     async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: Any) -> csi.DeleteSnapshotResponse:
         await self._snapshots.delete(request.snapshot_id)

@@ -21,7 +21,6 @@ Those that only apply when a volume is created, such as `poolset`, are accepted 
 because an administrator would expect them to take effect.
 """
 PURGE_LABEL = "csi.on-delete"
-_SNAPSHOT_TYPES = {"VolumeSnapshotClass": ("local", "backup"), "VolumeGroupSnapshotClass": ("local",)}
 
 
 @dataclass(frozen=True)
@@ -105,16 +104,3 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         accessibility=own.get("accessibility", "anywhere"),
         limits=io_limits.parse(own, "StorageClass parameters"),
     )
-
-
-def snapshot_type(raw: Mapping[str, str], kind: str) -> str:
-    """Return the only parameter, `type`, of a snapshot class of this kind. Raises InvalidArgument."""
-    allowed = _SNAPSHOT_TYPES[kind]
-    for key, value in raw.items():
-        if not key.startswith(RESERVED_PREFIX) and (key != "type" or value not in allowed):
-            raise InvalidArgument(
-                f"the parameter {key}: {value} is not supported",
-                where=f"{kind} parameters",
-                todo=f"Set only the parameter type, to {' or '.join(allowed)}",
-            )
-    return raw.get("type", "local")

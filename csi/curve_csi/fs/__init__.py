@@ -2,7 +2,7 @@
 
 The `controller` service creates a quota directory for each PVC through `backend`, or a dedicated file system if the
 StorageClass requests one. Nothing is attached or staged. Instead, `mount_access` reports to the MDS which nodes may
-mount which file system.
+mount which file system. The package `snapshots` adds snapshots, backups and clones.
 
 Each node has one FUSE mount per file system (`node_mounts`). The `node` service bind-mounts directories from it into
 pods, and applies their fsGroup (`fs_group`). `volume_id`, `parameters` and `capabilities` perform no I/O, and `driver`

@@ -6,16 +6,19 @@ import asyncio
 import errno
 import os
 import stat
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 
 from curve_csi.fs import volume_id
 from curve_csi.fs.parameters import Parameters, default_max_files
 from curve_csi.fs.volume_id import VolumeId
+from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound
-from curve_storage.fs.admin import lifecycle, quotas
+from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse, InvalidArgument, NotFound
+from curve_storage.fs.admin import lifecycle, paths, quotas
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import trash
-from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.model import ROOT_INO, QuotaDirectory
 from curve_storage.fs.protocol.requests import Lookup
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
@@ -29,6 +32,16 @@ _NO_SUCH_NAME = (errno.ENOENT, errno.ESTALE, errno.ENAMETOOLONG)
 log = logs.get("curve_csi.files")
 
 
+def check_size(volume: VolumeId, size: int, required: int, limit: int) -> None:
+    """Raise AlreadyExists if an existing volume's size is outside the requested range. A limit of 0 means none."""
+    if size < required or 0 < limit < size:
+        raise AlreadyExists(
+            f"a volume of this name exists with {format_size(size)}",
+            where=str(volume),
+            todo="Choose another name, or delete that volume first",
+        )
+
+
 class FilesystemBackend:
     """Manages the storage behind shared PVCs. Every method can be repeated after an interruption.
 
@@ -36,11 +49,12 @@ class FilesystemBackend:
     """
 
     def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+        self.cluster = cluster
+        self.backups = BackupClient(cluster.mds, cluster.config.tls, deadline=MDS_TIMEOUT)
         self._id = ""
 
     async def health(self) -> mds.StatusReply:
-        return await self._cluster.mds.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)
+        return await self.cluster.mds.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)
 
     async def cluster_id(self) -> str:
         self._id = self._id or (await self.health()).cluster_id
@@ -61,10 +75,10 @@ class FilesystemBackend:
         """Return a volume's quota. Raises InvalidArgument for an empty ID, and NotFound for an unknown one."""
         volume = await self._parse_local_id(csi_id)
         if not volume.directory:
-            return (await lifecycle.usage(self._cluster, volume.filesystem)).max_bytes
+            return (await lifecycle.usage(self.cluster, volume.filesystem)).max_bytes
         if "/" not in volume.directory:
             try:
-                return (await quotas.usage(self._cluster, volume.filesystem, volume.directory)).max_bytes
+                return (await quotas.usage(self.cluster, volume.filesystem, volume.directory)).max_bytes
             except NotFound:
                 if volume.cluster:
                     raise
@@ -74,7 +88,7 @@ class FilesystemBackend:
 
     async def _require_directory(self, volume: VolumeId) -> None:
         """Raise NotFound unless the volume's path leads to a directory without passing a symbolic link."""
-        async with lifecycle.admin_access(self._cluster, volume.filesystem) as (_, metadata):
+        async with lifecycle.admin_access(self.cluster, volume.filesystem) as (_, metadata):
             ino = ROOT_INO
             for name in volume.directory.split("/"):
                 found = (await metadata.query(ino, Lookup(ino, os.fsencode(name)), expected=_NO_SUCH_NAME)).inode
@@ -89,7 +103,23 @@ class FilesystemBackend:
             AlreadyExists: The volume exists with a size outside the requested range.
             FailedPrecondition: The file system does not exist.
         """
-        cluster = self._cluster
+        await self.prepare_filesystem(volume, class_parameters)
+        usage = await quotas.create(
+            self.cluster,
+            volume.filesystem,
+            volume.directory,
+            max_bytes=size,
+            max_files=class_parameters.file_limit(size),
+            mode=class_parameters.mode,
+            uid=class_parameters.uid,
+            gid=class_parameters.gid,
+        )
+        check_size(volume, usage.max_bytes, size, limit)
+        return usage.max_bytes
+
+    async def prepare_filesystem(self, volume: VolumeId, class_parameters: Parameters) -> None:
+        """Create a new volume's file system if it is dedicated. Raises FailedPrecondition if the class's is missing."""
+        cluster = self.cluster
         try:
             model = await cluster.mds.filesystems.Administer(
                 pb.NameRequest(name=class_parameters.filesystem), timeout=MDS_TIMEOUT
@@ -106,24 +136,54 @@ class FilesystemBackend:
                 cluster, volume.filesystem, store=model.filesystem.store, options=model.store_options,
                 poolset=class_parameters.poolset,
             )  # fmt: skip
-        files = default_max_files(size) if class_parameters.max_files is None else class_parameters.max_files
-        usage = await quotas.create(
-            cluster,
-            volume.filesystem,
-            volume.directory,
-            max_bytes=size,
-            max_files=files,
-            mode=class_parameters.mode,
-            uid=class_parameters.uid,
-            gid=class_parameters.gid,
+
+    async def discard_filesystem(self, volume: VolumeId) -> None:
+        """Delete the dedicated file system of a volume that could not be created, unless it holds anything."""
+        if not volume_id.is_dedicated(volume.filesystem):
+            return
+        with suppress(NotFound, InUse):
+            async with lifecycle.admin_access(self.cluster, volume.filesystem) as (grant, metadata):
+                if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and (
+                    (await paths.resolve(metadata, "/")).entries or await trash.list_items(metadata)
+                ):
+                    return
+            await lifecycle.delete(self.cluster, volume.filesystem)
+
+    async def find_directory(self, volume: VolumeId) -> QuotaDirectory | None:
+        """Return a volume's quota directory, or None if it has none or its file system does not exist."""
+        if volume.directory and "/" not in volume.directory:
+            with suppress(NotFound):
+                async with self.access(volume.filesystem) as metadata:
+                    return await quotas.get(metadata, volume.filesystem, volume.directory)
+        return None
+
+    async def get_source(self, csi_id: str) -> tuple[VolumeId, QuotaDirectory]:
+        """Return the parsed ID and the quota directory of a volume that is to be copied.
+
+        Raises:
+            NotFound: The volume does not exist.
+            InvalidArgument: The volume was provisioned manually, and is not a quota directory.
+        """
+        volume = await self._parse_local_id(csi_id)
+        if (directory := await self.find_directory(volume)) is not None:
+            return volume, directory
+        # This raises NotFound unless the volume exists in another form.
+        await self.size(csi_id)
+        raise InvalidArgument(
+            "cannot snapshot or clone the volume: it is not a top-level directory with a quota",
+            where=csi_id,
+            todo=f"Take a snapshot of all of {volume.filesystem} with `curve fs snapshot create`",
         )
-        if usage.max_bytes < size or 0 < limit < usage.max_bytes:
-            raise AlreadyExists(
-                f"a volume of this name exists with {format_size(usage.max_bytes)}",
-                where=str(volume),
-                todo="Choose another name, or delete that volume first",
-            )
-        return usage.max_bytes
+
+    @asynccontextmanager
+    async def access(self, filesystem: str) -> AsyncIterator[MetadataClient]:
+        """Provide a file system's metadata. Raises NotFound, also while it is being created or deleted."""
+        async with lifecycle.admin_access(self.cluster, filesystem) as (grant, metadata):
+            if grant.filesystem.status != pb.FILESYSTEM_STATUS_READY:
+                raise NotFound(
+                    "the file system is being created or deleted", where=filesystem, todo="See `curve fs list`"
+                )
+            yield metadata
 
     async def grow(self, csi_id: str, size: int) -> int:
         """Raise a volume's quota to `size`, and return the resulting size. A volume never shrinks.
@@ -144,9 +204,9 @@ class FilesystemBackend:
         if 0 < present < size:
             # An expansion request has no StorageClass parameters. If the file limit equals the default for the old
             # size, assume that it is the default and scale it too.
-            usage = await quotas.usage(self._cluster, volume.filesystem, volume.directory)
+            usage = await quotas.usage(self.cluster, volume.filesystem, volume.directory)
             files = default_max_files(size) if usage.max_files == default_max_files(present) else None
-            await quotas.set_quota(self._cluster, volume.filesystem, volume.directory, max_bytes=size, max_files=files)
+            await quotas.set_quota(self.cluster, volume.filesystem, volume.directory, max_bytes=size, max_files=files)
         return max(present, size)
 
     async def delete(self, csi_id: str) -> None:
@@ -163,7 +223,7 @@ class FilesystemBackend:
                     where=csi_id,
                     todo="Set the PersistentVolume's reclaim policy to Retain",
                 )
-            await quotas.delete(self._cluster, volume.filesystem, volume.directory)
+            await quotas.delete(self.cluster, volume.filesystem, volume.directory)
 
     async def run_cleanup(self) -> None:
         """Call `delete_purged_filesystems` periodically until cancelled."""
@@ -175,14 +235,16 @@ class FilesystemBackend:
                 log.warning("failed to list the file systems; it will be retried", reason=str(error))
 
     async def delete_purged_filesystems(self) -> None:
-        """Delete the dedicated file systems whose volume has been deleted and has left the trash."""
-        for each in (await self._cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)).filesystems:
+        """Delete the dedicated file systems whose volume has left the trash and whose last snapshot is gone."""
+        for each in (await self.cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)).filesystems:
             if not volume_id.is_dedicated(each.name) or each.mounts or each.status == pb.FILESYSTEM_STATUS_CREATING:
                 continue
             try:
                 interrupted = each.status == pb.FILESYSTEM_STATUS_DELETING
-                if interrupted or await trash.is_everything_purged(self._cluster, each.name):
-                    await lifecycle.delete(self._cluster, each.name)
+                if interrupted or await trash.is_everything_purged(self.cluster, each.name):
+                    # The deletion is refused while the file system has snapshots.
+                    with suppress(InUse):
+                        await lifecycle.delete(self.cluster, each.name)
             except CurveError as error:
                 log.warning(
                     "failed to clean up a dedicated file system; it will be retried",
@@ -193,16 +255,16 @@ class FilesystemBackend:
     async def list_page(self, limit: int, after: str) -> tuple[dict[str, int], str]:
         """Return the sizes of up to `limit` volumes (0 for all) after ID `after`, and the last ID if more follow."""
         cluster, sizes = await self.cluster_id(), {}
-        for filesystem in await self._ready_filesystems():
+        for filesystem in await self.ready_filesystems():
             # The file system may have been deleted since it was listed.
             with suppress(NotFound):
-                for name, usage in (await quotas.usages(self._cluster, filesystem)).items():
+                for name, usage in (await quotas.usages(self.cluster, filesystem)).items():
                     sizes[str(VolumeId(cluster, filesystem, name))] = usage.max_bytes
         ids = sorted(csi_id for csi_id in sizes if csi_id > after)
         return {csi_id: sizes[csi_id] for csi_id in ids[: limit or None]}, ids[limit - 1] if 0 < limit < len(
             ids
         ) else ""
 
-    async def _ready_filesystems(self) -> list[str]:
-        reply = await self._cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)
+    async def ready_filesystems(self) -> list[str]:
+        reply = await self.cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)
         return [each.name for each in reply.filesystems if each.status == pb.FILESYSTEM_STATUS_READY]

@@ -22,6 +22,10 @@ NodeType = csi.NodeServiceCapability.RPC
 CONTROLLER = (
     ControllerType.CREATE_DELETE_VOLUME,
     ControllerType.LIST_VOLUMES,
+    ControllerType.CREATE_DELETE_SNAPSHOT,
+    ControllerType.LIST_SNAPSHOTS,
+    ControllerType.GET_SNAPSHOT,
+    ControllerType.CLONE_VOLUME,
     ControllerType.EXPAND_VOLUME,
     # Without this, Kubernetes would ignore a VolumeAttributesClass on a bound PVC instead of showing the refusal.
     ControllerType.MODIFY_VOLUME,

@@ -1,4 +1,4 @@
-"""The CSI controller service of the file system driver, which creates, expands, lists and deletes volumes.
+"""The CSI controller service of the file system driver, which manages volumes and their snapshots.
 
 It has no attach operation, because any number of nodes can mount a volume.
 """
@@ -9,9 +9,13 @@ from typing import Any, NoReturn
 
 from curve_csi.fs import capabilities, parameters, volume_id
 from curve_csi.fs.backend import FilesystemBackend
+from curve_csi.fs.snapshots.backups import DirectoryBackups
+from curve_csi.fs.snapshots.local import DirectorySnapshots
+from curve_csi.fs.snapshots.sources import DirectorySources
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.server.locks import OperationLocks
+from curve_csi.snapshots.catalog import SnapshotCatalog
 from curve_csi.spec import capacity, validation
 from curve_csi.spec.health import Condition, volume_condition, volume_health
 from curve_csi.spec.validation import require
@@ -21,14 +25,16 @@ from curve_storage.errors import InvalidArgument, Unimplemented
 class ControllerService(csi_pb2_grpc.ControllerServicer):
     """Implements the CSI controller service for shared volumes, with one operation per volume at a time."""
 
-    def __init__(self, backend: FilesystemBackend) -> None:
+    def __init__(self, backend: FilesystemBackend, driver: str) -> None:
         self._backend = backend
         self._locks = OperationLocks()
+        local, backups = DirectorySnapshots(backend, driver), DirectoryBackups(backend, driver)
+        self._snapshots = SnapshotCatalog(local, backups)
+        self._sources = DirectorySources(backend, local, backups)
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
         require(request.name, "name")
         capabilities.check(request.volume_capabilities)
-        validation.refuse_sources(request)
         class_parameters = parameters.parse(request.parameters)
         parameters.refuse_mutable(request.mutable_parameters)
         size = capacity.choose_size(request.capacity_range, "MiB")
@@ -37,11 +43,17 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         volume = volume_id.create(
             cluster, class_parameters.filesystem, request.name, dedicated=class_parameters.dedicated
         )
+        content = request.volume_content_source if request.HasField("volume_content_source") else None
         with self._locks.hold(str(volume), "CreateVolume"):
-            size = await self._backend.create(volume, class_parameters, size, request.capacity_range.limit_bytes)
+            if content is not None:
+                size = await self._sources.create(content, volume, class_parameters, request.capacity_range)
+            else:
+                size = await self._backend.create(volume, class_parameters, size, request.capacity_range.limit_bytes)
         # The operator reads this attribute to see that a PersistentVolume still needs the file system.
         attributes = {"filesystem": class_parameters.filesystem}
-        csi_volume = csi.Volume(volume_id=str(volume), capacity_bytes=size, volume_context=attributes)
+        csi_volume = csi.Volume(
+            volume_id=str(volume), capacity_bytes=size, volume_context=attributes, content_source=content
+        )
         return csi.CreateVolumeResponse(volume=csi_volume)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:
@@ -134,11 +146,23 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             capabilities=[capability_type(rpc=capability_type.RPC(type=kind)) for kind in capabilities.CONTROLLER]
         )
 
+    async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: Any) -> csi.CreateSnapshotResponse:
+        return csi.CreateSnapshotResponse(snapshot=await self._snapshots.create(request))
+
+    async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: Any) -> csi.DeleteSnapshotResponse:
+        await self._snapshots.delete(request.snapshot_id)
+        return csi.DeleteSnapshotResponse()
+
+    async def GetSnapshot(self, request: csi.GetSnapshotRequest, context: Any) -> csi.GetSnapshotResponse:
+        return csi.GetSnapshotResponse(snapshot=await self._snapshots.get(request.snapshot_id))
+
+    async def ListSnapshots(self, request: csi.ListSnapshotsRequest, context: Any) -> csi.ListSnapshotsResponse:
+        return await self._snapshots.list_page(request)
+
     async def _unimplemented(self, request: Any, context: Any) -> NoReturn:
-        raise Unimplemented("the file system driver does not attach volumes, report capacity or take snapshots")
+        raise Unimplemented("the file system driver does not attach volumes or report capacity")
 
     ControllerPublishVolume = ControllerUnpublishVolume = GetCapacity = _unimplemented
-    CreateSnapshot = DeleteSnapshot = GetSnapshot = ListSnapshots = _unimplemented
 
 
 def _to_csi_condition(condition: Condition) -> csi.VolumeCondition:

@@ -23,7 +23,7 @@ def _controller(
     if options.publish and cluster.config.tls is not None:
         api = client.KubeApi(credentials.in_cluster(), short_lived=True)
         background_tasks.append(MountAccessPublisher(api, cluster.mds, options.driver).run)
-    return ControllerService(backend), background_tasks
+    return ControllerService(backend, options.driver), background_tasks
 
 
 def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tuple[NodeService, list[BackgroundTask]]:

@@ -42,6 +42,10 @@ class Parameters:
     gid: int = 0
     mode: int = 0o777
 
+    def file_limit(self, size: int) -> int:
+        """Return the file limit of a new PVC of `size` bytes, or 0 for none."""
+        return default_max_files(size) if self.max_files is None else self.max_files
+
 
 def parse(raw: Mapping[str, str]) -> Parameters:
     """Parse a shared StorageClass's parameters. Raises InvalidArgument for an unknown key or an invalid value."""

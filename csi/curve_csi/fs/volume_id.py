@@ -35,6 +35,11 @@ class VolumeId(NamedTuple):
     def __str__(self) -> str:
         return f"{self.cluster and VERSION + self.cluster}/{self.filesystem}{self.directory and '/' + self.directory}"
 
+    @property
+    def path(self) -> str:
+        """The volume's name for the snapshotclone service, FILESYSTEM/DIRECTORY."""
+        return f"{self.filesystem}/{self.directory}"
+
     def not_found_error(self) -> NotFound:
         """Return the error for a volume whose directory does not exist."""
         return NotFound(

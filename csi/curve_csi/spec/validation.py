@@ -7,7 +7,6 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 
-from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import Aborted, InvalidArgument
 
 MAX_ID_LENGTH = 128
@@ -60,16 +59,6 @@ def plain_name(name: str, max_length: int = 100) -> str:
     if _PLAIN_NAME.match(name) and len(name) <= max_length:
         return name
     return f"h.{hashlib.sha256(name.encode()).hexdigest()[:40]}"
-
-
-def refuse_sources(request: csi.CreateVolumeRequest) -> None:
-    """Raise InvalidArgument if the request has a content source, which is unsupported."""
-    if request.HasField("volume_content_source"):
-        raise InvalidArgument(
-            "shared volumes cannot be created from a snapshot or another volume",
-            where="volume_content_source",
-            todo="Create an empty volume and copy the data",
-        )
 
 
 def refuse_other_cluster(parameters: Mapping[str, str], cluster: str) -> None:

@@ -45,13 +45,14 @@ class ScheduleSpec(ApiModel):
         default="UTC", min_length=1, max_length=64, description="Time zone of the schedule, such as Europe/Berlin"
     )
     selector: LabelSelector | None = Field(
-        default=None, description="Selects PVCs in this namespace. Defaults to all PVCs of the class's driver"
+        default=None, description="Selects PVCs in this namespace. Defaults to all PVCs that the class covers"
     )
     volume_snapshot_class_name: str = Field(
         default="curve-snapshot",
         max_length=253,
         pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$",
-        description="Class of the VolumeSnapshots. With curve-backup, they are stored in the cluster's bucket",
+        description="Class of the VolumeSnapshots. With curve-backup, they are stored in the cluster's bucket. "
+        "PVCs of Curve's other driver get the class's companion, such as curve-fs-backup",
     )
     keep: int = Field(default=7, ge=1, le=10000, description="Number of ready VolumeSnapshots to keep for each PVC")
     suspend: bool = Field(default=False, description="Neither create nor delete VolumeSnapshots")

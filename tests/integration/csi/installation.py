@@ -1,6 +1,6 @@
 """The chart `curve` on a control plane without nodes, with a playground as its storage.
 
-The block controller, its sidecars and the snapshot controller run as local processes, with the arguments and service
+The CSI controllers, their sidecars and the snapshot controller run as local processes, with the arguments and service
 accounts of their Deployments.
 """
 
@@ -22,9 +22,13 @@ import yaml
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
+from curve_storage.fs.admin import lifecycle
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.proto.volumehost_pb2 import MountRequest
 from curve_storage.units import GiB
-from e2e.smoke.install import NAMESPACE, STORAGE_CLASS, storage_class
+from e2e.smoke.install import FILESYSTEM, NAMESPACE, STORAGE_CLASS, storage_class
+from e2e.smoke.workload import volume_snapshot
+from tests.integration.fs.cluster import FsPlayground
 from tests.support.chart_objects import CHARTS
 from tests.support.control_plane import ControlPlane, program
 from tests.support.guides import Guides
@@ -37,14 +41,19 @@ LONG_LEASE = ("--leader-election-lease-duration=10m", "--leader-election-renew-d
 
 
 class LocalInstallation:
-    """One Kubernetes cluster with Curve. Commands act on the default namespace."""
+    """One Kubernetes cluster with Curve. Commands act on the default namespace.
 
-    def __init__(self, directory: Path, bucket: Path, stack: ExitStack) -> None:
+    With `shared`, it also has the file system driver, and mounts the file system `shared`, which needs root.
+    """
+
+    def __init__(self, directory: Path, bucket: Path, stack: ExitStack, *, shared: bool) -> None:
         self.directory, self.bucket, self._stack = directory, bucket, stack
         self.socket = directory / "csi.sock"
         playground = Playground(directory / "playground", print)
         stack.callback(lambda: asyncio.run(playground.down(delete=True)))
-        options = PlaygroundOptions(pool_size=20 * GiB, sparse=True, volumehost=False, backup_store=str(bucket))
+        options = PlaygroundOptions(
+            pool_size=20 * GiB, sparse=True, volumehost=shared, files=shared, backup_store=str(bucket)
+        )
         self.layout = asyncio.run(playground.up(options, timeout=240))
         self.plane = stack.enter_context(ControlPlane(directory, controllers=CONTROLLERS))
         self.guides = Guides(program("kubectl"), self.plane.kubeconfig, directory)
@@ -52,13 +61,23 @@ class LocalInstallation:
         registry = "--set=global.imageRegistry=registry.example.com"
         assert self.helm("install", "curve", CHARTS / "curve", "--create-namespace", registry, classes) == ""
 
-        driver = ["-m", "curve_csi", "controller", f"--endpoint=unix:{self.socket}"]
-        kubeconfig = self.kubeconfig("curve-csi-controller")
-        self.start("driver", sys.executable, *driver, f"--client={self.layout.client_file}", KUBECONFIG=kubeconfig)
-        self.until("the driver listens", self.socket.exists)
-        for name in ("provisioner", "snapshotter"):
-            self._start_container("curve-csi-controller", name, f"csi-{name}", f"--csi-address={self.socket}")
+        self._start_driver("block", "")
+        if shared:
+            self.with_cluster(lambda cluster: lifecycle.create(cluster, FILESYSTEM, store="", options={}))
+            (directory / FILESYSTEM).mkdir()
+            mount = MountRequest(filesystem=FILESYSTEM, path=str(directory / FILESYSTEM))
+            FsPlayground(playground, directory).host("MountFilesystem", mount)
+            self._start_driver("fs", "fs-")
         self._start_container("curve-snapshot-controller", "snapshot-controller", "snapshot-controller")
+
+    def _start_driver(self, kind: str, prefix: str) -> None:
+        socket = self.directory / f"{prefix}csi.sock"
+        driver = [sys.executable, "-m", "curve_csi", "controller", f"--kind={kind}", f"--endpoint=unix:{socket}"]
+        kubeconfig = self.kubeconfig("curve-csi-controller")
+        self.start(f"{prefix}driver", *driver, f"--client={self.layout.client_file}", KUBECONFIG=kubeconfig)
+        self.until("the driver listens", socket.exists)
+        for name in ("provisioner", "snapshotter"):
+            self._start_container("curve-csi-controller", prefix + name, f"csi-{name}", f"--csi-address={socket}")
 
     def start(self, name: str, *command: str | Path, **environment: str) -> None:
         """Start a process that runs until the installation is removed."""
@@ -118,6 +137,35 @@ class LocalInstallation:
         self.until(f"PVC {claim} is bound", lambda: self.get("pvc", claim)["status"]["phase"] == "Bound")
         return self.get("pvc", claim)["spec"]["volumeName"]
 
+    def content_of(self, name: str) -> dict[str, Any]:
+        """Wait until a VolumeSnapshot is ready, and return its VolumeSnapshotContent."""
+        self.until(f"{name} is ready", lambda: self.get("vs", name).get("status", {}).get("readyToUse"))
+        return self.get("vsc", self.get("vs", name)["status"]["boundVolumeSnapshotContentName"])
+
+    def import_snapshot(self, name: str, content: dict[str, Any]) -> None:
+        """Create a pre-provisioned VolumeSnapshot for the handle of a former VolumeSnapshotContent."""
+        snapshot = {**volume_snapshot(name, ""), "spec": {"source": {"volumeSnapshotContentName": name}}}
+        source = {"snapshotHandle": content["status"]["snapshotHandle"]}
+        spec = {**content["spec"], "source": source, "volumeSnapshotRef": snapshot["metadata"]}
+        self.plane.apply({**content, "metadata": {"name": name}, "spec": spec}, snapshot)
+
+    def await_uninstall_refusal(self, reason: str) -> None:
+        probe = ("delete", "configmap/curve-csi-drivers-guard", "-n", NAMESPACE, "--dry-run=server")
+        self.until("the guard gives the reason", lambda: reason in self.plane.kubectl(*probe).stderr)
+        assert f"cannot uninstall curve: {reason}" in self.helm("uninstall", "curve")
+
+    def recover_claims(self) -> None:
+        """Follow the guide that restores all PVCs from the bucket."""
+        in_pod = f"kubectl -n {NAMESPACE} exec deploy/curve-csi-controller -c driver -- "
+        local = f"CURVE_CLIENT_CONFIG={self.layout.client_file} {Path(sys.executable).parent}/"
+        self.guides.follow("recover-a-lost-cluster", replace={in_pod: local})
+
+    def file_in(self, claim: str) -> Path:
+        """Return the path of a file in a shared PVC."""
+        directory = self.directory / FILESYSTEM / self.volume_of(claim)
+        self.until("the mount sees the directory", directory.exists)
+        return directory / "file"
+
     def write(self, claim: str, text: str, offset: int = 0) -> None:
         """Write one block of a PVC."""
         self._use(claim, lambda volume: volume.write(offset, text.encode().ljust(BLOCK)))
@@ -152,9 +200,9 @@ class LocalInstallation:
 
 
 @contextmanager
-def installed(directory: Path, bucket: Path) -> Iterator[LocalInstallation]:
+def installed(directory: Path, bucket: Path, *, shared: bool = False) -> Iterator[LocalInstallation]:
     """Provide an installation, then delete it with its disks and check that no process lacked a permission."""
     with ExitStack() as stack:
-        yield LocalInstallation(directory, bucket, stack)
+        yield LocalInstallation(directory, bucket, stack, shared=shared)
     lines = [line for log in directory.glob("*.out") for line in log.read_text().splitlines()]
     assert not [line for line in lines if "is forbidden: User" in line or "unknown field" in line][:5]

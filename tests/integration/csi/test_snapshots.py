@@ -21,7 +21,6 @@ from curve_operator.kube.client import connect
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB, MiB
-from e2e.smoke.install import NAMESPACE
 from e2e.smoke.workload import claim, late_binding_class, volume_snapshot
 from tests.integration.csi.installation import BLOCK, LocalInstallation, installed
 from tests.support.ports import free_ports
@@ -29,7 +28,12 @@ from tests.support.ports import free_ports
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(900),
-    pytest.mark.shard(2, "csi/curve_csi/block/snapshots", "operator/curve_operator/controllers/snapshot_schedule"),
+    pytest.mark.shard(
+        2,
+        "csi/curve_csi/block/snapshots",
+        "csi/curve_csi/snapshots",
+        "operator/curve_operator/controllers/snapshot_schedule",
+    ),
 ]
 
 
@@ -65,16 +69,10 @@ def listed(channel: grpc.Channel) -> set[str]:
     return {each.snapshot.snapshot_id for each in reply.entries}
 
 
-def content_of(site: LocalInstallation, name: str) -> dict[str, Any]:
-    """Wait until a VolumeSnapshot is ready, and return its VolumeSnapshotContent."""
-    site.until(f"{name} is ready", lambda: site.get("vs", name).get("status", {}).get("readyToUse"))
-    return site.get("vsc", site.get("vs", name)["status"]["boundVolumeSnapshotContentName"])
-
-
 def take(site: LocalInstallation, name: str, **spec: str) -> str:
     """Take a snapshot of the PVC `data` and return its CSI ID."""
     site.plane.apply(volume_snapshot(name, "data", **spec))
-    return content_of(site, name)["status"]["snapshotHandle"]
+    return site.content_of(name)["status"]["snapshotHandle"]
 
 
 def test_snapshots_clones_and_their_sources_can_be_deleted_in_any_order(site: LocalInstallation) -> None:
@@ -100,24 +98,21 @@ def test_parallel_snapshots_and_clones_of_one_claim_succeed(site: LocalInstallat
     for clone in clones:
         clone["spec"]["dataSource"] = {"kind": "PersistentVolumeClaim", "name": "data"}
     site.plane.apply(*clones, *(volume_snapshot(name, "data") for name in names))
-    assert len({content_of(site, name)["status"]["snapshotHandle"] for name in names}) == len(names)
+    assert len({site.content_of(name)["status"]["snapshotHandle"] for name in names}) == len(names)
     assert {site.read(name) for name in names} == {"first"}
 
 
 def test_retained_snapshot_blocks_uninstalling_and_can_be_imported_by_its_handle(site: LocalInstallation) -> None:
-    handle = take(site, "kept")
-    content = content_of(site, "kept")
+    take(site, "kept")
+    content = site.content_of("kept")
     name = content["metadata"]["name"]
     site.kubectl("patch", "vsc", name, "--type=merge", '--patch={"spec": {"deletionPolicy": "Retain"}}')
     site.kubectl("delete", "volumesnapshot/kept", "pvc/data")
-    probe = ("delete", "configmap/curve-csi-drivers-guard", "-n", NAMESPACE, "--dry-run=server")
-    site.until("the guard names the snapshot", lambda: name in site.plane.kubectl(*probe).stderr)
-    assert f"cannot uninstall curve: VolumeSnapshotContent {name}" in site.helm("uninstall", "curve")
+    site.await_uninstall_refusal(f"VolumeSnapshotContent {name}")
     site.kubectl("delete", "vsc", name)
 
-    snapshot = {**volume_snapshot("imported", ""), "spec": {"source": {"volumeSnapshotContentName": "imported"}}}
-    content["spec"].update(source={"snapshotHandle": handle}, volumeSnapshotRef=snapshot["metadata"])
-    site.plane.apply({**content, "metadata": {"name": "imported"}}, snapshot, claim("copy", snapshot="imported"))
+    site.import_snapshot("imported", content)
+    site.plane.apply(claim("copy", snapshot="imported"))
     assert site.read("copy") == "first"
 
 
@@ -233,9 +228,7 @@ def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
     # The provisioner prefers this variable to its --kubeconfig option.
     monkeypatch.delenv("KUBECONFIG")
     with installed(tmp_path_factory.mktemp("second"), site.bucket) as new:
-        in_pod = f"kubectl -n {NAMESPACE} exec deploy/curve-csi-controller -c driver -- "
-        local = f"CURVE_CLIENT_CONFIG={new.layout.client_file} {Path(sys.executable).parent}/"
-        new.guides.follow("recover-a-lost-cluster", replace={in_pod: local})
+        new.recover_claims()
         assert new.read("data") == "night 3"
         assert [each["metadata"]["labels"] for each in new.get("pvc")["items"]] == [{"backup": "nightly"}]
         new.guides.follow("recover-a-lost-cluster", "Clean up")

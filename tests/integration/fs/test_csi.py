@@ -24,6 +24,8 @@ from curve_csi.proto import csi_pb2_grpc
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.maintenance import trash
+from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.snapshots import capture
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.system import mountinfo
@@ -79,12 +81,40 @@ class Driver:
         self.process.kill()
         self.process.wait()
 
-    def create(self, name: str, size: int = 4 * MiB, **parameters: str) -> str:
+    def create(self, name: str, size: int = 4 * MiB, source: str = "", **parameters: str) -> str:
+        """Create a volume, optionally from the snapshot or volume with the ID `source`."""
+        content = {"snapshot": {"snapshot_id": source}} if "@" in source else {"volume": {"volume_id": source}}
         request = csi.CreateVolumeRequest(
             name=name, capacity_range={"required_bytes": size}, volume_capabilities=[capability()],
-            parameters={"filesystem": FILESYSTEM, **parameters},
+            parameters={"filesystem": FILESYSTEM, **parameters}, volume_content_source=content if source else None,
         )  # fmt: skip
         return str(self.controller.CreateVolume(request, timeout=TIMEOUT).volume.volume_id)
+
+    def snapshot(self, name: str, volume: str) -> str:
+        request = csi.CreateSnapshotRequest(name=name, source_volume_id=volume)
+        return str(self.controller.CreateSnapshot(request, timeout=TIMEOUT).snapshot.snapshot_id)
+
+    def delete_snapshot(self, snapshot: str) -> None:
+        self.controller.DeleteSnapshot(csi.DeleteSnapshotRequest(snapshot_id=snapshot), timeout=TIMEOUT)
+
+    def purge(self, *filesystems: str) -> None:
+        """Empty the trash of these file systems, and run the driver's periodic cleanup."""
+
+        async def purge(cluster: Cluster) -> None:
+            for name in filesystems:
+                async with lifecycle.admin_access(cluster, name) as (_, metadata):
+                    await trash.purge(metadata, await trash.list_items(metadata))
+            await FilesystemBackend(cluster).delete_purged_filesystems()
+
+        self.files.on_cluster(purge)
+
+    @contextmanager
+    def published(self, volume: str, how: csi.VolumeCapability | None = None) -> Iterator[Path]:
+        target = self.publish(volume, volume.replace("/", "-"), how)
+        try:
+            yield target
+        finally:
+            self.unpublish(volume, target)
 
     def delete(self, volume: str) -> None:
         self.controller.DeleteVolume(csi.DeleteVolumeRequest(volume_id=volume), timeout=TIMEOUT)
@@ -135,12 +165,12 @@ def driver(files: FsPlayground) -> Iterator[Driver]:
         print(made.log.read_text(errors="replace")[-6000:])
         subprocess.run(["umount", "--lazy", made.folder], check=True)
     until(lambda: not made.served())
-    files.on_cluster(lambda cluster: lifecycle.delete(cluster, FILESYSTEM))
+    files.on_cluster(lambda cluster: lifecycle.delete(cluster, FILESYSTEM, with_snapshots=True))
 
 
 @pytest.mark.shard(2, "csi/curve_csi")
 @pytest.mark.parametrize("dedicated", ["false", "true"])
-def test_csi_sanity_suite_passes(files: FsPlayground, driver: Driver, dedicated: str) -> None:
+def test_csi_sanity_suite_passes(driver: Driver, dedicated: str) -> None:
     cache = os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve"
     program = os.environ.get("CSI_SANITY") or shutil.which("csi-sanity") or f"{cache}/bin/csi-sanity"
     parameters = driver.folder / "parameters.yaml"
@@ -156,22 +186,88 @@ def test_csi_sanity_suite_passes(files: FsPlayground, driver: Driver, dedicated:
     summary = re.search(r"(\d+) Passed \| 0 Failed", done.stdout)
     assert summary is not None and done.returncode == 0, done.stdout[-12000:]
     print(f"csi-sanity, dedicated {dedicated}: {summary[0]}")
-    # csi-sanity skips what the driver does not advertise: attaching, staging, snapshots, clones and groups.
-    assert int(summary[1]) >= 44
+    # csi-sanity skips what the driver does not advertise: attaching, staging and groups.
+    assert int(summary[1]) >= 64
     driver.nothing_is_mounted()
     in_trash = [name for name in driver.filesystems() if name.startswith("csi.")]
     assert bool(in_trash) == (dedicated == "true")
 
-    async def purge_and_clean_up(cluster: Cluster) -> None:
-        # The file systems must outlast a cleanup for as long as their volumes are in the trash.
-        await FilesystemBackend(cluster).delete_purged_filesystems()
-        for name in in_trash:
-            async with lifecycle.admin_access(cluster, name) as (_, metadata):
-                await trash.purge(metadata, await trash.list_items(metadata))
-        await FilesystemBackend(cluster).delete_purged_filesystems()
-
-    files.on_cluster(purge_and_clean_up)
+    # The file systems must outlast a cleanup for as long as their volumes are in the trash.
+    driver.purge()
+    driver.purge(*in_trash)
     until(lambda: not set(in_trash) & set(driver.filesystems()))
+
+
+def test_parallel_copies_keep_their_content_and_requests_can_be_repeated_without_the_source(driver: Driver) -> None:
+    source, data = driver.create("original", uid="70"), os.urandom(MiB)
+    with driver.published(source) as pod, ThreadPoolExecutor(8) as pool:
+        (pod / "file").write_bytes(data)
+        snapshots = list(pool.map(driver.snapshot, ("s1", "s2", "s3"), [source] * 3))
+        requests = [(f"copy{number}", 8 * MiB, each) for number, each in enumerate(snapshots + [source] * 5)]
+        copies = list(pool.map(lambda request: driver.create(*request), requests))
+        (pod / "file").write_bytes(b"later")
+        with refused(Code.ALREADY_EXISTS, "another source"):
+            driver.create("copy0", source=source)
+        driver.delete(source)
+        driver.kill()
+        driver.start()
+        assert driver.snapshot("s1", source) == snapshots[0]
+        for each in snapshots:
+            driver.delete_snapshot(each)
+        driver.purge(FILESYSTEM)
+        assert [driver.create(*request) for request in requests] == copies
+        for copy in copies:
+            with driver.published(copy, capability(Mode.MULTI_NODE_READER_ONLY)) as reader:
+                assert (reader / "file").read_bytes() == data and reader.stat().st_uid == 70
+                assert [each.total for each in driver.stats(copy, reader).usage] == [8 * MiB, 2048]
+
+
+@SHARDED
+def test_dedicated_file_system_is_deleted_with_its_last_snapshot(driver: Driver) -> None:
+    source, data = driver.create("alone", dedicated="true"), os.urandom(MiB)
+    with driver.published(source) as pod:
+        (pod / "file").write_bytes(data)
+        snapshot = driver.snapshot("last", source)
+        clone = driver.create("alone-clone", source=source)
+    until(lambda: not driver.filesystems()["csi.alone"].mounts)
+    driver.delete(source)
+    driver.purge("csi.alone")
+
+    with refused(Code.OUT_OF_RANGE, "files"):
+        driver.create("too-small", source=snapshot, dedicated="true", maxFiles="1")
+    assert "csi.too-small" not in driver.filesystems()
+    restored = driver.create("alone-restored", source=snapshot, dedicated="true")
+    driver.delete_snapshot(snapshot)
+    driver.purge()
+    until(lambda: "csi.alone" not in driver.filesystems())
+    driver.delete_snapshot(snapshot)
+    for copy in (clone, restored):
+        with driver.published(copy) as pod:
+            assert (pod / "file").read_bytes() == data
+        driver.delete(copy)
+    until(lambda: not driver.filesystems()["csi.alone-restored"].mounts)
+    driver.purge("csi.alone-restored")
+
+
+def test_manual_volumes_and_snapshots_can_be_sources_if_they_are_quota_directories(driver: Driver) -> None:
+    driver.create("manual", 8 * MiB)
+    driver.delete_snapshot(driver.snapshot("static", f"/{FILESYSTEM}/manual"))
+    with refused(Code.INVALID_ARGUMENT, "not a top-level directory"):
+        driver.snapshot("whole", f"/{FILESYSTEM}")
+
+    async def take(cluster: Cluster) -> None:
+        async with open_session(cluster, FILESYSTEM) as session:
+            await capture.create(session, "part", "manual")
+            await capture.create(session, "whole", None)
+
+    driver.files.on_cluster(take)
+    request = csi.ControllerGetVolumeRequest(volume_id=driver.create("from-manual", MiB, f"/{FILESYSTEM}@part"))
+    assert driver.controller.ControllerGetVolume(request).volume.capacity_bytes == 8 * MiB
+    assert not driver.controller.ListSnapshots(csi.ListSnapshotsRequest()).entries
+    with refused(Code.INVALID_ARGUMENT, "not created by this driver"):
+        driver.delete_snapshot(f"/{FILESYSTEM}@part")
+    with refused(Code.INVALID_ARGUMENT, "covers a whole file system"):
+        driver.create("from-whole", source=f"/{FILESYSTEM}@whole")
 
 
 def test_pods_share_one_mount_that_is_removed_with_last_pod(driver: Driver) -> None:

@@ -145,7 +145,9 @@ def test_one_release_is_installed_upgraded_guarded_and_uninstalled(kubernetes: C
     assert site.helm("install", *UMBRELLA) == ""
     assert site.names("storageclasses") == CLASSES
     assert site.names("curveclusters,curvefilesystems") == {"curve", "shared"}
-    assert site.names(SNAPSHOT_CLASSES) == {"curve-snapshot", "curve-backup", "curve-group"}
+    assert site.names(SNAPSHOT_CLASSES) == {
+        f"curve-{suffix}" for suffix in ("snapshot", "backup", "fs-snapshot", "fs-backup", "group")
+    }
 
     # An upgrade restores a field that an older CRD lacks.
     field = "/spec/versions/0/schema/openAPIV3Schema/properties/status/properties/lastBackup"

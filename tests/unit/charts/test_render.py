@@ -267,7 +267,7 @@ def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None
     sockets = {each["name"]: each["volumeMounts"][0]["name"] for each in spec["containers"]}
     assert sockets == {
         **dict.fromkeys(("driver", "provisioner", "attacher", "snapshotter", "resizer"), "socket"),
-        **dict.fromkeys(("fs-driver", "fs-provisioner", "fs-resizer"), "fs-socket"),
+        **dict.fromkeys(("fs-driver", "fs-provisioner", "fs-snapshotter", "fs-resizer"), "fs-socket"),
     }
     assert set(sockets.values()) <= {each["name"] for each in spec["volumes"]}
     ports = {port["name"]: port["containerPort"] for each in spec["containers"] for port in each.get("ports", ())}
@@ -275,6 +275,17 @@ def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None
     for container in spec["containers"]:
         assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
         assert "runAsUser" not in container["securityContext"]
+
+
+@pytest.mark.parametrize(
+    ("off", "names"),
+    [("fs", {"curve-snapshot", "curve-backup", "curve-group"}), ("block", {"curve-fs-snapshot", "curve-fs-backup"})],
+)
+def test_snapshot_classes_do_not_refer_to_a_disabled_driver(off: str, names: set[str]) -> None:
+    documents = render("curve-csi", f"drivers.{off}=false")
+    classes = [each["metadata"] for each in documents if each["kind"].endswith("SnapshotClass")]
+    assert {each["name"] for each in classes} == names
+    assert not [each for each in classes if "operator.curve.io/companion-class" in each["annotations"]]
 
 
 def test_csidriver_object_has_expected_settings() -> None:
@@ -285,7 +296,7 @@ def test_csidriver_object_has_expected_settings() -> None:
     assert (shared["metadata"]["name"], shared["spec"]["attachRequired"]) == ("fs.csi.curve.io", False)
 
 
-@pytest.mark.parametrize(("off", "on", "sidecars"), [("fs", "block", 4), ("block", "fs", 2)])
+@pytest.mark.parametrize(("off", "on", "sidecars"), [("fs", "block", 4), ("block", "fs", 3)])
 def test_each_csi_driver_can_be_disabled(off: str, on: str, sidecars: int) -> None:
     from curve_csi.options import parse
 

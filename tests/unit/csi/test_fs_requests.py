@@ -141,7 +141,7 @@ async def test_storage_class_of_another_cluster_is_rejected() -> None:
     named = {"filesystem": "shared", "clusterID": "0a" * 16}
     request = csi.CreateVolumeRequest(name="pvc-1", volume_capabilities=[shared], parameters=named)
     with pytest.raises(InvalidArgument, match=f"this driver serves cluster {CLUSTER}"):
-        await ControllerService(backend).CreateVolume(request, None)
+        await ControllerService(backend, "driver").CreateVolume(request, None)
     backend.create.assert_not_called()
 
 
@@ -153,8 +153,8 @@ async def test_attributes_class_is_refused_for_new_and_bound_pvcs(key: str, reas
         name="pvc-1", volume_capabilities=[shared], parameters={"filesystem": "shared"}, mutable_parameters={key: "1"}
     )
     with pytest.raises(InvalidArgument, match=reason):
-        await ControllerService(backend).CreateVolume(request, None)
+        await ControllerService(backend, "driver").CreateVolume(request, None)
     modification = csi.ControllerModifyVolumeRequest(volume_id="/shared", mutable_parameters={key: "1"})
     with pytest.raises(InvalidArgument, match=reason):
-        await ControllerService(backend).ControllerModifyVolume(modification, None)
+        await ControllerService(backend, "driver").ControllerModifyVolume(modification, None)
     backend.create.assert_not_called()

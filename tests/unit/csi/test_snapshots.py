@@ -7,14 +7,17 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from curve_csi.block import parameters, volume_id
-from curve_csi.block.backend import CREATOR_LABEL
-from curve_csi.block.snapshots import claims, ids, restore_claims
+from curve_csi.block import volume_id
+from curve_csi.block.snapshots import ids
+from curve_csi.fs import volume_id as fs_volume_id
+from curve_csi.fs.snapshots import ids as fs_ids
 from curve_csi.server.status_codes import for_caller
+from curve_csi.snapshots import claims, handles, parameters, restore_claims
+from curve_csi.spec.labels import CREATOR_LABEL
 from curve_csi.spec.validation import MAX_ID_LENGTH
 from curve_storage.errors import FailedPrecondition, Internal, InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.units import GiB
+from curve_storage.units import GiB, MiB
 
 CLUSTER = "c" * 32
 
@@ -22,14 +25,23 @@ CLUSTER = "c" * 32
 def test_longest_ids_fit_the_specification_and_parse() -> None:
     snapshot = ids.SnapshotId(volume_id.create(CLUSTER, "p" * 48, 2**64 - 1), 2**32 - 1)
     assert len(str(snapshot)) <= MAX_ID_LENGTH and ids.parse_snapshot(str(snapshot), CLUSTER) == snapshot
-    for name in (ids.stored_name("n" * length) for length in range(1, 129)):
+    for name in (handles.stored_name("n" * length) for length in range(1, 129)):
         group = ids.group_id(CLUSTER, name)
         assert len(group) <= MAX_ID_LENGTH and ids.parse_group(group, CLUSTER) == name
 
 
+def test_snapshot_ids_of_dedicated_volumes_fit_the_specification_and_name_their_cluster() -> None:
+    filesystem = fs_volume_id.create(CLUSTER, "shared", "n" * 128, dedicated=True).filesystem
+    for length in range(1, 129):
+        snapshot = fs_ids.create(CLUSTER, filesystem, "n" * length)
+        assert len(str(snapshot)) <= MAX_ID_LENGTH and fs_ids.parse(str(snapshot), CLUSTER) == snapshot
+    with pytest.raises(NotFound):
+        fs_ids.parse(str(snapshot), "other")
+
+
 @pytest.mark.parametrize("text", ["x", "1.other.p.1.5", "1.c.p.1", "1.c.p.1.0", "1.c.p.1.100000000", "group.c."])
 def test_malformed_or_foreign_id_names_nothing(text: str) -> None:
-    for parse in (ids.parse_snapshot, ids.parse_group):
+    for parse in (ids.parse_snapshot, ids.parse_group, fs_ids.parse):
         with pytest.raises(NotFound):
             parse(text, "c")
 
@@ -86,6 +98,18 @@ def test_restored_claim_does_not_refer_to_the_lost_volume() -> None:
     assert claim["metadata"] == {"name": "db", "namespace": "a", "labels": {"a": "b"}, "annotations": helm}
     assert claim["spec"].keys() == {"volumeMode", "storageClassName", "resources", "dataSource"}
     assert claim["spec"]["resources"] == {"requests": {"storage": "3Gi"}}
+
+
+@pytest.mark.parametrize(("quota", "used", "storage"), [(100 * MiB, 1, "100Mi"), (MiB, MiB + 1, "2Mi"), (0, 0, "1Mi")])
+def test_shared_claim_is_restored_by_its_own_driver_with_room_for_its_files(
+    quota: int, used: int, storage: str
+) -> None:
+    shared = backup("a", 1)
+    shared.filesystem, shared.size, shared.used_bytes = "shared", quota, used
+    text = restore_claims.render([shared, backup("b", 1)], restore_claims.parse(["--driver-name=block.example"]))
+    documents = list(yaml.safe_load_all(text))
+    assert [each["spec"]["driver"] for each in documents[::3]] == ["fs.example", "block.example"]
+    assert documents[2]["spec"]["resources"] == {"requests": {"storage": storage}}
 
 
 def test_bucket_without_matching_backups_is_an_error() -> None:

@@ -1,4 +1,4 @@
-"""Test that a backup of the chart's class outlives its VolumeSnapshot, unless its schedule lets it expire."""
+"""Test which of the chart's classes a schedule uses, and that only expiry deletes the data of a backup."""
 
 from __future__ import annotations
 
@@ -17,46 +17,34 @@ RELEASE = ("PATCH", "snapcontent-uid1")
 DELETE = ("DELETE", "night1")
 
 
-def backup(night: int) -> dict[str, Any]:
+def backup(night: int, class_name: str) -> dict[str, Any]:
     run = {plan.ANNOTATION_RUN: f"2027-01-0{night}T00:00:00Z"}
     return {
         "metadata": {"name": f"night{night}", "namespace": "shop", "uid": f"uid{night}", "annotations": run},
-        "spec": {"volumeSnapshotClassName": "curve-backup", "source": {"persistentVolumeClaimName": "db"}},
+        "spec": {"volumeSnapshotClassName": class_name, "source": {"persistentVolumeClaimName": "db"}},
         "status": {"readyToUse": True},
     }
 
 
-@pytest.mark.parametrize(
-    ("annotated", "policy", "original_class", "change"),
-    [
-        (True, "Retain", "curve-backup", RELEASE),
-        (True, "Delete", "curve-backup", DELETE),
-        (True, None, "curve-backup", DELETE),
-        (False, "Retain", "curve-backup", DELETE),
-        (True, "Retain", "archive", DELETE),
-    ],
-)
-async def test_expiry_overrides_retain_only_if_the_class_allows_it(
-    annotated: bool, policy: str | None, original_class: str, change: tuple[str, str]
-) -> None:
-    classes = rendered("curve-csi", "curve", None, "--show-only=templates/snapshot-classes.yaml")
-    (retaining,) = [each for each in classes if each["deletionPolicy"] == "Retain"]
+@pytest.fixture(scope="module")
+def classes() -> dict[str, Any]:
+    found = rendered("curve-csi", "curve", None, "--show-only=templates/snapshot-classes.yaml")
+    return {each["metadata"]["name"]: each for each in found}
+
+
+async def reconciled(class_name: str, day: int, replies: dict[str, Any]) -> list[tuple[tuple[str, str], Any]]:
+    """Reconcile a daily schedule that last ran on day 2, and return the method, name and body of each change."""
     schedule = {
         "metadata": {"name": "daily", "namespace": "shop", "generation": 1},
-        "spec": {"schedule": "@daily", "keep": 1, "volumeSnapshotClassName": "curve-backup"},
+        "spec": {"schedule": "@daily", "keep": 1, "volumeSnapshotClassName": class_name},
         "status": {"lastScheduleTime": "2027-01-02T00:00:00Z"},
     }
-    replies = {
-        retaining["metadata"]["name"]: retaining if annotated else {**retaining, "metadata": {}},
-        "curvesnapshotschedules": {"items": [schedule]},
-        "volumesnapshots": {"items": [backup(1), backup(2)]},
-        "snapcontent-uid1": policy and {"spec": {"deletionPolicy": policy, "volumeSnapshotClassName": original_class}},
-    }
-    changes = {}
+    replies = {"curvesnapshotschedules": {"items": [schedule]}, **replies}
+    changes = []
 
     async def answer(request: web.BaseRequest) -> web.Response:
         if request.method != "GET":
-            changes[request.method, request.url.name] = await request.json()
+            changes.append(((request.method, request.url.name), await request.json()))
         reply = replies.get(request.url.name, {})
         return web.json_response(reply, status=404 if reply is None else 200)
 
@@ -64,7 +52,60 @@ async def test_expiry_overrides_retain_only_if_the_class_allows_it(
         test_utils.RawTestServer(answer) as server,
         ApiClient(Configuration(host=f"http://{server.host}:{server.port}")) as client,
     ):
-        await reconcile.reconcile_all(KubeClient(client), datetime(2027, 1, 2, 12, tzinfo=UTC))
+        await reconcile.reconcile_all(KubeClient(client), datetime(2027, 1, day, 12, tzinfo=UTC))
+    return changes
+
+
+@pytest.mark.parametrize("name", ["curve-backup", "curve-fs-backup"])
+@pytest.mark.parametrize(
+    ("annotated", "policy", "former_class", "change"),
+    [
+        (True, "Retain", None, RELEASE),
+        (True, "Delete", None, DELETE),
+        (True, None, None, DELETE),
+        (False, "Retain", None, DELETE),
+        (True, "Retain", "archive", DELETE),
+    ],
+)
+async def test_expiry_overrides_retain_only_if_the_class_allows_it(
+    classes: dict[str, Any],
+    name: str,
+    annotated: bool,
+    policy: str | None,
+    former_class: str | None,
+    change: tuple[str, str],
+) -> None:
+    assert classes[name]["deletionPolicy"] == "Retain"
+    content = {"spec": {"deletionPolicy": policy, "volumeSnapshotClassName": former_class or name}}
+    replies = {
+        **classes,
+        name: classes[name] if annotated else {**classes[name], "metadata": {}},
+        "volumesnapshots": {"items": [backup(1, name), backup(2, name)]},
+        "snapcontent-uid1": policy and content,
+    }
+    changes = dict(await reconciled("curve-backup", 2, replies))
     assert list(changes) == [change, ("PATCH", "status")]
     if change == RELEASE:
         assert changes[RELEASE] == {"spec": {"deletionPolicy": "Delete"}}
+
+
+@pytest.mark.parametrize(
+    ("name", "missing", "expected"),
+    [
+        ("curve-snapshot", "", {"db": "curve-snapshot", "uploads": "curve-fs-snapshot"}),
+        ("curve-fs-backup", "", {"db": "curve-backup", "uploads": "curve-fs-backup"}),
+        ("curve-backup", "curve-fs-backup", {"db": "curve-backup"}),
+    ],
+)
+async def test_each_claim_gets_the_class_of_its_driver_and_a_missing_companion_is_reported(
+    classes: dict[str, Any], name: str, missing: str, expected: dict[str, str]
+) -> None:
+    drivers = {"db": "block.csi.curve.io", "uploads": "fs.csi.curve.io", "foreign": "csi.example.com"}
+    volumes = [{"metadata": {"name": each}, "spec": {"csi": {"driver": drivers[each]}}} for each in drivers]
+    claims = [
+        {"metadata": {"name": each}, "spec": {"volumeName": each}, "status": {"phase": "Bound"}} for each in drivers
+    ]
+    lists = {"persistentvolumes": {"items": volumes}, "persistentvolumeclaims": {"items": claims}}
+    *created, last = [body for _, body in await reconciled(name, 3, {**classes, **lists, missing: None})]
+    assert {each.claim: each.class_name for each in map(plan.parse_snapshot, created)} == expected
+    assert last["status"]["phase"] == ("Failing" if missing else "Active") and missing in last["status"]["message"]

@@ -178,6 +178,7 @@ class TestDeletion:
             (EMPTY, ("pv-1",), "1 PersistentVolume(s) use the file system: pv-1"),
             (replace(EMPTY, record=replace(RECORD, mounts=("n1:/m",))), (), "mounted at n1:/m"),
             (replace(EMPTY, usage=QuotaUsage(0, 2)), (), "holds 1 files"),
+            (replace(EMPTY, snapshots=("monday",)), (), "has 1 snapshot(s): monday"),
             (replace(EMPTY, sharing=(replace(RECORD, name="own"),)), (), "use the same object store: own"),
             (
                 ReportedState(cluster_id="c-1", sharing=(replace(RECORD, name="own"),)),

@@ -109,7 +109,7 @@ def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
         "etcd:peer": {"etcd"},
         **{key: {"backup", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")},
         "snapshotclone:rpc": {"backup", *DAEMONS, *users},
-        "objectserver:data": users,
+        "objectserver:data": {"snapshotclone", *users},
         **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", "fs-worker", *DAEMONS)},
         **dict.fromkeys(("node:fs-http", "controller:fs-http", *(f"{role}:http" for role in alone)), scrapers),
     }

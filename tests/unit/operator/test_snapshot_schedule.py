@@ -31,7 +31,10 @@ def planned(today: int, last_run: int, *snapshots: ScheduledSnapshot, claims: st
         "spec": {"schedule": "@daily", "keep": 2, **spec},
         "status": {"lastScheduleTime": night(last_run)} if last_run else {},
     }
-    return plan.plan_schedule(resource, list(claims), snapshots, at(night(today)).replace(hour=12))
+    name = spec.get("volumeSnapshotClassName", "curve-snapshot")
+    return plan.plan_schedule(
+        resource, [name], dict.fromkeys(claims, name), snapshots, at(night(today)).replace(hour=12)
+    )
 
 
 def created(result: SchedulePlan) -> list[tuple[str, str]]:

@@ -7,10 +7,10 @@ from contextlib import aclosing
 from typing import Any
 
 from curve_csi.block.backend import BlockBackend
-from curve_csi.block.snapshots import ids
 from curve_csi.block.snapshots.local import LocalSnapshots, reference_to
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
+from curve_csi.snapshots import handles
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import InvalidArgument, OutOfRange
@@ -51,7 +51,7 @@ class SnapshotMetadataService(csi_pb2_grpc.SnapshotMetadataServicer):
             )
 
     async def _get(self, csi_id: str) -> pb.Snapshot:
-        if ids.is_backup(csi_id):
+        if handles.is_backup(csi_id):
             raise InvalidArgument(
                 "changed blocks are not tracked for backups", where=csi_id, todo="Use a snapshot of the type local"
             )

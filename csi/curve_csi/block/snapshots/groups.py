@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from curve_csi.block import parameters
 from curve_csi.block.backend import BlockBackend
 from curve_csi.block.snapshots import ids
 from curve_csi.block.snapshots.local import LocalSnapshots
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
+from curve_csi.snapshots import handles, parameters
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import snapshots_pb2 as pb
 
@@ -33,7 +33,7 @@ class GroupControllerService(csi_pb2_grpc.GroupControllerServicer):
     async def CreateVolumeGroupSnapshot(
         self, request: csi.CreateVolumeGroupSnapshotRequest, context: Any
     ) -> csi.CreateVolumeGroupSnapshotResponse:
-        name = ids.stored_name(request.name)
+        name = handles.stored_name(request.name)
         if not request.source_volume_ids:
             raise InvalidArgument("the group has no volumes", where="source_volume_ids", todo="Select at least one PVC")
         parameters.snapshot_type(request.parameters, "VolumeGroupSnapshotClass")
@@ -59,7 +59,7 @@ class GroupControllerService(csi_pb2_grpc.GroupControllerServicer):
         name = ids.parse_group(group_id, await self._backend.cluster_id())
         members = await self._local.find(pb.ListRequest(group=name))
         if not members:
-            raise ids.not_found("group snapshot", group_id)
+            raise handles.not_found("group snapshot", group_id)
         omitted = {each.snapshot_id for each in (await self._to_csi(members)).snapshots} - set(expected)
         if expected and omitted:
             raise InvalidArgument(

@@ -1,9 +1,7 @@
-"""The CSI IDs of snapshots, groups and backups.
+"""The CSI IDs of the local snapshots and groups of block volumes.
 
 - A local snapshot is `<volume ID>.<snapshot number in hex>`.
 - A group is `group.<cluster>.<name>`.
-- A backup is `backup.<name>` if the driver made it. Any backup is also `backup-id.<UUID>`. Neither names a cluster,
-  because a backup outlives its cluster.
 """
 
 from __future__ import annotations
@@ -12,13 +10,8 @@ import re
 from typing import NamedTuple
 
 from curve_csi.block import volume_id
-from curve_csi.spec.validation import MAX_ID_LENGTH, plain_name, require
-from curve_storage.errors import NotFound
-
-BACKUP_BY_NAME = "backup."
-BACKUP_BY_UUID = "backup-id."
-_MAX_NAME_LENGTH = 72
-"""This leaves room for the rest of a group's ID."""
+from curve_csi.snapshots.handles import not_found
+from curve_csi.spec.validation import require
 
 
 class SnapshotId(NamedTuple):
@@ -29,15 +22,6 @@ class SnapshotId(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.volume}.{self.sn:x}"
-
-
-def stored_name(name: str) -> str:
-    """Return the name in Curve for the name in a request that creates a snapshot or a group."""
-    return plain_name(require(name, "name"), _MAX_NAME_LENGTH)
-
-
-def is_backup(csi_id: str) -> bool:
-    return csi_id.startswith((BACKUP_BY_NAME, BACKUP_BY_UUID))
 
 
 def parse_snapshot(text: str, cluster: str) -> SnapshotId:
@@ -58,12 +42,3 @@ def parse_group(text: str, cluster: str) -> str:
     if name in ("", text):
         raise not_found("group snapshot", text)
     return name
-
-
-def not_found(kind: str, csi_id: str) -> NotFound:
-    """Return the error for an ID that names nothing."""
-    return NotFound(
-        f"this cluster has no {kind} with this id",
-        where=csi_id[:MAX_ID_LENGTH],
-        todo="List the existing ones with `curve snapshot list` or `curve backup list`",
-    )

@@ -6,9 +6,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from curve_csi.block import volume_id
-from curve_csi.block.backend import CREATOR_LABEL, DEFAULT_POOLSET, MDS_TIMEOUT, BlockBackend
+from curve_csi.block.backend import DEFAULT_POOLSET, MDS_TIMEOUT, BlockBackend
 from curve_csi.block.snapshots import ids
 from curve_csi.proto import csi_pb2 as csi
+from curve_csi.snapshots import handles
+from curve_csi.spec.labels import CREATOR_LABEL
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import snapshots_pb2 as pb
@@ -19,11 +21,34 @@ def reference_to(snapshot: pb.Snapshot) -> pb.SnapshotRef:
 
 
 class LocalSnapshots:
-    """Manages snapshots and groups at the MDS. They remain usable after their volume is deleted."""
+    """Manages snapshots and groups at the MDS. They remain usable after their volume is deleted.
+
+    This is the `LocalCatalog` of the block driver.
+    """
 
     def __init__(self, backend: BlockBackend) -> None:
         self._backend = backend
         self._rpc = backend.client.snapshots
+
+    async def take(self, request: csi.CreateSnapshotRequest) -> csi.Snapshot:
+        (snapshot,) = await self.create(handles.stored_name(request.name), [request.source_volume_id])
+        return await self.to_csi(snapshot)
+
+    async def describe(self, csi_id: str) -> csi.Snapshot:
+        return await self.to_csi(await self.get(csi_id))
+
+    async def remove(self, csi_id: str) -> None:
+        snapshot = await self.get(csi_id)
+        if snapshot.group:
+            raise InvalidArgument(
+                f"cannot delete the snapshot: it belongs to the group {snapshot.group}",
+                where=csi_id,
+                todo="Delete the VolumeGroupSnapshot",
+            )
+        await self.delete(snapshot)
+
+    async def list_own(self) -> list[csi.Snapshot]:
+        return [await self.to_csi(each) for each in await self.find(pb.ListRequest()) if CREATOR_LABEL in each.labels]
 
     async def create(self, name: str, volume_ids: Sequence[str], *, group: bool = False) -> list[pb.Snapshot]:
         """Take snapshots of the volumes at one instant, or return those that an earlier call has taken.

@@ -6,25 +6,20 @@ and CreateVolume reports the progress in a retryable error until the copy is com
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
-from curve_csi.block.backend import DEFAULT_POOLSET, MDS_TIMEOUT, SOURCE_LABEL, BlockBackend, check_compatible
-from curve_csi.block.snapshots import ids
-from curve_csi.block.snapshots.backups import Backups
+from curve_csi.block.backend import DEFAULT_POOLSET, MDS_TIMEOUT, BlockBackend, check_compatible
+from curve_csi.block.snapshots.backups import BlockBackups
 from curve_csi.block.snapshots.local import LocalSnapshots
 from curve_csi.proto import csi_pb2 as csi
-from curve_csi.server.status_codes import SourceNotFound
-from curve_csi.spec.validation import require
-from curve_storage.client.backups import to_exception
-from curve_storage.errors import Aborted, FailedPrecondition, NotFound, OutOfRange, PoolsetFull
+from curve_csi.snapshots import handles, sources
+from curve_csi.snapshots.jobs import Jobs
+from curve_csi.spec.labels import SOURCE_LABEL
+from curve_storage.errors import NotFound
 from curve_storage.proto import backups_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as mds
-from curve_storage.units import format_size
-
-COPY_WAIT_SECONDS = 20.0
-"""How long one call waits for a copy. This is well below the timeout of the provisioner."""
 
 
 @dataclass(frozen=True)
@@ -44,9 +39,8 @@ class VolumeSources:
     def __init__(self, backend: BlockBackend) -> None:
         self._backend = backend
         self._local = LocalSnapshots(backend)
-        self._backups = Backups(backend)
-        self._tasks: dict[str, str] = {}
-        """The ID of each unfinished copy by its target path, so that a failure between two calls is reported."""
+        self._backups = BlockBackups(backend)
+        self._copies = Jobs()
 
     async def create(
         self, content: csi.VolumeContentSource, target: mds.CreateVolumeRequest, sizes: csi.CapacityRange
@@ -58,7 +52,7 @@ class VolumeSources:
             OutOfRange: The source is larger than the limit in `sizes`.
             Aborted: The data is still being copied.
         """
-        source_id = require(content.snapshot.snapshot_id or content.volume.volume_id, "volume_content_source")
+        source_id = sources.id_of(content)
         target.labels[SOURCE_LABEL] = source_id
         if not sizes.required_bytes:
             target.size = 0
@@ -66,37 +60,29 @@ class VolumeSources:
         with suppress(NotFound):
             existing = await self._backend.get_by_path(target.path)
             check_compatible(existing, target, sizes.limit_bytes)
-            if existing.status != mds.VOLUME_STATUS_CLONING:
-                self._tasks.pop(target.path, None)
+            if existing.status != mds.VOLUME_STATUS_CLONING and target.path not in self._copies:
                 return existing
-        if target.path not in self._tasks:
+        if target.path not in self._copies:
             source = await self._resolve(source_id, is_volume=content.HasField("volume"))
-            if 0 < sizes.limit_bytes < source.size:
-                raise OutOfRange(
-                    f"the source has {format_size(source.size)}, which exceeds the limit of the new volume",
-                    where=source_id,
-                    todo="Request at least the size of the source",
-                )
+            sources.check_fits(source_id, source.size, sizes.limit_bytes)
             target.size = max(target.size, source.size)
             if source.poolset == (target.poolset or DEFAULT_POOLSET):
                 return await self._clone(source, target)
-            self._tasks[target.path] = (await self._start_copy(source, target)).id
-        return await self._await_copy(target.path)
+            task = await self._start_copy(source, target)
+            self._copies.start(target.path, partial(sources.follow_copy, self._backend.backups, task.id))
+        await self._copies.wait(target.path)
+        return await self._backend.get_by_path(target.path)
 
     async def _resolve(self, source_id: str, *, is_volume: bool) -> _Source:
-        try:
+        with sources.reading_source():
             if is_volume:
                 volume = await self._backend.get(source_id)
                 return _Source(volume.size, poolset=volume.poolset or DEFAULT_POOLSET, volume=volume.id)
-            if ids.is_backup(source_id):
+            if handles.is_backup(source_id):
                 backup = await self._backups.get(source_id)
                 return _Source(backup.size, backup=backup.id)
             found = await self._local.get(source_id)
             return _Source(found.size, poolset=found.poolset or DEFAULT_POOLSET, volume=found.volume_id, sn=found.sn)
-        except NotFound as error:
-            raise SourceNotFound(
-                f"cannot find the source of the new volume: {error.what}", where=error.where, todo=error.todo
-            ) from error
 
     async def _clone(self, source: _Source, target: mds.CreateVolumeRequest) -> mds.Volume:
         reference = snapshots_pb2.SnapshotRef(volume=mds.VolumeRef(id=source.volume), sn=source.sn)
@@ -117,25 +103,3 @@ class VolumeSources:
             return await rpc.Restore(backups_pb2.RestoreRequest(backup=source.backup, target=target))
         request = backups_pb2.CopyRequest(volume=mds.VolumeRef(id=source.volume), sn=source.sn, target=target)
         return await rpc.Copy(request)
-
-    async def _await_copy(self, path: str) -> mds.Volume:
-        task_id = self._tasks.pop(path)
-        task = backups_pb2.Task()
-        try:
-            async with asyncio.timeout(COPY_WAIT_SECONDS):
-                await self._backend.backups.wait(task_id, task.CopyFrom, check=False)
-        except TimeoutError:
-            self._tasks[path] = task_id
-            waiting = f", and the copy is waiting: {to_exception(task.error)}" if task.error.what else ""
-            raise Aborted(
-                f"{format_size(task.done_bytes)} of {format_size(task.total_bytes)} have been copied{waiting}",
-                where=path,
-                todo="The PVC is bound when the copy is complete",
-            ) from None
-        if task.state == backups_pb2.STATE_FAILED:
-            error = to_exception(task.error)
-            if isinstance(error, PoolsetFull):
-                raise error
-            # A failed task leaves no volume, which this status code tells the provisioner.
-            raise FailedPrecondition(f"cannot copy {task.source}: {error.what}", where=error.where, todo=error.todo)
-        return await self._backend.get_by_path(path)

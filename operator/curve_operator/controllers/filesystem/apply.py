@@ -157,6 +157,12 @@ async def _call(cluster: Cluster, observed: ObservedFilesystem, call: Call) -> N
             if call.force:
                 for mount in (await service.Get(pb.NameRequest(name=call.name))).mounts:
                     await service.ReleaseMount(pb.ReleaseRequest(mount_id=mount.id))
-            await lifecycle.delete(cluster, call.name, leave_objects=call.leave_objects, leave_stores=call.leave_stores)
+            await lifecycle.delete(
+                cluster,
+                call.name,
+                leave_objects=call.leave_objects,
+                leave_stores=call.leave_stores,
+                with_snapshots=call.force,
+            )
         case _:
             await store_volume_client.apply_volume_call(cluster.mds, call)

@@ -24,7 +24,7 @@ CLAIM = "PersistentVolumeClaim"
 
 
 def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> list[str]:
-    """Describe everything that uses the file system or would be lost with it: PersistentVolumes, mounts and files."""
+    """Describe everything that uses the file system or would be lost with it, such as mounts, files and snapshots."""
     found = []
     reported, record = observed.reported, observed.own_record(desired.store)
     if volumes := observed.persistent_volumes:
@@ -36,6 +36,8 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
             f"the file system holds {reported.usage.files - 1} files and directories, "
             f"{format_size(reported.usage.bytes)}"
         )
+    if record is not None and (snapshots := reported.snapshots):
+        found.append(f"the file system has {len(snapshots)} snapshot(s): {names.abbreviate(snapshots)}")
     if reported.sharing and (record is not None or desired.spec.s3 is None):
         others = [each.name for each in reported.sharing]
         found.append(f"{len(others)} other file system(s) use the same object store: {names.abbreviate(others)}")

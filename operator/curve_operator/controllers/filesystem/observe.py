@@ -29,6 +29,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument
 from curve_storage.fs.admin import lifecycle, space
 from curve_storage.fs.protocol.store_table import StoreTable
+from curve_storage.fs.snapshots import catalog
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
 
@@ -236,6 +237,9 @@ async def _query_cluster(
         reported = replace(
             reported, space=await with_timeout(TIMEOUT, "metaservers", space.report(cluster, record.name))
         )
+        reported = replace(
+            reported, snapshots=await with_timeout(TIMEOUT, "metaservers", _snapshot_names(cluster, record.name))
+        )
     except CurveError as error:
         reported = replace(reported, usage_error=str(error))
     try:
@@ -243,6 +247,11 @@ async def _query_cluster(
     except CurveError as error:
         reported = replace(reported, store_error=str(error))
     return reported
+
+
+async def _snapshot_names(cluster: Cluster, filesystem: str) -> tuple[str, ...]:
+    async with lifecycle.admin_access(cluster, filesystem) as (_, metadata):
+        return tuple(each.name for each in await catalog.list_all(metadata))
 
 
 def _record(item: pb.Filesystem) -> FilesystemRecord:

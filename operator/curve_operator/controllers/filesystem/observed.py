@@ -106,6 +106,7 @@ class ReportedState:
         added_volumes: The volumes at the paths of the further stores, by number. See `added_stores`.
         added_options: The options that the MDS holds for the further stores, by location.
         guests: The other file systems to which an administrator has given a store of this resource, by its number.
+        snapshots: The names of the file system's snapshots.
     """
 
     error: str = ""
@@ -125,6 +126,7 @@ class ReportedState:
     added_volumes: Mapping[int, StoreVolume] = field(default_factory=dict)
     added_options: Mapping[str, Mapping[str, str]] = field(default_factory=dict, repr=False)
     guests: Mapping[int, Sequence[str]] = field(default_factory=dict)
+    snapshots: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

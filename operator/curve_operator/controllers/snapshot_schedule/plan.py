@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -71,9 +71,13 @@ def selector_query(selector: LabelSelector | None) -> str:
 
 
 def plan_schedule(
-    resource: Mapping[str, Any], claims: Sequence[str], snapshots: Sequence[ScheduledSnapshot], now: datetime
+    resource: Mapping[str, Any],
+    classes: Collection[str],
+    claims: Mapping[str, str],
+    snapshots: Sequence[ScheduledSnapshot],
+    now: datetime,
 ) -> SchedulePlan:
-    """Plan one round for a schedule, given the names of its PVCs and its VolumeSnapshots.
+    """Plan one round for a schedule, given its classes, the class for each of its PVCs, and its VolumeSnapshots.
 
     Of several missed runs, only the last is made up for. Raises InvalidArgument for a bad schedule or time zone.
     """
@@ -88,17 +92,17 @@ def plan_schedule(
     # Snapshots of an earlier class are left alone, so that local snapshots never displace backups.
     histories: dict[str, list[ScheduledSnapshot]] = defaultdict(list)
     for each in sorted(snapshots):
-        if each.class_name == spec.volume_snapshot_class_name:
+        if each.class_name in classes:
             histories[each.claim].append(each)
     newest = {claim: histories[claim][-1] for claim in claims if claim in histories}
 
     run, create = before.last_schedule_time, []
     if timestamp(last) > (run or resource["metadata"]["creationTimestamp"]):
         run = timestamp(last)
-        for claim in claims:
+        for claim, class_name in claims.items():
             previous = newest.get(claim)
             if previous is None or (previous.run < run and (previous.ready or previous.error)):
-                create.append(_manifest(resource["metadata"], spec, claim, last))
+                create.append(_manifest(resource["metadata"], class_name, claim, last))
     elif claims and sum(each.ready and each.run == run for each in newest.values()) == len(claims):
         status.update(last_successful_time=run)
 
@@ -108,7 +112,7 @@ def plan_schedule(
         if each.error or (not each.ready and each.run != run)
     ]
     if not claims:
-        problems.append(f"no bound PVC matches the selector and the driver of {spec.volume_snapshot_class_name}")
+        problems.append(f"no bound PVC matches the selector and the driver of {' or '.join(classes)}")
     status.update(
         phase="Failing" if problems else "Active",
         message="; ".join(problems[:3]),
@@ -128,7 +132,7 @@ def _expired(history: Sequence[ScheduledSnapshot], keep: int) -> list[ScheduledS
     return ready[:-keep] + [each for each in history[:-1] if each.error and each != uploading]
 
 
-def _manifest(schedule: Mapping[str, Any], spec: ScheduleSpec, claim: str, run: datetime) -> dict[str, Any]:
+def _manifest(schedule: Mapping[str, Any], class_name: str, claim: str, run: datetime) -> dict[str, Any]:
     """Build a VolumeSnapshot. It has no owner, because deleting a schedule must not delete its backups."""
     # The hash tells the schedule a-b with the PVC c from the schedule a with the PVC b-c.
     digest = hashlib.sha256(f"{schedule['name']}/{claim}".encode()).hexdigest()[:6]
@@ -142,7 +146,7 @@ def _manifest(schedule: Mapping[str, Any], spec: ScheduleSpec, claim: str, run: 
             "annotations": {ANNOTATION_RUN: timestamp(run)},
         },
         "spec": {
-            "volumeSnapshotClassName": spec.volume_snapshot_class_name,
+            "volumeSnapshotClassName": class_name,
             "source": {"persistentVolumeClaimName": claim},
         },
     }

@@ -25,6 +25,8 @@ log = logs.get("curve_operator.snapshot_schedule")
 POLL_SECONDS = 20.0
 ANNOTATION_DELETE_EXPIRED = f"{names.GROUP}/delete-expired"
 """On a VolumeSnapshotClass, "true" lets schedules delete the data of expired snapshots despite the policy Retain."""
+ANNOTATION_COMPANION = f"{names.GROUP}/companion-class"
+"""On a VolumeSnapshotClass, this names the class that its schedules use for the PVCs of another driver."""
 _MAX_MESSAGE_LENGTH = 2000
 
 
@@ -69,26 +71,36 @@ async def _reconcile(kube: KubeClient, resource: Manifest, drivers: dict[str, st
     namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
     try:
         spec = ScheduleSpec.model_validate(resource["spec"])
-        snapshot_class = await _get_class(kube, spec.volume_snapshot_class_name)
-        claims = [
-            claim["metadata"]["name"]
+        classes, missing = await _get_classes(kube, spec.volume_snapshot_class_name)
+        # The schedule's own class takes precedence over a companion of the same driver.
+        by_driver = {each["driver"]: class_name for class_name, each in reversed(classes.items())}
+        claims = {
+            claim["metadata"]["name"]: by_driver[driver]
             for claim in await kube.list("v1", "PersistentVolumeClaim", namespace, plan.selector_query(spec.selector))
             if claim["status"].get("phase") == "Bound"
             and not claim["metadata"].get("deletionTimestamp")
-            and drivers.get(claim["spec"].get("volumeName")) == snapshot_class["driver"]
-        ]
+            and (driver := drivers.get(claim["spec"].get("volumeName"))) in by_driver
+        }
         items = await kube.list(names.SNAPSHOT_API, "VolumeSnapshot", namespace, f"{plan.LABEL_SCHEDULE}={name}")
-        planned = plan.plan_schedule(resource, claims, list(filter(None, map(plan.parse_snapshot, items))), now)
-        expired = [item["metadata"] for item in items if item["metadata"]["name"] in planned.delete]
-        await _apply(kube, snapshot_class, expired, planned.create)
+        snapshots = list(filter(None, map(plan.parse_snapshot, items)))
+        planned = plan.plan_schedule(resource, list(by_driver.values()), claims, snapshots, now)
+        expired = [item for item in items if item["metadata"]["name"] in planned.delete]
+        await _apply(kube, classes, expired, planned.create)
     except CurveError as error:
         # The time of the last run does not advance, so the next round tries again.
         before = ScheduleStatus.model_validate(resource.get("status") or {})
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
+    if missing and planned.status.phase == "Active":
+        message = (
+            f"the VolumeSnapshotClass {missing} does not exist, so the PVCs of its driver are skipped. Create it, or "
+            f"remove the annotation {ANNOTATION_COMPANION} from {spec.volume_snapshot_class_name}"
+        )
+        return planned.status.model_copy(update={"phase": "Failing", "message": message})
     return planned.status
 
 
-async def _get_class(kube: KubeClient, name: str) -> Manifest:
+async def _get_classes(kube: KubeClient, name: str) -> tuple[dict[str, Manifest], str]:
+    """Return a class and its companion by name, and the name of the companion if it is missing. Raises NotFound."""
     snapshot_class = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotClass", name)
     if snapshot_class is None:
         raise NotFound(
@@ -96,15 +108,18 @@ async def _get_class(kube: KubeClient, name: str) -> Manifest:
             where="spec.volumeSnapshotClassName",
             todo="Choose one from `kubectl get volumesnapshotclasses`",
         )
-    return snapshot_class
+    other = (snapshot_class["metadata"].get("annotations") or {}).get(ANNOTATION_COMPANION, "")
+    if other and (companion := await kube.get(names.SNAPSHOT_API, "VolumeSnapshotClass", other)):
+        return {name: snapshot_class, other: companion}, ""
+    return {name: snapshot_class}, other
 
 
-async def _apply(kube: KubeClient, snapshot_class: Manifest, expired: list[Manifest], new: list[Manifest]) -> None:
+async def _apply(kube: KubeClient, classes: dict[str, Manifest], expired: list[Manifest], new: list[Manifest]) -> None:
     """Attempt every change, so that one refusal does not affect the other PVCs, and then raise the first error."""
     errors = []
-    for metadata in expired:
+    for item in expired:
         try:
-            await _expire(kube, snapshot_class, metadata)
+            await _expire(kube, classes[item["spec"]["volumeSnapshotClassName"]], item["metadata"])
         except CurveError as error:
             errors.append(error)
     for manifest in new:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from curve_csi.block.snapshots import ids
 from curve_csi.kube import credentials
 from curve_csi.kube.client import KubeApi, Manifest
+from curve_csi.snapshots import handles
+from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.units import GiB
+from curve_storage.units import MiB
 
 CLAIM_LABEL = "csi.claim"
 """The label of a backup that names its PVC, as NAMESPACE/NAME."""
@@ -35,7 +36,7 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
     api = KubeApi(credentials.in_cluster_or_kubeconfig(), short_lived=True)
     snapshot = await api.read(f"/apis/{_SNAPSHOT_GROUP}/v1/namespaces/{namespace}/volumesnapshots/{name}")
     # The sidecar keeps retrying for a retained content, even if a VolumeSnapshot of another PVC now has the name.
-    content = parameters.get(f"{RESERVED_PREFIX}volumesnapshotcontent/name", "")
+    content = parameters.get(CONTENT_NAME, "")
     if not content.endswith(snapshot["metadata"]["uid"]):
         raise FailedPrecondition(
             f"cannot start the backup: its VolumeSnapshot {namespace}/{name} was deleted",
@@ -66,6 +67,11 @@ def labels_of(claim: Manifest) -> dict[str, str]:
     }
 
 
+def size_of(backup: pb.Backup) -> int:
+    """Return the bytes that a restored volume needs. A shared volume may have no quota, or may exceed it."""
+    return max(backup.size, backup.used_bytes)
+
+
 def restoring_manifests(backup: pb.Backup, driver: str) -> list[Manifest]:
     """Return the VolumeSnapshotContent, VolumeSnapshot and PVC that restore a backup under the PVC's former name."""
     claim = json.loads(backup.labels[MANIFEST_LABEL])
@@ -77,7 +83,7 @@ def restoring_manifests(backup: pb.Backup, driver: str) -> list[Manifest]:
         "spec": {
             "driver": driver,
             "deletionPolicy": "Retain",
-            "source": {"snapshotHandle": ids.BACKUP_BY_UUID + backup.id},
+            "source": {"snapshotHandle": handles.BACKUP_BY_UUID + backup.id},
             "sourceVolumeMode": claim["spec"]["volumeMode"],
             "volumeSnapshotRef": {"name": name, "namespace": namespace},
         },
@@ -88,6 +94,8 @@ def restoring_manifests(backup: pb.Backup, driver: str) -> list[Manifest]:
         "metadata": {"name": name, "namespace": namespace, "labels": {RESTORED_LABEL: "true"}},
         "spec": {"source": {"volumeSnapshotContentName": name}},
     }
-    claim["spec"]["resources"] = {"requests": {"storage": f"{-(-backup.size // GiB)}Gi"}}
+    mebibytes = max(-(-size_of(backup) // MiB), 1)
+    storage = f"{mebibytes}Mi" if mebibytes % 1024 else f"{mebibytes // 1024}Gi"
+    claim["spec"]["resources"] = {"requests": {"storage": storage}}
     claim["spec"]["dataSource"] = {"apiGroup": _SNAPSHOT_GROUP, "kind": "VolumeSnapshot", "name": name}
     return [content, snapshot, {"apiVersion": "v1", "kind": "PersistentVolumeClaim", **claim}]

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import yaml
 
-from curve_csi.block.backend import CREATOR_LABEL
-from curve_csi.block.snapshots import claims
-from curve_csi.block.snapshots.backups import describe_unreadable
+from curve_csi.snapshots import claims
+from curve_csi.snapshots.backups import describe_unreadable
+from curve_csi.spec.labels import CREATOR_LABEL
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -31,7 +31,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--before", type=datetime.fromisoformat, help="ignore backups from this time on, such as 2027-01-31T12:00Z"
     )
-    parser.add_argument("--driver-name", help="name of the block driver, if it differs from that in the lost cluster")
+    parser.add_argument("--driver-name", help="the chart's driverName, if it differs from that in the lost cluster")
     return parser.parse_args(arguments)
 
 
@@ -65,9 +65,16 @@ def render(backups: Sequence[pb.Backup], options: argparse.Namespace) -> str:
         )
     documents = []
     for _, backup in sorted({each.labels[claims.CLAIM_LABEL]: each for each in matching}.items()):
-        manifests = claims.restoring_manifests(backup, options.driver_name or backup.labels[CREATOR_LABEL])
+        manifests = claims.restoring_manifests(backup, _driver_for(backup, options.driver_name))
         documents.append(f"# {_describe(backup)}\n{yaml.safe_dump_all(manifests, sort_keys=False)}")
     return "---\n".join(documents)
+
+
+def _driver_for(backup: pb.Backup, block_driver: str | None) -> str:
+    """Return the driver that restores a backup. The file system driver's name is derived as in the chart."""
+    if not block_driver:
+        return backup.labels[CREATOR_LABEL]
+    return f"fs.{block_driver.removeprefix('block.')}" if backup.filesystem else block_driver
 
 
 def _describe(backup: pb.Backup) -> str:

@@ -3,54 +3,63 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Protocol
 
-from curve_csi.block import parameters
-from curve_csi.block.backend import CREATOR_LABEL, BlockBackend
-from curve_csi.block.snapshots import backups, ids
-from curve_csi.block.snapshots.local import LocalSnapshots
 from curve_csi.proto import csi_pb2 as csi
+from curve_csi.server.locks import OperationLocks
+from curve_csi.snapshots import handles, parameters
+from curve_csi.snapshots.backups import Backups
 from curve_csi.spec import validation
-from curve_storage.errors import InvalidArgument, NotFound
-from curve_storage.proto import snapshots_pb2
+from curve_storage.errors import NotFound
 
 _TOKEN_PREFIX = "snapshot/"
+
+
+class LocalCatalog(Protocol):
+    """The snapshots of one driver that are stored in the cluster."""
+
+    async def take(self, request: csi.CreateSnapshotRequest) -> csi.Snapshot:
+        """Take a snapshot, or return the one that an earlier call has taken. Raises AlreadyExists or NotFound."""
+
+    async def describe(self, csi_id: str) -> csi.Snapshot:
+        """Return the snapshot with this ID, or raise NotFound."""
+
+    async def remove(self, csi_id: str) -> None:
+        """Delete a snapshot. Raises NotFound, or InvalidArgument if the driver must not delete it."""
+
+    async def list_own(self) -> list[csi.Snapshot]:
+        """Return all snapshots that were created through CSI."""
 
 
 class SnapshotCatalog:
     """Implements the snapshot calls of the CSI controller service."""
 
-    def __init__(self, backend: BlockBackend) -> None:
-        self._local = LocalSnapshots(backend)
-        self._backups = backups.Backups(backend)
+    def __init__(self, local: LocalCatalog, backups: Backups) -> None:
+        self._local = local
+        self._backups = backups
+        self._locks = OperationLocks()
 
     async def create(self, request: csi.CreateSnapshotRequest) -> csi.Snapshot:
         """Take a snapshot. A backup is not ready until its upload has ended, so the caller repeats the request."""
-        name = ids.stored_name(request.name)
+        name = handles.stored_name(request.name)
         source = validation.require(request.source_volume_id, "source_volume_id")
-        if parameters.snapshot_type(request.parameters, "VolumeSnapshotClass") == "backup":
-            return backups.to_csi(await self._backups.create(name, source, request.parameters))
-        (snapshot,) = await self._local.create(name, [source])
-        return await self._local.to_csi(snapshot)
+        with self._locks.hold(f"snapshot {request.name}", "CreateSnapshot"):
+            if parameters.snapshot_type(request.parameters, "VolumeSnapshotClass") == "backup":
+                return self._backups.to_csi(await self._backups.create(name, source, request.parameters))
+            return await self._local.take(request)
 
     async def get(self, csi_id: str) -> csi.Snapshot:
-        if ids.is_backup(csi_id):
-            return backups.to_csi(await self._backups.get(csi_id))
-        return await self._local.to_csi(await self._local.get(csi_id))
+        if handles.is_backup(csi_id):
+            return self._backups.to_csi(await self._backups.get(csi_id))
+        return await self._local.describe(csi_id)
 
     async def delete(self, csi_id: str) -> None:
-        """Delete a snapshot unless it is already gone. Raises InvalidArgument for a member of a group."""
+        """Delete a snapshot unless it is already gone. Raises InvalidArgument if the driver must not delete it."""
         with suppress(NotFound):
-            if ids.is_backup(csi_id):
+            if handles.is_backup(csi_id):
                 await self._backups.delete(await self._backups.get(csi_id))
-                return
-            snapshot = await self._local.get(csi_id)
-            if snapshot.group:
-                raise InvalidArgument(
-                    f"cannot delete the snapshot: it belongs to the group {snapshot.group}",
-                    where=csi_id,
-                    todo="Delete the VolumeGroupSnapshot",
-                )
-            await self._local.delete(snapshot)
+            else:
+                await self._local.remove(csi_id)
 
     async def list_page(self, request: csi.ListSnapshotsRequest) -> csi.ListSnapshotsResponse:
         """Return the matching snapshots in the order of their IDs."""
@@ -73,8 +82,4 @@ class SnapshotCatalog:
                 return [await self.get(csi_id)]
             except NotFound:
                 return []
-        local = await self._local.find(snapshots_pb2.ListRequest())
-        found = [await self._local.to_csi(each) for each in local if CREATOR_LABEL in each.labels]
-        if await self._backups.is_service_running():
-            found += [backups.to_csi(each) for each in await self._backups.find() if CREATOR_LABEL in each.labels]
-        return found
+        return await self._local.list_own() + await self._backups.list_own()

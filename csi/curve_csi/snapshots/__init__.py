@@ -1,0 +1,6 @@
+"""What the snapshots, backups and clones of both drivers have in common.
+
+`catalog` presents a driver's local snapshots and its backups in the bucket (`backups`) as CSI snapshots. `jobs` runs
+work that outlasts a request, and `sources` has the common steps of creating a volume with content. `claims` records a
+PVC with its backup and rebuilds it, for the command in `restore_claims`. `handles` and `parameters` perform no I/O.
+"""

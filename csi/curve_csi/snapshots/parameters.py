@@ -1,0 +1,25 @@
+"""Validate the parameters of VolumeSnapshotClasses and VolumeGroupSnapshotClasses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from curve_csi.spec.validation import RESERVED_PREFIX
+from curve_storage.errors import InvalidArgument
+
+CONTENT_NAME = f"{RESERVED_PREFIX}volumesnapshotcontent/name"
+"""The parameter in which the sidecar passes the name of the VolumeSnapshotContent."""
+_SNAPSHOT_TYPES = {"VolumeSnapshotClass": ("local", "backup"), "VolumeGroupSnapshotClass": ("local",)}
+
+
+def snapshot_type(raw: Mapping[str, str], kind: str) -> str:
+    """Return the only parameter, `type`, of a snapshot class of this kind. Raises InvalidArgument."""
+    allowed = _SNAPSHOT_TYPES[kind]
+    for key, value in raw.items():
+        if not key.startswith(RESERVED_PREFIX) and (key != "type" or value not in allowed):
+            raise InvalidArgument(
+                f"the parameter {key}: {value} is not supported",
+                where=f"{kind} parameters",
+                todo=f"Set only the parameter type, to {' or '.join(allowed)}",
+            )
+    return raw.get("type", "local")

@@ -1,0 +1,9 @@
+# A backup of the PVC in shared-pvc.yaml. See docs/how-to/snapshot-a-shared-claim.md.
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshot
+metadata:
+  name: uploads-backup
+spec:
+  volumeSnapshotClassName: curve-fs-backup
+  source:
+    persistentVolumeClaimName: uploads

@@ -1,0 +1,98 @@
+"""Test snapshots, clones and backups of shared PVCs through the Kubernetes API, with real sidecars and daemons."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import grpc
+import pytest
+
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.proto import csi_pb2_grpc
+from curve_storage.client.cluster import Cluster
+from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.snapshots import catalog
+from e2e.smoke.install import FILES_CLASS, FILESYSTEM
+from e2e.smoke.workload import claim, volume_snapshot
+from tests.integration.csi.installation import installed
+
+GUIDE = "snapshot-a-shared-claim"
+SHARDED = pytest.mark.shard(3, "csi/curve_csi/fs/snapshots", "csi/curve_csi/snapshots")
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]
+
+
+def shared_claim(name: str, size: str, mode: str = "ReadWriteMany", snapshot: str = "") -> dict[str, Any]:
+    return claim(name, size, mode=mode, storage_class=FILES_CLASS, snapshot=snapshot)
+
+
+async def has_snapshots(cluster: Cluster) -> bool:
+    async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+        return bool(await catalog.list_all(metadata))
+
+
+@SHARDED
+def test_guide_works_and_a_retained_snapshot_outlives_its_claim(tmp_path_factory: pytest.TempPathFactory) -> None:
+    with installed(tmp_path_factory.mktemp("guide"), tmp_path_factory.mktemp("bucket"), shared=True) as site:
+        site.plane.apply(shared_claim("uploads", "5Gi"))
+        sections = {"uploads-restored": "Steps", "uploads-test": "Clone a PVC", "uploads-from-backup": "Back up a PVC"}
+        for section in (*sections.values(), "Restore a backup"):
+            site.file_in("uploads").write_text(section)
+            site.guides.follow(GUIDE, section)
+        assert {name: site.file_in(name).read_text() for name in sections} == sections
+
+        # Only the file system `shared` is mounted, so the dedicated PVC is read through a clone.
+        parameters = {"filesystem": FILESYSTEM, "dedicated": "true"}
+        dedicated = {**site.get("sc", FILES_CLASS), "metadata": {"name": "dedicated"}, "parameters": parameters}
+        clone = shared_claim("clone", "5Gi")
+        clone["spec"]["dataSource"] = {"kind": "PersistentVolumeClaim", "name": "alone"}
+        site.plane.apply(dedicated, claim("alone", "5Gi", storage_class="dedicated", snapshot="uploads-backup"), clone)
+        assert site.file_in("clone").read_text() == "Back up a PVC"
+
+        with grpc.insecure_channel(f"unix:{site.socket}") as channel:
+            block_driver = csi_pb2_grpc.ControllerStub(channel)
+            handle = site.content_of("uploads-backup")["status"]["snapshotHandle"]
+            assert not block_driver.ListSnapshots(csi.ListSnapshotsRequest()).entries
+            with pytest.raises(grpc.RpcError, match="it holds a shared volume"):
+                block_driver.DeleteSnapshot(csi.DeleteSnapshotRequest(snapshot_id=handle))
+
+        # Without a class, Kubernetes chooses the default of the PVC's driver.
+        site.plane.apply(volume_snapshot("kept", "uploads-test"))
+        content = site.content_of("kept")
+        kept, backup = content["metadata"]["name"], site.content_of("uploads-backup")["metadata"]["name"]
+        site.kubectl("patch", "vsc", kept, "--type=merge", '--patch={"spec": {"deletionPolicy": "Retain"}}')
+        site.kubectl("delete", "pvc,volumesnapshots", "--all")
+        site.guides.follow("nightly-backups", "Delete a backup", {"CONTENT": backup})
+        site.until("the volumes are deleted", lambda: not site.get("pv")["items"])
+        site.await_uninstall_refusal(f"VolumeSnapshotContent {kept}")
+        site.kubectl("delete", "vsc", kept)
+
+        site.import_snapshot("imported", content)
+        site.plane.apply(shared_claim("reader", "6Gi", "ReadOnlyMany", "imported"))
+        assert site.get("pv", site.volume_of("reader"))["spec"]["capacity"] == {"storage": "6Gi"}
+        assert site.get("vs", "imported")["status"]["restoreSize"] == "5Gi"
+        site.kubectl("delete", "volumesnapshot", "imported")
+        site.until("no snapshot remains", lambda: not site.with_cluster(has_snapshots))
+        assert site.file_in("reader").read_text() == "Clone a PVC"
+
+
+@SHARDED
+def test_one_schedule_backs_up_both_kinds_of_claims_for_a_new_cluster(tmp_path_factory: pytest.TempPathFactory) -> None:
+    bucket, text = tmp_path_factory.mktemp("bucket"), "shared " * 100_000
+    with installed(tmp_path_factory.mktemp("lost"), bucket, shared=True) as site:
+        site.plane.apply(claim("data"), shared_claim("uploads", "100Mi"))
+        site.start_operator()
+        site.write("data", "block")
+        site.file_in("uploads").write_text(text)
+        site.kubectl("label", "pvc", "uploads", "backup=nightly")
+        site.guides.follow("nightly-backups")
+        # The schedule makes up for a missed night at once.
+        schedule, missed = "curvesnapshotschedule/nightly", {"status": {"lastScheduleTime": "2000-01-01T00:00:00Z"}}
+        site.kubectl("patch", schedule, "--subresource=status", "--type=merge", "--patch", json.dumps(missed))
+        site.until("the run has succeeded", lambda: site.get(schedule)["status"].get("lastSuccessfulTime"))
+
+    with installed(tmp_path_factory.mktemp("new"), bucket, shared=True) as new:
+        new.recover_claims()
+        assert (new.read("data"), new.file_in("uploads").read_text()) == ("block", text)
+        status = new.get("pvc", "uploads")["status"]
+        assert (status["capacity"], status["accessModes"]) == ({"storage": "100Mi"}, ["ReadWriteMany"])
