@@ -151,6 +151,7 @@ def benchmark_cluster(
     volumehost: bool = True,
     sparse: bool = False,
     backup_store: str | None = None,
+    metaservers: int = 0,
 ) -> Iterator[BenchmarkCluster]:
     """Run a healthy three-chunkserver cluster in `directory`/playground for the duration of the block."""
     playground = Playground(directory / "playground", report)
@@ -161,6 +162,8 @@ def benchmark_cluster(
         volumehost=volumehost,
         sparse=sparse,
         backup_store=backup_store,
+        files=metaservers > 0,
+        metaservers=metaservers,
     )
     try:
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))

@@ -228,6 +228,7 @@ FILESYSTEM_EDITS: dict[str, tuple[Any, Any, str]] = {
     "objectServer.placement": ({}, {"objectServer": {"placement": PLACEMENT}}, ""),
     "objectServer.size": ({}, {"objectServer": {"size": "1Ti"}}, ""),
     "objectServer.maxSize": ({}, {"objectServer": {"maxSize": "1Ti"}}, ""),
+    "metadataPartitions": ({}, {"metadataPartitions": 2}, ""),
     "quota.size": ({}, {"quota": {"size": "500Gi"}}, ""),
     "quota.files": ({}, {"quota": {"files": 10**10}}, ""),
 }

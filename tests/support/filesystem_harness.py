@@ -21,7 +21,7 @@ from curve_storage.fs.protocol.model import QuotaUsage
 START = datetime(2026, 1, 1, tzinfo=UTC)
 CLAIM = ("PersistentVolumeClaim", "curve-objects-shared")
 POD = ("StatefulSet", "shared-objects")
-RECORD = FilesystemRecord("shared", 5, "curve://shared-objects.curve.svc:6900")
+RECORD = FilesystemRecord("shared", 5, "curve://shared-objects.curve.svc:6900", partitions=3)
 EMPTY = ReportedState(cluster_id="c-1", record=RECORD, usage=QuotaUsage(files=1))
 ON_CLAIM = {"objectServer": {"storageClassName": "curve-block"}}
 

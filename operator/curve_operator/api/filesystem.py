@@ -10,6 +10,7 @@ from curve_operator.api.base import ApiModel, immutable, rule, rules
 from curve_operator.api.cluster_spec import Daemon
 from curve_operator.api.cluster_status import Condition
 from curve_operator.api.s3 import S3Connection
+from curve_storage.fs.protocol.model import MAX_PARTITIONS
 
 SIZE = Annotated[str, Field(max_length=16, pattern=r"^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$")]
 _INT64: dict[str, Any] = {"format": "int64"}
@@ -160,6 +161,13 @@ class FilesystemSpec(ApiModel):
         default=ObjectServer(), description="The object servers that store the file data if s3 is not set"
     )
     tiering: Tiering | None = Field(default=None, description="Move unchanged files to an S3 bucket")
+    metadata_partitions: int | None = Field(
+        default=None,
+        ge=1,
+        le=MAX_PARTITIONS,
+        description="Number of metadata partitions over which new PersistentVolumeClaims are spread. Defaults to the "
+        "number of metaservers, but at most the cluster's metaserver.pool.copysets, or 6. Partitions are never removed",
+    )
     quota: Quota | None = Field(
         default=None,
         description="Quota of the whole file system. PersistentVolumeClaims in it also have their own quotas",
@@ -216,6 +224,7 @@ class FilesystemStatus(ApiModel):
         default=0, description="Number of files and directories, excluding the root", json_schema_extra=_INT64
     )
     space: SpaceStatus = SpaceStatus()
+    metadata_partitions: int = Field(default=0, description="Number of metadata partitions")
     mounts: int = 0
     in_use: str = Field(default="", description="What would be lost if the file system were deleted. Empty if nothing")
     conditions: list[Condition] = Field(

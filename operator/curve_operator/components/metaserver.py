@@ -86,7 +86,7 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
         reader.notes.append("metaserver.instances is not used: set the total number in metaserver.count")
     if given.copy_sets:
         reader.notes.append(
-            "metaserver.copySets is not used: each file system is stored in one copyset. Set the total number of "
+            "metaserver.copySets is not used: each partition is stored in one copyset. Set the total number of "
             "copysets in metaserver.pool.copysets"
         )
     # Metaservers on storage nodes need the placement that admits the chunkservers to those nodes.

@@ -30,6 +30,7 @@ from curve_storage.cli.commands import (
     clone,
     feature_level,
     filesystem,
+    filesystem_partitions,
     filesystem_snapshot,
     filesystem_space,
     filesystem_stores,
@@ -57,6 +58,7 @@ app = typer.Typer(
 attach.register(volume.app)
 clone.register(volume.app)
 app.add_typer(volume.app, name="volume")
+filesystem_partitions.register(filesystem.app)
 filesystem_space.register(filesystem.app)
 app.add_typer(snapshot.app, name="snapshot")
 app.add_typer(backup.app, name="backup")

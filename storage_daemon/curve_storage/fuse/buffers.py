@@ -55,6 +55,8 @@ class SlabPool:
         self._request_size = -(-request_size // _PAGE) * _PAGE
         self._free = [_Slab(2 * self._request_size) for _ in range(slabs)]
         self._current = self._free.pop()
+        self._slabs = slabs
+        self.extra_slabs = 0
         self._buffer: memoryview | None = self._current.view[: self._request_size]
 
     def next_buffer(self) -> memoryview | None:
@@ -77,6 +79,11 @@ class SlabPool:
         self._buffer = None
         return BufferLease(self, slab, space[:size])
 
+    def grow(self) -> None:
+        """Allocate an extra slab, which is freed once there are enough idle ones. Never use this for block devices."""
+        self._free.append(_Slab(2 * self._request_size))
+        self.extra_slabs += 1
+
     def _find_free_buffer(self) -> memoryview | None:
         slab = self._current
         if slab.end - slab.start < self._request_size:
@@ -90,6 +97,9 @@ class SlabPool:
         if slab.leases == 0:
             if slab is not self._current:
                 slab.start = 0
-                self._free.append(slab)
+                if len(self._free) < self._slabs - 1:
+                    self._free.append(slab)
+                else:
+                    self.extra_slabs -= 1
             elif self._buffer is None:
                 slab.start = 0

@@ -99,6 +99,8 @@ class Operations:
     caching = CacheTimeouts()
     run_eagerly = False
     """Whether operations may run as eager coroutines (`curve_storage.aio.eager`), which start without a task."""
+    max_extra_slabs = 0
+    """How many request buffers may be added when blocked writes hold all of them and keep other requests out."""
     interrupt_delay = 0.0
     """Seconds after a request starts during which a signal does not cancel it, unless it is waiting for a lock.
 

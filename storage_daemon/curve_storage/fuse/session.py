@@ -54,6 +54,7 @@ _io_in: Final = abi.IO_IN_START.unpack_from
 _out_header: Final = abi.OUT_HEADER.pack
 _write_reply: Final = abi.WRITE_REPLY.pack
 
+_STARVED_SECONDS: Final = 0.25
 DEFAULT_SLABS: Final = 24
 
 
@@ -142,6 +143,7 @@ class FuseSession:
         The last is None while the request runs eagerly, without a task.
         """
         self._run_eagerly = ops.run_eagerly
+        self._pauses = 0
         self._polls_to_skip = 0
         self._interrupted: set[int] = set()
         self._pending_resent: set[int] = set()
@@ -312,6 +314,12 @@ class FuseSession:
             return error.errno == errno.EINVAL
         return True
 
+    def _grow_if_starved(self, pause: int) -> None:
+        """Add a request buffer if reading is still paused, and no write has finished since pause number `pause`."""
+        if self._paused and pause == self._pauses:
+            self._pool.grow()
+            self._resume_reading()
+
     def _read_requests(self) -> None:
         """Read and start up to one batch of requests. Pause reading if no buffer is free."""
         header, pool, read = self._header, self._pool, os.readv
@@ -322,6 +330,9 @@ class FuseSession:
             if space is None:
                 self._paused = True
                 self._loop.remove_reader(self._fd)
+                self._pauses += 1
+                if pool.extra_slabs < ops.max_extra_slabs:
+                    self._loop.call_later(_STARVED_SECONDS, self._grow_if_starved, self._pauses)
                 return
             self._is_inherited = is_inherited = bool(self._inherited)
             try:
@@ -550,7 +561,11 @@ class FuseSession:
 
     def _release(self, lease: BufferLease) -> None:
         lease.release()
-        if self._paused and self._reading:
+        if self._paused:
+            self._resume_reading()
+
+    def _resume_reading(self) -> None:
+        if self._reading:
             self._paused = False
             self._loop.add_reader(self._fd, self._on_readable)
             if self._inherited:

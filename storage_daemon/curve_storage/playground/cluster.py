@@ -70,6 +70,7 @@ class PlaygroundOptions:
             The commands set it to save space. Tests and benchmarks do not, so that they run as production does.
         volumehost: Whether to run a volume host, as a new playground does by default. Without root it serves only NBD.
         files: Add metaservers for shared file systems. They remain part of the playground.
+        metaservers: The number of metaservers that `files` adds, and of their copysets.
         backup_store: Run the snapshotclone service with this directory or s3:// location. `down` never deletes it.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
@@ -83,6 +84,7 @@ class PlaygroundOptions:
     sparse: bool = False
     volumehost: bool | None = None
     files: bool = False
+    metaservers: int = METASERVERS
     backup_store: str | None = None
     places: Mapping[str, state.Place] | None = None
     file_cache: Mapping[str, bool | float | str] | None = None
@@ -263,7 +265,7 @@ class Playground:
             if service := known.identity("snapshotclone"):
                 terminate([service])
         adds_files = options.files and not known.metaservers
-        known.metaservers = METASERVERS if adds_files else known.metaservers
+        known.metaservers = options.metaservers if adds_files else known.metaservers
         layout = PlaygroundLayout(self.directory, known)
         if known.volumehost and layout.socket_too_long:
             raise InvalidArgument(
@@ -379,7 +381,9 @@ class Playground:
             reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
             if (online := _online(reply, mds_pb2.POOL_KIND_META)) < layout.state.metaservers:
                 return f"{online} of {layout.state.metaservers} are online"
-            request = mds_pb2.CreatePoolRequest(name=META_POOL, copysets=METASERVERS, kind=mds_pb2.POOL_KIND_META)
+            request = mds_pb2.CreatePoolRequest(
+                name=META_POOL, copysets=layout.state.metaservers, kind=mds_pb2.POOL_KIND_META
+            )
             await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
             return None
 

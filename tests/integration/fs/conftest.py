@@ -39,7 +39,7 @@ def _own_mounts() -> None:
 
 
 @contextmanager
-def _running() -> Iterator[FsPlayground]:
+def _running(metaservers: int = 3) -> Iterator[FsPlayground]:
     if os.geteuid() != 0:
         pytest.skip("mounting needs root")
     _own_mounts()
@@ -49,7 +49,7 @@ def _running() -> Iterator[FsPlayground]:
     playground = Playground(directory / "pg")
     _host_roots.append(playground.directory / "volumehost")
     try:
-        options = PlaygroundOptions(pool_size=GiB, log_size=LOG_SIZE, files=True)
+        options = PlaygroundOptions(pool_size=GiB, log_size=LOG_SIZE, files=True, metaservers=metaservers)
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
         yield FsPlayground(playground, directory)
     finally:
@@ -92,11 +92,11 @@ def files() -> Iterator[FsPlayground]:
 
 @pytest.fixture(scope="module")
 def own_files(request: pytest.FixtureRequest) -> Iterator[FsPlayground]:
-    """Run a separate playground for one module. The module's `MDS` dictionary overrides MDS settings."""
+    """Run a separate playground for one module, with its `MDS` settings and its optional `METASERVER_COUNT`."""
     usual = PlaygroundLayout._mds
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(PlaygroundLayout, "_mds", lambda layout, n: usual(layout, n) | request.module.MDS)
-        with _running() as running:
+        with _running(getattr(request.module, "METASERVER_COUNT", 3)) as running:
             yield running
 
 

@@ -269,6 +269,8 @@ async def test_file_system_becomes_ready_after_every_accepted_spec_edit(
         assert condition(status, "Reconciled")["status"] == "True", status
         usage = await lifecycle.usage(await site.cluster(), "shared")
         assert bool(usage.max_bytes) == bool(spec)
+        if spec:
+            await site.until(FILESYSTEM, "shared", lambda status: status["metadataPartitions"] >= 2)
         claim = ("v1", "PersistentVolumeClaim", "curve-objects-shared", site.namespace)
         await site.kube.patch(*claim, {"status": {"phase": "Bound"}}, subresource="status")
 

@@ -96,6 +96,17 @@ class TestSlabPool:
         addresses = {id(lease.data.obj) for lease in leases}
         assert len(addresses) == 2, "256 pages fit into one slab before its remaining space is too small"
 
+    def test_extra_slab_is_freed_when_it_is_no_longer_needed(self) -> None:
+        pool = SlabPool(MAX_WRITE, 2)
+        pool.grow()
+        leases = []
+        while pool.next_buffer() is not None:
+            leases.append(pool.take(MAX_WRITE))
+        assert (len(leases), pool.extra_slabs) == (6, 1)
+        for lease in leases:
+            lease.release()
+        assert pool.extra_slabs == 0
+
     def test_exhausted_buffer_pool_recovers_after_release(self) -> None:
         pool = SlabPool(MAX_WRITE, 2)
         leases = []

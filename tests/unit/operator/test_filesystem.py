@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from curve_operator import names
-from curve_operator.controllers.filesystem.actions import CreateFilesystem, DeleteFilesystem, SetLimits
+from curve_operator.controllers.filesystem.actions import AddPartitions, CreateFilesystem, DeleteFilesystem, SetLimits
 from curve_operator.controllers.filesystem.observe import is_in_filesystem
 from curve_operator.controllers.filesystem.observed import ReportedState
 from curve_operator.model.actions import AnnotateClaim, SetFinalizers
@@ -42,7 +42,7 @@ def test_creation_order_is_cluster_then_store_then_filesystem() -> None:
     assert not names.labels("curve").items() <= place.objects[POD]["metadata"]["labels"].items()
     place.run()
     (call,) = place.step().calls
-    assert isinstance(call, CreateFilesystem) and call.store == RECORD.store
+    assert isinstance(call, CreateFilesystem) and (call.store, call.partitions) == (RECORD.store, 3)
 
 
 def test_nothing_is_created_in_cluster_being_deleted() -> None:
@@ -60,6 +60,16 @@ def test_quota_is_applied_and_last_known_usage_is_reported(made: FilesystemHarne
     made.answers = ReportedState(error="silence")
     made.step()
     assert (made.status.phase, made.status.files) == ("Unavailable", 3) and "holds 3 files" in made.status.in_use
+
+
+def test_partitions_follow_the_metaservers_or_the_spec_and_are_never_removed(made: FilesystemHarness) -> None:
+    made.cluster["spec"]["metaserver"] = {"count": 5}
+    assert made.step().calls == [AddPartitions("shared", 5, "it has 3 of 5 partitions")]
+    made.resource["spec"] = {"metadataPartitions": 4}
+    assert made.step().calls == [AddPartitions("shared", 4, "it has 3 of 4 partitions")]
+    made.resource["spec"] = {"metadataPartitions": 2}
+    assert not made.step().calls and "cannot be removed" in made.status.notes[0]
+    assert made.status.metadata_partitions == 3
 
 
 def test_usage_change_does_not_trigger_reconcile() -> None:

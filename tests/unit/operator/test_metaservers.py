@@ -88,6 +88,14 @@ class TestPlaces:
         files.step()
         assert files.metaservers() == before
 
+    def test_raising_the_count_adds_metaservers_on_free_nodes(self, files: Any) -> None:
+        before = set(files.metaservers())
+        files.nodes += [Node(f"n{number}", {}) for number in (3, 4, 5)]
+        files.resource["spec"] = {**files.resource["spec"], "metaserver": {"count": 6}}
+        files.step()
+        assert before < set(files.metaservers()) and len(files.metaservers()) == 6
+        assert [node for node, _ in places(files)] == [f"n{number}" for number in range(6)]
+
     def test_lost_metaserver_is_replaced_on_node_without_one(self, files: Any) -> None:
         del files.nodes[0]
         assert places(files) == [("n1", "n1"), ("n2", "n2")]

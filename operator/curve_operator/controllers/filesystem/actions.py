@@ -10,11 +10,12 @@ from curve_operator.model.actions import Plan
 
 @dataclass(frozen=True)
 class CreateFilesystem:
-    """Create the file system in the MDS."""
+    """Create the file system in the MDS, with this number of metadata partitions."""
 
     name: str
     store: str
     options: Mapping[str, str] = field(repr=False)
+    partitions: int
     reason: str
 
 
@@ -59,6 +60,15 @@ class SetLimits:
     name: str
     max_bytes: int
     max_files: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class AddPartitions:
+    """Add metadata partitions until the file system has `count` of them."""
+
+    name: str
+    count: int
     reason: str
 
 
@@ -115,7 +125,7 @@ class DeleteVolume:
 
 
 VolumeCall = CreateVolume | ExtendVolume | LabelVolume | DeleteVolume
-Call = CreateFilesystem | SetOptions | AddStore | DrainStore | SetLimits | DeleteFilesystem | VolumeCall
+Call = CreateFilesystem | SetOptions | AddStore | DrainStore | SetLimits | AddPartitions | DeleteFilesystem | VolumeCall
 
 
 @dataclass

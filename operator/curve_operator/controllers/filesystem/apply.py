@@ -6,6 +6,7 @@ from curve_operator import names
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.controllers.filesystem import store_volume_client
 from curve_operator.controllers.filesystem.actions import (
+    AddPartitions,
     AddStore,
     Call,
     CreateFilesystem,
@@ -25,7 +26,7 @@ from curve_operator.kube.client import KubeClient
 from curve_operator.model.actions import AnnotateClaim, Apply, Delete, SetFinalizers
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
-from curve_storage.fs.admin import lifecycle, stores
+from curve_storage.fs.admin import lifecycle, partitions, stores
 from curve_storage.fs.protocol.requests import SetQuota
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
@@ -43,6 +44,7 @@ _CALL_DESCRIPTIONS = {
     AddStore: "add a store to",
     DrainStore: "drain a store of",
     SetLimits: "set the quota of",
+    AddPartitions: "add metadata partitions to",
     DeleteFilesystem: "delete",
     CreateVolume: "create the volume of",
     ExtendVolume: "extend the volume of",
@@ -135,12 +137,16 @@ async def _call(cluster: Cluster, observed: ObservedFilesystem, call: Call) -> N
     service = cluster.mds.filesystems
     match call:
         case CreateFilesystem():
-            await lifecycle.create(cluster, call.name, store=call.store, options=call.options)
+            await lifecycle.create(
+                cluster, call.name, store=call.store, options=call.options, partitions=call.partitions
+            )
         case AddStore():
             await stores.add(cluster, call.name, call.location, call.options, call.cold_after)
         case DrainStore():
             async with stores.administer(cluster, call.name) as admin:
                 await admin.start_drain(call.store_id)
+        case AddPartitions():
+            await partitions.grow(cluster, call.name, call.count)
         case SetLimits():
             await lifecycle.usage(cluster, call.name, SetQuota(call.max_bytes, call.max_files))
         case SetOptions():

@@ -263,4 +263,5 @@ def _record(item: pb.Filesystem) -> FilesystemRecord:
         _STATES.get(item.status, "deleting"),
         mounts,
         stores=StoreTable.decode(item.store_table),
+        partitions=len(item.partitions),
     )

@@ -51,6 +51,7 @@ class FilesystemRecord:
     state: str = "ready"
     mounts: tuple[str, ...] = ()
     stores: StoreTable = field(default_factory=StoreTable)
+    partitions: int = 1
 
     @property
     def locations(self) -> dict[int, str]:

@@ -7,6 +7,7 @@ from datetime import datetime
 from curve_operator import names
 from curve_operator.controllers.filesystem import added_stores, adoption, deletion, space
 from curve_operator.controllers.filesystem.actions import (
+    AddPartitions,
     CreateFilesystem,
     FilesystemPlan,
     LabelVolume,
@@ -19,7 +20,11 @@ from curve_operator.controllers.filesystem.observed import FilesystemRecord, Obs
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
 from curve_operator.controllers.filesystem.store_volume import recovery_advice
 from curve_operator.model.actions import AnnotateClaim, ConditionUpdate, SetFinalizers
+from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.units import format_size
+
+_DEFAULT_COPYSETS = 6
+"""The number of copysets in the smallest pool of metaservers that the MDS creates by default."""
 
 
 def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime) -> FilesystemPlan:
@@ -80,12 +85,19 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
     if record is not None and created:
         _plan_existing(desired, observed, record, plan)
         added_stores.plan_stores(desired, observed, record, now, plan)
+        _plan_partitions(desired, observed, record, plan)
         space.plan_conditions(desired, observed, now, plan)
     elif store_problem is None and (text := adoption.adoption_advice(desired, observed)):
         _add_condition(plan, ConditionUpdate("MetadataReady", False, "Restored", text))
     elif store_problem is None and observed.options is not None and not observed.deleting:
         plan.calls.append(
-            CreateFilesystem(desired.name, desired.store, observed.options, "the file system does not exist yet")
+            CreateFilesystem(
+                desired.name,
+                desired.store,
+                observed.options,
+                _partition_count(desired, observed),
+                "the file system does not exist yet",
+            )
         )
         plan.wait_for("the file system to be created")
     return plan
@@ -102,6 +114,23 @@ def _plan_store(
     if observed.on_volume:
         return plan_ha_store(desired, observed.cluster, observed, now, plan)
     return plan_store_on_pvc(desired, observed.cluster, observed, plan) if desired.spec.s3 is None else None
+
+
+def _partition_count(desired: FilesystemSettings, observed: ObservedFilesystem) -> int:
+    """Return the desired number of metadata partitions. By default, each metaserver can lead one."""
+    servers = observed.cluster.metaserver if observed.cluster else None
+    default = min(servers.count, servers.copysets or _DEFAULT_COPYSETS, MAX_PARTITIONS) if servers else 1
+    return desired.spec.metadata_partitions or default
+
+
+def _plan_partitions(
+    desired: FilesystemSettings, observed: ObservedFilesystem, record: FilesystemRecord, plan: FilesystemPlan
+) -> None:
+    count = _partition_count(desired, observed)
+    if count > record.partitions and observed.reported.usage is not None and not observed.deleting:
+        plan.calls.append(AddPartitions(record.name, count, f"it has {record.partitions} of {count} partitions"))
+    elif count < record.partitions and desired.spec.metadata_partitions:
+        plan.notes.append(f"the file system keeps its {record.partitions} metadata partitions: they cannot be removed")
 
 
 def _add_condition(plan: FilesystemPlan, condition: ConditionUpdate) -> None:

@@ -70,6 +70,7 @@ def build_status(
             "conditions": merge_conditions(updates, observed.status.get("conditions") or [], generation, now),
             **({"id": created.id, "cluster_id": reported.cluster_id, "mounts": len(created.mounts)} if created else {}),
             **({"stores": _store_statuses(created)} if created else {}),
+            **({"metadata_partitions": created.partitions} if created else {}),
             **({"space": space_status(reported.space)} if created and reported.space else {}),
             **({"volume_id": observed.volume.id} if created and observed.volume else {}),
             **(

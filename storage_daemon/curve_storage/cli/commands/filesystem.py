@@ -43,7 +43,7 @@ from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.admin import eviction, lifecycle, quotas, space
 from curve_storage.fs.admin.lifecycle import DEFAULT_RETENTION, MIN_RETENTION
 from curve_storage.fs.admin.lock_holders import list_locks
-from curve_storage.fs.protocol.model import MAX_INT64, QuotaUsage, SpaceUsage
+from curve_storage.fs.protocol.model import MAX_INT64, MAX_PARTITIONS, QuotaUsage, SpaceUsage
 from curve_storage.fs.protocol.requests import DeletionBacklog, SetQuota
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.location import server_of
@@ -160,6 +160,7 @@ def create(
             min=MIN_RETENTION, max=1 << 30, help="Seconds for which deleted data is kept for clients still reading it."
         ),
     ] = DEFAULT_RETENTION,
+    partitions: Annotated[int, typer.Option(min=1, max=MAX_PARTITIONS, help="Number of metadata partitions.")] = 1,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -171,7 +172,9 @@ def create(
     given = store_options(store, endpoint, region, ca_file, s3_option)
 
     async def work(cluster: Cluster) -> tuple[pb.Filesystem, dict[str, str]]:
-        made = await lifecycle.create(cluster, name, store=store, options=given, poolset=poolset, retention=keep)
+        made = await lifecycle.create(
+            cluster, name, store=store, options=given, poolset=poolset, retention=keep, partitions=partitions
+        )
         return made, await _stored_options(cluster, name)
 
     with stored_options_only():
@@ -575,6 +578,9 @@ def quota(
         str | None,
         typer.Option(metavar="DIR", help="Use this top-level directory. Setting a limit creates it if necessary."),
     ] = None,
+    partition: Annotated[
+        int | None, typer.Option(min=0, help="Metadata partition for a new directory. Default: the least used one.")
+    ] = None,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -586,7 +592,9 @@ def quota(
             return await lifecycle.usage(cluster, name, wanted)
         if most is None and files is None:
             return await quotas.usage(cluster, name, tree.strip("/"))
-        await quotas.create(cluster, name, tree.strip("/"), max_bytes=wanted.max_bytes or 0, max_files=files or 0)
+        await quotas.create(
+            cluster, name, tree.strip("/"), max_bytes=wanted.max_bytes or 0, max_files=files or 0, partition=partition
+        )
         return await quotas.set_quota(cluster, name, tree.strip("/"), max_bytes=wanted.max_bytes, max_files=files)
 
     _show_usage(run_on_cluster(config, work), output)

@@ -14,6 +14,7 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, PartitionTotals
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.proto import mds_pb2
 
 PROBE_TIMEOUT: Final = 2.0
 """Seconds after which a partition that has not answered is left out of a decision."""
@@ -45,6 +46,15 @@ async def grow(cluster: Cluster, name: str, count: int) -> None:
             root = await metadata.query(ROOT_INO, r.DescribePartition())
             await metadata.execute(partition_ino, r.SetQuota(root.max_bytes, root.max_files))
             await metadata.execute(partition_ino, r.SetTrashRetention(root.trash_retention_seconds))
+
+
+async def locate(cluster: Cluster, filesystem: pb.Filesystem) -> list[mds_pb2.Copyset]:
+    """Return the copyset of each partition, with its members and its leader. Raises CurveError."""
+    copysets: dict[tuple[int, int], mds_pb2.Copyset] = {}
+    for pool in sorted({each.pool_id for each in filesystem.partitions}):
+        listed = await cluster.mds.topology.ListCopysets(mds_pb2.ListCopysetsRequest(pool_id=pool))
+        copysets |= {(pool, each.copyset_id): each for each in listed.copysets}
+    return [copysets[each.pool_id, each.copyset_id] for each in filesystem.partitions]
 
 
 async def read_totals(metadata: MetadataClient, excluded_ino: int = 0) -> dict[int, PartitionTotals]:

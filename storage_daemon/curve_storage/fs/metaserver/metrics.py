@@ -1,11 +1,11 @@
-"""Prometheus gauges for the objects that the object store has refused to delete."""
+"""A metaserver's Prometheus metrics for each partition."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from curve_storage.consensus.api import ConsensusHost, Role
@@ -48,3 +48,21 @@ class DeletionBacklogCollector(Collector):
                     for gauge, value in zip(gauges, (backlog.objects, backlog.size, backlog.age_seconds), strict=True):
                         gauge.add_metric((str(partition.filesystem), str(partition.number)), value)
         return iter(gauges)
+
+
+class RequestCollector(Collector):
+    """Exports `MetaService.answered`, which is cheaper to update than a Prometheus counter."""
+
+    def __init__(self, answered: Mapping[tuple[int, int, str], int]) -> None:
+        self._answered = answered
+
+    def describe(self) -> Iterator[Metric]:
+        return iter(())
+
+    def collect(self) -> Iterator[Metric]:
+        counter = CounterMetricFamily(
+            "curve_metaserver_requests_total", "Answered requests", labels=("filesystem_id", "partition", "kind")
+        )
+        for labels, count in self._answered.items():
+            counter.add_metric([str(each) for each in labels], count)
+        yield counter

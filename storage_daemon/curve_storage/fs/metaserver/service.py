@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -36,6 +37,7 @@ _GROWING_COMMANDS = (
     r.FormatPartition,
     r.ImportPage,
     r.CreateQuotaDirectory,
+    r.AddReferral,
     r.CreateInode,
     r.Link,
     r.Write,
@@ -77,6 +79,8 @@ class MetaService:
         self._clock = clock
         self._recalls = LeaseRecalls()
         self.loading = True
+        self.answered: Counter[tuple[int, int, str]] = Counter()
+        """The number of answered requests, by file system ID, partition number and kind."""
 
     def register(self, server: Server) -> None:
         server.handle(META_OP, self._handle_command, scope=SCOPE)
@@ -104,6 +108,7 @@ class MetaService:
 
         def on_done(result: Any, error: CurveError | None) -> None:
             if error is None:
+                self.answered[header.filesystem, header.partition, "command"] += 1
                 request.reply(b"", result)
             else:
                 request.fail(error)
@@ -136,6 +141,7 @@ class MetaService:
                 return
             if isinstance(query, r.RecallLease) and isinstance(reply, r.RecallReply) and reply.still_held:
                 self._recalls.recall((header.filesystem, header.partition, query.lease), query.ino)
+            self.answered[header.filesystem, header.partition, "query"] += 1
             request.reply(b"", encode(reply))
         except Corruption as error:
             log.error(

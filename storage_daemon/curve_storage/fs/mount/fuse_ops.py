@@ -78,6 +78,8 @@ class FilesystemOperations(Operations):
         | Init.HANDLE_KILLPRIV_V2 | Init.NO_EXPORT_SUPPORT | Init.HAS_EXPIRE_ONLY
     )  # fmt: skip
     run_eagerly = True
+    # Writes to an unavailable partition must not block the other partitions.
+    max_extra_slabs = 64
     expected_errnos = frozenset(errno.errorcode) - {errno.EIO}
     # No request waits longer than this while the cluster is healthy.
     interrupt_delay = r.LEASE_TTL + 5

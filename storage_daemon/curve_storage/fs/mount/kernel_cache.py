@@ -58,7 +58,8 @@ class KernelCache:
         self._attributes: OrderedDict[int, float] = OrderedDict()
         self._wait_until = self._now() + MAX_CACHE_SECONDS + _MARGIN if inherited else float("-inf")
         self._uncached_until = float("-inf")
-        self._expiring = asyncio.Lock()
+        self._expiring: dict[asyncio.Task[None], float] = {}
+        """The running requests to expire names, each with a time by which its names have timed out anyway."""
 
     def cache_attributes(self, ino: int, since: int) -> float:
         """Record that the kernel is sent an inode's attributes, and return the seconds for which it may cache them."""
@@ -76,6 +77,10 @@ class KernelCache:
         now = self._now()
         if since != self.epoch or not self.timeouts.entry or now < self._uncached_until:
             return 0.0
+        # No application can rename a quota directory. Expiring its name would need the lock of the root directory,
+        # which a lookup in any unavailable partition can hold.
+        if inode.quota_dir == inode.ino:
+            return self.timeouts.entry
         self._add(
             (parent, name), _CachedName(inode.ino, inode.change, inode.ctime, now + self.timeouts.entry + _MARGIN)
         )
@@ -135,15 +140,28 @@ class KernelCache:
         for ino in inos:
             self._files.kernel.invalidate_attributes(ino)
         if can_expire_names:
-            # Wait for earlier calls, because the names that they have taken may not have expired yet.
-            async with self._expiring:
-                names = list(self._names)
-                self._names.clear()
-                self._names_of.clear()
-                if names:
-                    await self._files.expire_names(names)
+            await self._expire_names()
         else:
             self._uncached_until = self._now() + _UNCACHED_AFTER_LOCK
             self._wait_until = max([self._wait_until, *[name.expires for name in self._names.values()]])
         if (remaining := self._wait_until - self._now()) > 0:
             await asyncio.sleep(remaining)
+
+    async def _expire_names(self) -> None:
+        """Expire the cached names, but wait no longer than until they time out.
+
+        The kernel needs the lock of each directory, which a request to an unavailable partition can hold indefinitely.
+        """
+        names = list(self._names)
+        self._names.clear()
+        self._names_of.clear()
+        if names:
+            started = asyncio.create_task(self._files.expire_names(names))
+            self._expiring[started] = self._now() + self.timeouts.entry + _MARGIN
+            started.add_done_callback(self._expiring.pop)
+        # Earlier calls count too, because the names that they have taken may not have expired yet.
+        for task, deadline in list(self._expiring.items()):
+            if (remaining := deadline - self._now()) > 0:
+                await asyncio.wait([task], timeout=remaining)
+            if task.done():
+                task.result()

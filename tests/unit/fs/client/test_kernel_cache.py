@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from typing import Any
 
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
@@ -20,6 +22,19 @@ async def test_lock_waits_for_cached_names_on_a_kernel_that_cannot_expire_them(w
     await cache.expire(can_expire_names=False)
     assert now() - start >= 0.2
     assert cache.cache_name(ROOT_INO, b"file", inode, cache.epoch) == 0
+
+
+async def test_lock_waits_for_a_locked_directory_only_until_its_names_time_out(world: Any) -> None:
+    files, unlocked = world.mount(1).files, threading.Event()
+    files.kernel.expire_names = lambda _: unlocked.wait()
+    inode = await files.query_inode(world.node, GetInode(world.node))
+    cache, start = KernelCache(files, CacheTimeouts(entry=0.05), inherited=False), files.clock.monotonic()
+    cache.cache_name(ROOT_INO, b"file", inode, cache.epoch)
+    try:
+        await asyncio.wait_for(cache.expire(can_expire_names=True), 30)
+        assert files.clock.monotonic() - start >= 0.05
+    finally:
+        unlocked.set()
 
 
 async def test_lock_waits_for_cache_entries_of_previous_data_process_to_expire(world: Any) -> None:

@@ -1,0 +1,75 @@
+"""The `curve fs partitions` command, which shows and adds the metadata partitions of a file system."""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated, Any
+
+import typer
+from rich.text import Text
+
+from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
+from curve_storage.cli.connect import ConfigOption, OutputOption
+from curve_storage.cli.output import Column, Format, printable, show_rows, size
+from curve_storage.client.cluster import Cluster
+from curve_storage.fs.admin import lifecycle, partitions, quotas
+from curve_storage.fs.protocol.model import INO_BITS, MAX_PARTITIONS
+from curve_storage.proto import filesystems_pb2 as pb
+
+_COLUMNS = (
+    Column("PARTITION", lambda r: str(r["number"]), right=True),
+    Column("COPYSET", lambda r: f"{r['pool_id']}/{r['copyset_id']}"),
+    Column("LEADER", lambda r: str(r["leader"] or "-"), right=True),
+    Column("MEMBERS", lambda r: ",".join(map(str, r["members"]))),
+    Column("FILES", lambda r: str(r["files"]) if r["available"] else "-", right=True),
+    Column("DATA", lambda r: size(r["bytes"]) if r["available"] else "-", right=True),
+    Column("TREES", lambda r: Text("\n".join(r["trees"]) if r["available"] else "(no reply)")),
+)
+
+
+def register(app: typer.Typer) -> None:
+    """Add the command to the `curve fs` group."""
+    app.command("partitions")(show_partitions)
+
+
+def show_partitions(
+    name: NameArgument,
+    add: Annotated[
+        int, typer.Option(min=0, max=MAX_PARTITIONS, help="First add this many partitions. They cannot be removed.")
+    ] = 0,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Show or add the metadata partitions of a file system. Each quota directory (tree) is in one partition."""
+
+    async def work(cluster: Cluster) -> list[dict[str, Any]]:
+        if add:
+            present = (await cluster.mds.filesystems.Get(pb.NameRequest(name=name))).partitions
+            await partitions.grow(cluster, name, len(present) + add)
+        return await _describe(cluster, name)
+
+    rows = run_on_cluster(config, work)
+    show_rows(rows, _COLUMNS, output, empty="")
+    if len({(each["pool_id"], each["copyset_id"]) for each in rows}) < len(rows):
+        typer.echo("note: some partitions share a copyset and its leader, because the pool has too few", err=True)
+
+
+async def _describe(cluster: Cluster, name: str) -> list[dict[str, Any]]:
+    rows = []
+    async with lifecycle.admin_access(cluster, name) as (grant, metadata):
+        copysets, totals = await partitions.locate(cluster, grant.filesystem), await partitions.read_totals(metadata)
+        for number, copyset in enumerate(copysets):
+            row: dict[str, Any] = {
+                "number": number,
+                "pool_id": copyset.pool_id,
+                "copyset_id": copyset.copyset_id,
+                "leader": copyset.leader,
+                "members": [each.chunkserver_id for each in copyset.members],
+                "available": number in totals,
+            }
+            if number in totals:
+                found = await quotas.list_partition(metadata, number << INO_BITS)
+                trees = sorted(printable(os.fsdecode(each.name)) for each in found)
+                row |= {"files": totals[number].files, "bytes": totals[number].bytes, "trees": trees}
+            rows.append(row)
+    return rows
