@@ -83,7 +83,7 @@ spec:
                     type: string
                     description: CA certificates of the server in PEM format, if its CA is private
                   addressingStyle:
-                    enum:
+                    enum: &id001
                     - virtual
                     - path
                     type: string
@@ -94,7 +94,7 @@ spec:
                     type: string
                     description: URL of an HTTP proxy
                   serverSideEncryption:
-                    enum:
+                    enum: &id002
                     - AES256
                     - aws:kms
                     type: string
@@ -136,14 +136,15 @@ spec:
                         minLength: 1
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         type: string
-                    required:
+                    required: &id003
                     - name
                     type: object
-                required:
+                required: &id004
                 - bucket
                 type: object
                 x-kubernetes-validations:
-                - message: s3.bucket and s3.path cannot change because the data is stored there. Revert the change
+                - &id005
+                  message: s3.bucket and s3.path cannot change because the data is stored there. Revert the change
                   rule: has(self.bucket) == has(oldSelf.bucket) && (!has(self.bucket) || self.bucket == oldSelf.bucket)
                     && has(self.path) == has(oldSelf.path) && (!has(self.path) || self.path == oldSelf.path)
               objectServer:
@@ -202,6 +203,28 @@ spec:
                     maxLength: 16
                     pattern: ^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$
                     type: string
+                  stores:
+                    default: 1
+                    description: Number of stores, each with its own volume and two object servers. size and maxSize
+                      apply to each. Lowering it moves the data of the newest stores to the others, and then deletes
+                      their volumes
+                    maximum: 16
+                    minimum: 1
+                    type: integer
+                  allocationUnit:
+                    enum:
+                    - 4Ki
+                    - 8Ki
+                    - 16Ki
+                    - 32Ki
+                    - 64Ki
+                    - 128Ki
+                    - 256Ki
+                    - 512Ki
+                    - 1Mi
+                    type: string
+                    description: Each object occupies a multiple of this size on the volume. Defaults to 4Ki. A
+                      change applies only to stores that are added afterwards
                 type: object
                 x-kubernetes-validations:
                 - message: objectServer.config must not set addresses or data locations, which the operator manages.
@@ -210,6 +233,89 @@ spec:
                 default:
                   size: 10Gi
                   maxSize: 100Gi
+                  stores: 1
+              tiering:
+                description: Move unchanged files to an S3 bucket
+                properties:
+                  s3:
+                    description: An S3 bucket that stores a file system's data.
+                    properties:
+                      caBundle:
+                        maxLength: 65536
+                        type: string
+                        description: CA certificates of the server in PEM format, if its CA is private
+                      addressingStyle:
+                        enum: *id001
+                        type: string
+                        description: Whether the bucket is named in the host name or in the path (the default)
+                      proxy:
+                        maxLength: 512
+                        pattern: ^https?://\S+$
+                        type: string
+                        description: URL of an HTTP proxy
+                      serverSideEncryption:
+                        enum: *id002
+                        type: string
+                        description: The encryption to request for every upload
+                      kmsKeyId:
+                        maxLength: 2048
+                        type: string
+                        description: The key for aws:kms
+                      timeoutSeconds:
+                        maximum: 9999
+                        minimum: 1
+                        type: integer
+                        description: Request timeout; the default is 30
+                      bucket:
+                        description: Name of an existing bucket
+                        maxLength: 255
+                        pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
+                        type: string
+                      path:
+                        maxLength: 512
+                        pattern: ^\S*$
+                        type: string
+                        description: Key prefix within the bucket
+                      endpoint:
+                        maxLength: 512
+                        pattern: ^https?://\S+$
+                        type: string
+                        description: URL of the S3 server. Defaults to Amazon S3
+                      region:
+                        maxLength: 64
+                        type: string
+                      secretRef:
+                        description: S3 credentials. If unset, the workload identity or the node's IAM role is used
+                        properties:
+                          name:
+                            description: Secret in this namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY
+                              and optionally AWS_SESSION_TOKEN
+                            maxLength: 253
+                            minLength: 1
+                            pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                            type: string
+                        required: *id003
+                        type: object
+                    required: *id004
+                    type: object
+                    x-kubernetes-validations:
+                    - *id005
+                  afterDays:
+                    default: 30
+                    description: Days since its last modification after which a file of 1Mi or more moves
+                    maximum: 36500
+                    minimum: 1
+                    type: integer
+                required:
+                - s3
+                type: object
+              metadataPartitions:
+                maximum: 64
+                minimum: 1
+                type: integer
+                description: Number of metadata partitions over which new PersistentVolumeClaims are spread. Defaults
+                  to the number of metaservers, but at most the cluster's metaserver.pool.copysets, or 6. Partitions
+                  are never removed
               quota:
                 description: Quota of the whole file system. PersistentVolumeClaims in it also have their own quotas
                 properties:
@@ -230,6 +336,10 @@ spec:
             - message: clusterName cannot change because the file system is stored in that cluster. Revert the change
               rule: has(self.clusterName) == has(oldSelf.clusterName) && (!has(self.clusterName) || self.clusterName
                 == oldSelf.clusterName)
+            - message: objectServer.stores must be 1 if s3 or objectServer.storageClassName is set, because further
+                stores are volumes of the cluster
+              rule: '!has(self.objectServer) || !has(self.objectServer.stores) || self.objectServer.stores == 1
+                || !(has(self.s3) || has(self.objectServer.storageClassName))'
             - message: 'a file system cannot move between S3 and its own object store: the data would be left behind.
                 Revert the change to s3'
               rule: has(self.s3) == has(oldSelf.s3)
@@ -272,6 +382,27 @@ spec:
                 type: string
               store:
                 type: string
+              stores:
+                description: All object stores that may hold data
+                items:
+                  description: One object store of a file system.
+                  properties:
+                    id:
+                      type: integer
+                    location:
+                      type: string
+                    phase:
+                      description: open, draining or moved
+                      type: string
+                    cold:
+                      description: Whether the store receives only unchanged files
+                      type: boolean
+                  required:
+                  - id
+                  - location
+                  - phase
+                  type: object
+                type: array
               volumeId:
                 description: ID of the block volume that holds the data, if any
                 format: int64
@@ -321,6 +452,9 @@ spec:
                   free:
                     type: string
                 type: object
+              metadataPartitions:
+                description: Number of metadata partitions
+                type: integer
               mounts:
                 type: integer
               inUse:
