@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import sqlite3
+from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
 
@@ -23,9 +24,11 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 GUIDES = Path(__file__).resolve().parents[3] / "docs" / "how-to"
 
 
-def follow(files: FsPlayground, name: str, guide: str, heading: str) -> str:
+def follow(files: FsPlayground, name: str, guide: str, heading: str, replace: Mapping[str, str] = {}) -> str:
     """Run the `curve` commands in one section of a guide on the file system `name`, and return their output."""
     section = (GUIDES / guide).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    for old, new in replace.items():
+        section = section.replace(old, new)
     commands = re.findall(r"^ *curve (.*)$", section, re.M)
     assert commands
     return "".join(files.curve(*shlex.split(each.replace(" shared", f" {name}"))).stdout for each in commands)

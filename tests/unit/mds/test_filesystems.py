@@ -65,7 +65,7 @@ async def test_restore_recovers_stores_that_were_added_after_the_backup(cluster:
     two = StoreTable().with_store("/second")
     three = two.with_store("/third").encode()
     held = [(old.partitions[0], PartitionInventory(each, 0, False, [], [], three)) for each in (old.id, old.id + 1)]
-    await context.state.commit(*reconcile(context.tables, SimpleNamespace(partitions=held))[0])
+    await context.state.commit(*reconcile(context.tables, SimpleNamespace(partitions=held, unreached=()))[0])
     await known.set_store_table(old.id, two.encode())
     assert known.find("a").store_table == three
     assert (await known.adopt(old.id + 1, "b", "/store", "b", {}, trial=False)).store_table == three

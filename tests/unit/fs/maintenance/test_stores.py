@@ -14,15 +14,19 @@ import pytest
 
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
-from curve_storage.fs.admin import fsck
+from curve_storage.fs.admin import dump, fsck
 from curve_storage.fs.admin.stores import StoreAdmin
 from curve_storage.fs.client.background import renew_session
 from curve_storage.fs.maintenance import orphans, tiering
 from curve_storage.fs.maintenance.drain import Drain
+from curve_storage.fs.metaserver.inventory import list_partitions
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.store_table import StorePhase
+from curve_storage.fs.snapshots import capture, restore
 from curve_storage.objectstore.api import StoreSpace
+from curve_storage.objectstore.directory import DirectoryStore
+from tests.unit.fs.maintenance.trees import Trees
 
 SIZE = 20_000
 
@@ -306,3 +310,52 @@ async def test_only_old_and_large_files_move_to_the_cold_store(site: Site, monke
     await site.verify()
     await site.drain(2, 0)
     await site.verify()
+
+
+async def test_session_that_starts_after_a_drain_learns_of_it_in_any_partition(site: Site) -> None:
+    partition_ino, late = site.world.add_partition(), site.world.mount(5).files
+    await site.drain(0, 1)
+    late.metadata.registration = r.RenewSession(limit=10**9, level=r.MOUNT_LEVEL)
+    await late.metadata.query(partition_ino, r.GetUsage())
+    assert late.objects.stores.table.active == [1]
+    assert list_partitions(site.world.engine)[0].store_table == site.admin.stores.table.encode()
+
+
+async def test_snapshots_clones_trash_and_dumps_survive_tiering_and_drains(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tiering, "MIN_FILE_BYTES", 1)
+    partition_ino, trees, session = site.world.add_partition(), Trees(site.worker), site.worker.session
+    trees.files, trees.metadata = site.mount.files, site.mount.files.metadata
+    await site.add(cold_after=60)
+    await trees.claim("a", partition=1)
+    await trees.claim("trashed")
+    for path in ("a/one", "a/two", "trashed/one", "trashed/two"):
+        ino = await trees.write(path)
+        await trees.metadata.execute(ino, r.SetAttributes(ino, 1, mtime=1))
+    expected = await trees.describe("a")
+    await capture.create(session, "snapshot", "a")
+    await restore.clone(session, "a", restore.Target("clone"))
+    await trees.delete_claim("trashed", to_trash=True)
+    await tiering.move_unchanged(session, site.worker.compactor, partition_ino)
+    await trees.collect()
+    assert site.counts() == [2, 2, 2], "the snapshot keeps the originals, and the clone gets no copy"
+    await site.drain(0, 1)
+    assert not (await orphans.collect(session)).objects
+    await restore.restore(session, "snapshot", restore.Target("restored"))
+    for name in ("a", "clone", "restored"):
+        assert await trees.describe(name) == expected
+    report = await site.check()
+    assert (report.objects, report.problems) == (6, 0)
+
+    await (imported := DirectoryStore(site.world.folder / "imported")).prepare()
+    sources = [DirectoryStore(path) for path in site.paths[1:]]
+    assert len(await dump.copy_objects(trees.partitions(), sources[:1], imported)) == 2
+    assert not await dump.copy_objects(trees.partitions(), sources, imported)
+    assert len(await imported.listing("")) == 6 and dump.merged_store_table(trees.partitions()).resolve(2) == 0
+
+    await trees.delete_snapshot("snapshot")
+    for name in ("a", "clone", "restored"):
+        await trees.delete_claim(name)
+    await trees.collect()
+    assert site.counts() == [0, 2, 0]

@@ -61,6 +61,7 @@ class Trees:
     async def describe(self, path: str) -> dict[bytes, Any]:
         """Return the attributes and contents of everything below a directory, as a new mount sees them."""
         files, found = self.world.mount(2).files, {}
+        files.objects.stores.update(self.session.stores.table)
         queue = [(b"", await paths.resolve(files.metadata, path))]
         for name, inode in queue:
             ino, content = inode.ino, inode.target

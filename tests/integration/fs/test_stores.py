@@ -1,0 +1,57 @@
+"""Follow the guide to adding, draining and tiering stores, on real mounts."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from bench.harness.fs_cluster import cold_mount, volume_store
+from curve_storage.fs.admin import lifecycle
+from curve_storage.units import GiB, KiB, MiB
+from tests.integration.fs.cluster import KEYS, FsPlayground, until
+from tests.integration.fs.test_crashes import load
+from tests.integration.fs.test_maintenance import follow
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.root,
+    pytest.mark.timeout(600),
+    pytest.mark.shard(3, "storage_daemon/curve_storage/fs/maintenance"),
+]
+MDS = {"over_provisioning": 4}
+
+
+def test_data_moves_from_a_directory_to_a_volume_under_load_and_then_to_s3(
+    own_files: FsPlayground, s3: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files, layout, data = own_files, own_files.playground.layout(), os.urandom(5 * MiB)
+    guide, bucket = partial(follow, files, "moving", "add-and-drain-stores.md"), tmp_path / "bucket"
+    with volume_store(layout, "second", GiB, 64 * KiB) as second:
+        with files.made("moving") as mounted:
+            (mounted.one / "old").write_bytes(data)
+            os.utime(mounted.one / "old", (0, 0))
+            with load(mounted, tmp_path, "a store was added and another drained") as running:
+                assert "is store 1" in guide("Add a store", {"curve://objects2.example.com:6900": second})
+                assert "is removed" in guide("Drain a store")
+                running.goes_on()
+            assert not mounted.objects.exists()
+            with monkeypatch.context() as patch:
+                for key, value in KEYS.items():
+                    patch.setenv(key, value)
+                guide("Move unchanged files to S3", {"archive": "bucket", "https://s3.example.com": s3})
+            moved = partial(files.worker_metric, "curve_fs_moved_bytes_total", filesystem="moving")
+            until(lambda: moved(reason="tiering") == len(data))
+            assert moved(reason="drain") >= len(data)
+            assert sum(path.stat().st_size for path in bucket.glob("curve/*/*/*")) == len(data)
+            assert (mounted.other / "old").read_bytes() == data
+        checked = guide("Choose the allocation unit", {"/object-stores/shared.1": "/second"})
+        assert "64 KiB" in checked and "rebuilt and compared in" in checked
+        files.curve("fs", "dump", "moving", tmp_path / "dump")
+        files.curve("fs", "import", "imported", tmp_path / "dump", "--objects-of", "moving")
+        files.on_cluster(lambda cluster: lifecycle.delete(cluster, "moving"))
+    assert not any(path.is_file() for path in bucket.rglob("*"))
+    with cold_mount(layout, "imported", files.folder / "imported") as imported:
+        assert (imported / "old").read_bytes() == data
