@@ -180,7 +180,8 @@ class _SnapshotTaker(ClientMachine):
             for ino in [each.inode.ino for each in await entries(directory.inode.ino) if each.name != b"new"]:
                 for _, newest in (await metadata.query(ino, r.GetSlices(ino, 0))).slices[-1:]:
                     data = newest.data or self.world.store.objects[newest.objects.name(ino, 0)]
-                    assert data == _content(number := int.from_bytes(data[:8]))
+                    number = int.from_bytes(data[:8])
+                    assert data == _content(number)
                     seen.found.setdefault(int(directory.name), set()).add(number)
 
     async def _delete_snapshots(self, cluster: Cluster) -> None:

@@ -143,7 +143,7 @@ class ChunkScanner:
         wastes_quota = await self._wastes_quota(inode)
         effective = conditions._replace(short_of_space=conditions.short_of_space or wastes_quota)
         # A snapshot must not make a tenant's writes fail, so quota is freed even if that takes space in the store.
-        shared = () if wastes_quota else chunk.shared
+        shared = set[int]() if wastes_quota else chunk.shared
         if (plan := policy.choose(chunk.slices, effective, shared=shared)) is None:
             finished = policy.choose(chunk.slices, conditions._replace(idle=True)) is None
             if not finished:

@@ -264,6 +264,7 @@ async def test_restore_that_does_not_fit_is_refused_before_it_starts(
         await restore.restore(trees.session, "s", Target("b"), into=elsewhere.session)
     assert [each.partitions()[0].state.ino_counter for each in (trees, elsewhere)] == counters
     await trees.worker.do(r.SetQuota(4 * BLOCK, None))
+    trees.world.wait(int(r.LEASE_TTL) + 1)  # The idle mount's quota reservation expires.
     await restore.restore(trees.session, "s", Target("b", 2 * BLOCK, 3))
     assert (await quotas.get(trees.metadata, "test", "b")).usage == QuotaUsage(2 * BLOCK, 3, 2 * BLOCK, 3)
 
@@ -276,6 +277,7 @@ async def test_clone_into_another_file_system_copies_and_verifies_the_objects(tr
     await restore.clone(trees.session, "a", Target("b"))
     await restore.clone(trees.session, "b", Target("c"), into=elsewhere.session)
     assert await elsewhere.describe("c") == await trees.describe("a")
+    await trees.collect()
     (trees.world.store / min(trees.worker.objects())).write_bytes(bytes(BLOCK))
     with pytest.raises(Corruption):
         await restore.clone(trees.session, "b", Target("d"), into=elsewhere.session)
