@@ -346,7 +346,7 @@ class FilesLife(ClusterRun):
         self.load = workload(world, nodes, patient=patient, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         # The scripted scenarios need a mount that takes leases.
-        world.nodes[0].write_behind |= workload in (StaleLeaseWorkload, MaintenanceRaceWorkload)
+        world.nodes[0].write_behind |= workload in (StaleLeaseWorkload, MaintenanceRaceWorkload, SnapshotWorkload)
         world.workers += [WorkerMachine(world, f"worker{number}") for number in range(2)]
         if scarce:
             world.store.headroom, world.store.foreign_bytes = 400 * KiB, rng.choice((0, 100 * MiB))

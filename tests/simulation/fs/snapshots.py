@@ -11,17 +11,21 @@ import os
 import random
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Aborted, CurveError, DeadlineExceeded, Fenced
 from curve_storage.fs.admin import lifecycle, paths, quotas
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.maintenance import garbage
+from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.snapshots import capture, catalog, restore
+from curve_storage.fs.snapshots import capture, catalog, cleanup, restore
 from tests.simulation.cluster.checker import LinearizabilityError
 from tests.simulation.cluster.world import ClientMachine
 from tests.simulation.fs.kernel import Kernel
@@ -54,7 +58,7 @@ class SnapshotWorkload(Workload):
 
     def __init__(self, world: FilesWorld, nodes: int, *, patient: bool, busy: bool) -> None:
         super().__init__(world, nodes, patient=patient, busy=busy)
-        self.pace = 1.5
+        self.pace = 0.7
         self._taker = _SnapshotTaker(world)
         # As one of the workers, it is crashed and paused at random steps.
         world.workers.append(self._taker)  # type: ignore[arg-type]
@@ -66,6 +70,11 @@ class SnapshotWorkload(Workload):
             self._leftovers[partition.number] = any(partition.scan_prefix(kind, 1) for kind in _LEFTOVERS)
 
     async def work(self, node: FileNode) -> None:
+        if node is self.world.nodes[0] and 0 not in self.prepared:
+            cluster = self._taker.cluster(node.programs)
+            await quotas.create(cluster, FILESYSTEM, "script", max_bytes=0)
+            async with open_session(cluster, FILESYSTEM) as session:
+                await self._force_races(node.kernel, session)
         writer = asyncio.create_task(self._write(node.kernel, node.mount))
         await super().work(node)
         self.verified.discard(node.mount)
@@ -73,6 +82,40 @@ class SnapshotWorkload(Workload):
         while not self._taker.finished or any(self._leftovers.values()):
             await asyncio.sleep(0.5)
         self.verified.add(node.mount)
+
+    async def _force_races(self, kernel: Kernel, session: MaintenanceSession) -> None:
+        """Before the faults start, clone a file whose write is still in a journal, and truncate it during the clone."""
+        store, metadata, execute = self.world.store, session.metadata, session.metadata.execute
+        top = (await kernel.lookup(ROOT_INO, b"script")).node
+        for number in itertools.count():
+            _, handle = await kernel.create(top, b"%d" % number, 0, os.O_RDWR)
+            await kernel.write_through(handle, 0, data := _content(number))
+            await kernel.sync(handle)
+            if (await metadata.query(top, r.PeekInode(handle.node))).inode.lease:
+                break
+            await asyncio.sleep(0.1)
+        await kernel.write_through(handle, len(data), data)
+        # The journal cannot be sent before its data has been uploaded.
+        store.away = True
+        self.world.scheduler.later(1.0, lambda: setattr(store, "away", False))
+        await kernel.flush(handle)
+
+        async def truncate_first(ino: int, command: Any, **options: Any) -> Any:
+            if isinstance(command, r.AddSnapshotPage):
+                await kernel.truncate(handle.node, 0)
+                await kernel.sync(handle)
+                await garbage.collect(session, early=True)
+            return await execute(ino, command, **options)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(metadata, "execute", truncate_first)
+            await restore.clone(session, "script", restore.Target("clone"))
+        await kernel.release(handle)
+        if (await paths.resolve(metadata, f"clone/{number}")).size != 2 * len(data):
+            self.world.fail("a clone lacks a write to a file that was closed before")
+        # The ledger fails the run if this deletes an object of the clone.
+        await cleanup.run(metadata)
+        await garbage.collect(session, early=True)
 
     async def _write(self, kernel: Kernel, mount: int) -> None:
         while not self._taker.has_claims:
