@@ -59,7 +59,7 @@ class FakeKubelet:
 
     def service_address(self, service: str) -> str:
         """Return the address of a ready pod of the named Deployment, or else of the named StatefulSet's first pod."""
-        return self.address(next((name for name in self._serving if name.startswith(f"{service}-")), f"{service}-0"))
+        return self.address(next((name for name in self._serving if name.rsplit("-", 2)[0] == service), f"{service}-0"))
 
     async def sync(self) -> None:
         """Start and stop processes to match the pods, and update the pods' readiness."""

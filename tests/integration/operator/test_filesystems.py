@@ -41,12 +41,19 @@ from tests.support.cluster_edits import FILESYSTEM_EDITS
 from tests.support.control_plane import ControlPlane, program
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.fake_kubelet import FakeKubelet
+from tests.support.guides import Guides
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
 FILESYSTEM, CURVEFS = names.FILESYSTEM_KIND, names.CURVEFS_KIND
 ON_CLAIM = {"clusterName": "files", "objectServer": {"storageClassName": "curve-block"}}
+ON_ONE_DIRECTORY = pytest.mark.parametrize(
+    "site",
+    [{"directories": [{"path": "/d", "size": "512Mi"}], "nodes": ["n0"], "pool": {"replicas": 1, "copysets": 1}}],
+    indirect=True,
+    ids=["one-directory"],
+)
 
 
 class FilesystemHarness:
@@ -327,12 +334,7 @@ async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: Fi
 
 
 @pytest.mark.shard(3, "operator/curve_operator/controllers/filesystem")
-@pytest.mark.parametrize(
-    "site",
-    [{"directories": [{"path": "/d", "size": "512Mi"}], "nodes": ["n0"], "pool": {"replicas": 1, "copysets": 1}}],
-    indirect=True,
-    ids=["one-directory"],
-)
+@ON_ONE_DIRECTORY
 async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(site: FilesystemHarness) -> None:
     reference = mds_pb2.VolumeRef(path="/object-stores/shared")
 
@@ -375,6 +377,36 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
     await site.until(site.kind, "files", gone)
     for api, kind in (("v1", "Service"), ("apps/v1", "Deployment"), ("policy/v1", "PodDisruptionBudget")):
         assert await site.left(api, kind) == []
+
+
+@pytest.mark.shard(3, "operator/curve_operator/controllers/filesystem")
+@ON_ONE_DIRECTORY
+async def test_second_store_is_added_drained_and_deleted(
+    site: FilesystemHarness, kubernetes: ControlPlane, tmp_path: Path
+) -> None:
+    async def until_stores(count: int) -> None:
+        await site.until(
+            FILESYSTEM, "shared", lambda status: len(status["stores"]) == count and not status["waitingFor"]
+        )
+
+    roomy = {"spec": {"mds": {"config": {"over_provisioning": "20"}}}}
+    await site.kube.patch(names.API, site.kind, "files", site.namespace, roomy)
+    await site.apply(FILESYSTEM, "shared", spec={"clusterName": "files", "objectServer": {"size": "1Gi"}})
+    await site.until(FILESYSTEM, "shared", ready)
+    guides = Guides(program("kubectl"), kubernetes.kubeconfig, tmp_path)
+    guides.follow("add-and-drain-stores", "On Kubernetes", {"curve-system": site.namespace})
+    await until_stores(2)
+    cluster, name = await site.cluster(), f"{1:016x}/object"
+    async with lifecycle.admin_access(cluster, "shared") as (grant, _):
+        await grant.stores(cluster).client(1).put(name, b"data")
+
+    await site.kube.patch(names.API, FILESYSTEM, "shared", site.namespace, {"spec": {"objectServer": {"stores": 1}}})
+    await until_stores(1)
+    assert "shared-objects-1" not in await site.left("apps/v1", "Deployment")
+    (recycled,) = (await cluster.mds.namespace.ListRecycleBin(mds_pb2.ListRecycleBinRequest())).entries
+    assert recycled.original_path == "/object-stores/shared.1"
+    async with lifecycle.admin_access(cluster, "shared") as (grant, _):
+        assert await grant.stores(cluster).get(1, name, 0, 4) == b"data"
 
 
 @pytest.mark.shard(2, "operator/curve_operator/controllers/filesystem")
