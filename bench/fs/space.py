@@ -289,6 +289,7 @@ def _default_bandwidth(session: MaintenanceSession) -> TokenBucket:
 async def _upload(session: MaintenanceSession) -> None:
     """Upload as many objects as the compaction of one chunk does, one at a time."""
     bandwidth, data = _default_bandwidth(session), os.urandom(OBJECT_SIZE)
+    await session.renew(ROOT_INO)  # Only the objects of a session that a partition knows are ever collected.
     for number in range(CHUNK_SIZE // OBJECT_SIZE):
         await asyncio.sleep(bandwidth.take(OBJECT_SIZE, session.metadata.clock.monotonic()))
         await session.stores.client(0).put(f"{session.metadata.session:016x}/{ROOT_INO}_{number}_0_0", data)

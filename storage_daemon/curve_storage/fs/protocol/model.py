@@ -56,6 +56,7 @@ created after it started, and always terminates.
 """
 
 Number = Annotated[int, Meta(ge=0, le=MAX_INT64)]
+PartitionTotal = Annotated[int, Meta(ge=0, le=MAX_INT64 // MAX_PARTITIONS)]
 Uint32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
 Time = Annotated[int, Meta(ge=-MAX_INT64, le=MAX_INT64)]
 DELETED_BYTES_ALLOWANCE: Final = 16 << 30
@@ -328,8 +329,8 @@ class PartitionTotals(msgspec.Struct, array_like=True, frozen=True):
         store_full: Whether the store has just refused one of its objects.
     """
 
-    bytes: int = 0
-    files: int = 0
+    bytes: PartitionTotal = 0
+    files: PartitionTotal = 0
     reclaimable: int = 0
     trashed_files: int = 0
     trashed_quota_dirs: int = 0

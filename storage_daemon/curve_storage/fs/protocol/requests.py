@@ -634,7 +634,7 @@ class RemoveReferral(BaseCommand[Reply], tag=133):
 class ReportPartitions(BaseCommand[Reply], tag=134):
     """Tell a partition the totals of the other partitions that can be reached, by their numbers."""
 
-    totals: dict[int, PartitionTotals]
+    totals: dict[PartitionNumber, PartitionTotals]
 
 
 class EvictSession(BaseCommand[Reply], tag=34):

@@ -140,6 +140,8 @@ def random_value(rng: random.Random, kind: Any) -> Any:
             return random_value(rng, rng.choice(kind.types))
         case msgspec.inspect.ListType():
             return [random_value(rng, kind.item_type) for _ in range(rng.randrange(3))]
+        case msgspec.inspect.DictType():
+            return {random_value(rng, kind.key_type): random_value(rng, kind.value_type)}
         case msgspec.inspect.IntType():
             edge = MAX_INT64 if kind.lt is None and kind.le is None else kind.le or kind.lt - 1
             return rng.choice((0, 1, 1, 1, 2, 2, 3, 4, edge, edge - 1, 0o40755, 0o100644, 0o120777, CHUNK_SIZE - 1))
@@ -166,6 +168,8 @@ def test_no_decodable_request_crashes_replica(replica: Any, seed: int) -> None:
             continue
         replica.wall += 0.2
         try:
-            replica.do(request, rng.choice((1, 2))) if kind.tag < 64 else r.encode(replica.ask(request))
+            replica.do(request, rng.choice((1, 2))) if isinstance(request, r.BaseCommand) else r.encode(
+                replica.ask(request)
+            )
         except CurveError as error:
             raise AssertionError(request) from error
