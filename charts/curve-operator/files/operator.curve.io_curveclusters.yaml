@@ -492,7 +492,7 @@ spec:
                 type: string
                 description: 'Ignored: daemons log to standard error'
               snapShotClone:
-                description: The service that backs up, restores and copies volumes. It does not run by default
+                description: The service that makes backups and copies volumes. It does not run by default
                 properties:
                   resources:
                     type: object
@@ -537,7 +537,7 @@ spec:
                     minimum: 1
                     type: integer
                   s3:
-                    description: S3 bucket for the backups of volumes
+                    description: S3 bucket for the backups of volumes and shared files
                     properties:
                       caBundle:
                         maxLength: 65536
@@ -619,7 +619,13 @@ spec:
                     maxLength: 32
                     pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
                     type: string
-                    description: Limit on the volume data that all tasks together transfer. Defaults to 128Mi
+                    description: Limit on the data that all tasks together transfer. Defaults to 128Mi
+                  serviceAccountName:
+                    maxLength: 253
+                    pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                    type: string
+                    description: Existing ServiceAccount for the pods, if the bucket of the backups or of a file
+                      system is accessed with a workload identity
                   restUsersSecret:
                     maxLength: 253
                     type: string

@@ -78,8 +78,8 @@ Global___Error: _TypeAlias = Error  # noqa: Y015
 
 @_typing.final
 class Backup(_message.Message):
-    """In the backup of a quota directory, `volume_path` is FILESYSTEM/DIRECTORY without a leading slash, `volume_id` is the
-    directory's inode number, `size` is its quota or 0 for none, and `sn` is the ID of the file system snapshot.
+    """In the backup of a quota directory, `volume_path` is FILESYSTEM/DIRECTORY without a leading slash, `volume_id` is 0,
+    `size` is the quota or 0 for none, and `sn` is the ID of the file system snapshot.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -167,7 +167,7 @@ class Backup(_message.Message):
     filesystem: _builtins.str
     """This and the following fields are set only for a quota directory."""
     used_bytes: _builtins.int
-    """The quota that a restore needs. It is an upper bound until the backup is done."""
+    """The quota that a restore needs."""
     files: _builtins.int
     max_files: _builtins.int
     @_builtins.property
@@ -239,7 +239,7 @@ class Task(_message.Message):
     total_bytes: _builtins.int
     created_ms: _builtins.int
     volume_id: _builtins.int
-    """The volume that a restore or copy creates."""
+    """The volume that a restore or copy creates, or the inode of a restored directory."""
     @_builtins.property
     def error(self) -> Global___Error:
         """Why it failed or, while it is running, why it is waiting."""
@@ -309,7 +309,9 @@ class CreateBackupRequest(_message.Message):
     full: _builtins.bool
     """Share no objects with earlier backups."""
     directory: _builtins.str
-    """FILESYSTEM/DIRECTORY. Back up this quota directory instead of `volume`."""
+    """The quota directory to back up instead of `volume`, as FILESYSTEM/DIRECTORY. With a snapshot of the whole file
+    system, FILESYSTEM/ stands for the files outside all quota directories.
+    """
     snapshot: _builtins.str
     """The name of an existing snapshot of `directory`. If empty, a temporary one is taken."""
     @_builtins.property
