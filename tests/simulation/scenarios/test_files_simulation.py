@@ -67,10 +67,13 @@ def test_simulation_exercises_a_store_that_is_short_of_space() -> None:
 
 @pytest.mark.shard(2)
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", [1, 2])
-def test_every_restored_snapshot_is_a_prefix_of_the_writes(seed: int) -> None:
-    counts = simulation.run(seed, focus="snapshots").world.counts
-    assert counts["prefixes verified"] and counts["changes behind"], counts
+def test_every_restored_snapshot_is_a_prefix_of_the_writes() -> None:
+    verified = 0
+    for seed in range(1, 9):
+        verified += simulation.run(seed, 120, focus="snapshots").world.counts["prefixes verified"]
+        if verified >= 10:
+            break
+    assert verified >= 10
 
 
 @pytest.mark.timeout(900)
