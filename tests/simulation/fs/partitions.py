@@ -127,6 +127,7 @@ class PartitionsLife(FilesLife):
         self.faults = FileFaults(world, self.director, "", False)
         self.faults.names, self.faults.weights = list(_FAULTS), [1.0] * len(_FAULTS)
         self.faults.interval = 2.0
+        world.network.jitter = 0.0  # Slow links would count as delays in step 2.
         self._provisioners = [_Provisioner(world, f"provisioner{number}").process for number in range(2)]
         self._claims: dict[int, int] = {}
         """The inode number of the quota directory in which the programs work, by partition."""
@@ -216,6 +217,7 @@ class PartitionsLife(FilesLife):
 
     def _provision_under_faults(self) -> None:
         self._until(self._healthy, _WITHIN, "the copysets do not become healthy")
+        self.world.network.jitter = 0.02
         self.faults.start()
         for _ in range(60):
             for process in self._provisioners:

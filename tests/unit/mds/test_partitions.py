@@ -10,6 +10,7 @@ from curve_storage.errors import FailedPrecondition, InvalidArgument
 from curve_storage.mds.filesystems.placement import choose_copyset
 from curve_storage.mds.restore import filesystems
 from curve_storage.mds.restore.inventory import ClusterInventory
+from curve_storage.mds.schedulers.copyset_balance import balance
 from curve_storage.mds.schedulers.leader_balance import balance_with_partitions
 from curve_storage.mds.state.records import FilesystemRecord
 from curve_storage.mds.state.tables import Tables
@@ -39,6 +40,13 @@ def test_scheduler_separates_the_leaders_of_one_file_system_and_then_rests() -> 
         steps = balance_with_partitions(ClusterView(nodes, {each.key: each for each in copysets(leaders)}), [own], 9)
         leaders |= {step.copyset: step.target for step in steps}
     assert not steps and {leaders[key] for key in own} == {1, 2, 3}
+
+
+@pytest.mark.parametrize(("changing", "moves"), [(False, 1), (True, 0)])
+def test_new_metaserver_gets_no_further_replica_until_the_last_move_is_recorded(changing: bool, moves: int) -> None:
+    nodes = {number: ChunkServerView(number, f"zone{number % 3}") for number in (1, 2, 3, 4)}
+    groups = [CopysetView((1, 1), (1, 2, 3), 2, changing=changing), CopysetView((1, 2), (1, 2, 3), 3)]
+    assert len(balance(ClusterView(nodes, {each.key: each for each in groups}), 0.05)) == moves
 
 
 async def test_reserved_partition_is_pending_until_its_activation(cluster: Any) -> None:

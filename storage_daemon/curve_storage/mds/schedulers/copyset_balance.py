@@ -121,6 +121,10 @@ def _balance_pool(view: ClusterView, nodes: list[ChunkServerView], tolerance: fl
         if least is None or view.load[source.id] - least <= spread:
             # The remaining chunkservers are balanced, or no target can take another replica now.
             break
+        # A step ends shortly before its new membership is recorded. The load is too high until then, and acting on it
+        # would move replicas back and forth in a pool with few copysets.
+        if any(group.changing and group.key not in view.steps for group in view.groups_on(source.id)):
+            continue
         step = _move(view, source, spread, emptiest, least)
         if step is not None:
             steps.append(view.add_step(step))
