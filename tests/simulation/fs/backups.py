@@ -106,7 +106,8 @@ class FilesAdministrator(Administrator):
 
     async def start_backup(self, name: str, **options: Any) -> str:
         request = backups_pb2.CreateBackupRequest(directory=f"{FILESYSTEM}/{CLAIM}", name=name, **options)
-        return (await self.service.manager.create_backup(request)).id
+        # After several crashes in a row, the snapshot has to wait until the views of the earlier attempts expire.
+        return (await self.call(lambda each, timeout: self.service.manager.create_backup(each), request)).id
 
     async def back_up(self, name: str, **options: Any) -> str:
         return (await self.service.finish(await self.start_backup(name, **options))).id
