@@ -68,6 +68,7 @@ class SeveralStores:
         """Fail unless every object of every file is in the store in which a reader would look for it."""
         if not partition.number:
             self._table = load(partition)
+            self._world.counts["stores moved during faults"] |= self._world.storm and self._table.resolve(0) != 0
         for ino, _, each in consistency.iter_slices(partition):
             store_id = self._table.resolve(each.objects.store)
             location = self._table.locations(Store.where)[store_id]
@@ -87,7 +88,6 @@ class SeveralStores:
             victim.away = True
             world.scheduler.later(world.rng.uniform(0.0, 8.0), partial(setattr, victim, "away", False))
             await self._retry(partial(self._drain, cluster, self._table.writable[0]))
-            world.counts["stores drained"] += 1
         self.finished = True
 
     async def _drain(self, cluster: Cluster, store_id: int) -> None:

@@ -78,11 +78,11 @@ def test_every_restored_snapshot_is_a_prefix_of_the_writes() -> None:
 
 @pytest.mark.timeout(900)
 def test_stores_are_added_and_drained_under_load_and_faults() -> None:
-    kinds = ("stores drained", "redirected slices", "cold slices")
+    kinds = ("stores moved during faults", "redirected slices", "cold slices")
     total: Counter[str] = Counter()
-    for seed in range(1, 10):
+    for seed in range(2, 12):
         total += simulation.run(seed, focus="stores").world.counts
-        if seed > 1 and all(total[kind] for kind in kinds):
+        if all(total[kind] for kind in kinds):
             break
     assert all(total[kind] for kind in kinds), total
 
