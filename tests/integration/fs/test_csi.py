@@ -50,6 +50,16 @@ def refused(code: grpc.StatusCode, words: str) -> Iterator[None]:
     assert caught.value.code() == code and words in caught.value.details()
 
 
+def completed(method: Any, request: Any) -> Any:
+    """Repeat a call while its work is in progress, as the sidecars do, and return the reply."""
+
+    def attempt() -> Any:
+        call = method.future(request, timeout=TIMEOUT)
+        return None if call.code() == Code.ABORTED else call.result()
+
+    return until(attempt)
+
+
 class Driver:
     """The CSI driver process. It has its own mount namespace, as in a pod, so tests see only propagated mounts."""
 
@@ -88,11 +98,11 @@ class Driver:
             name=name, capacity_range={"required_bytes": size}, volume_capabilities=[capability()],
             parameters={"filesystem": FILESYSTEM, **parameters}, volume_content_source=content if source else None,
         )  # fmt: skip
-        return str(self.controller.CreateVolume(request, timeout=TIMEOUT).volume.volume_id)
+        return str(completed(self.controller.CreateVolume, request).volume.volume_id)
 
     def snapshot(self, name: str, volume: str) -> str:
         request = csi.CreateSnapshotRequest(name=name, source_volume_id=volume)
-        return str(self.controller.CreateSnapshot(request, timeout=TIMEOUT).snapshot.snapshot_id)
+        return str(completed(self.controller.CreateSnapshot, request).snapshot.snapshot_id)
 
     def delete_snapshot(self, snapshot: str) -> None:
         self.controller.DeleteSnapshot(csi.DeleteSnapshotRequest(snapshot_id=snapshot), timeout=TIMEOUT)

@@ -71,7 +71,8 @@ class DirectorySnapshots:
             await catalog.delete(metadata, parsed.name)
 
     async def list_own(self) -> list[csi.Snapshot]:
-        cluster, found = await self._backend.cluster_id(), []
+        cluster = await self._backend.cluster_id()
+        found: list[csi.Snapshot] = []
         for filesystem in await self._backend.ready_filesystems():
             # The file system may have been deleted since it was listed.
             with suppress(NotFound):

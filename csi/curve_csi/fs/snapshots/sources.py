@@ -31,7 +31,7 @@ from curve_storage.errors import (
     Overloaded,
     ResourceExhausted,
 )
-from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.snapshots import restore
 from curve_storage.proto import backups_pb2
 
@@ -143,7 +143,8 @@ class DirectorySources:
         await sources.follow_copy(self._backend.backups, task.id, report)
 
     async def _copy(self, source: _Source, volume: VolumeId, size: int, files: int, report: Report) -> None:
-        cluster, into = self._backend.cluster, None
+        cluster = self._backend.cluster
+        into: MaintenanceSession | None = None
         target = restore.Target(volume.directory, size, files)
         async with AsyncExitStack() as stack:
             if source.filesystem != volume.filesystem:
