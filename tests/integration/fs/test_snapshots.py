@@ -88,6 +88,8 @@ def test_every_restored_snapshot_is_a_prefix_and_the_store_ends_empty(
         found = sorted(path.read_bytes() for path in mounted.other.glob(f"{name}*/[0-9]*"))
         last = max(at_least, int.from_bytes(found[-1][:8]))
         assert found == [content(n) for n in range(last + 1 - FILES, last + 1) if source in (None, CLAIMS[n % 2])]
+    # The killed data process may have left an orphaned object, which the worker would collect only much later.
+    files.curve("fs", "gc", mounted.name)
     files.on_cluster(delete_directories)
     until_data(lambda: not list(mounted.objects.glob("*/*")))
 

@@ -69,7 +69,6 @@ def playground(tmp_path_factory: pytest.TempPathFactory, request: pytest.Fixture
 def curve(playground: Playground) -> CurveCommand:
     """Return a function that runs the `curve` CLI against the module's playground, as in curve("volume", "list")."""
     environment = {
-        **os.environ,
         "CURVE_CLIENT_CONFIG": str(playground.directory / "client.yaml"),
         "CURVE_VOLUMEHOST": str(playground.layout().host_socket),
     }
@@ -77,7 +76,7 @@ def curve(playground: Playground) -> CurveCommand:
     def run(*arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(
             [sys.executable, "-m", "curve_storage.cli.main", *arguments],
-            env=environment,
+            env={**os.environ, **environment},
             capture_output=True,
             text=True,
             timeout=150,
