@@ -55,6 +55,7 @@ _out_header: Final = abi.OUT_HEADER.pack
 _write_reply: Final = abi.WRITE_REPLY.pack
 
 _STARVED_SECONDS: Final = 0.25
+"""How long reading stays paused for lack of request buffers before one is added."""
 DEFAULT_SLABS: Final = 24
 
 

@@ -81,7 +81,7 @@ def create(
 
     async def work(cluster: Cluster) -> Snapshot:
         async with open_session(cluster, name) as session:
-            # The library would return the old snapshot, which the user could mistake for a new one.
+            # `capture.create` would return the old snapshot, which the user could mistake for a new one.
             if await catalog.find(session.metadata, snapshot) is not None:
                 raise restore.exists_error(name, snapshot)
             return await capture.create(session, snapshot, _parse_source(tree))

@@ -4,6 +4,8 @@ Except for `warmup`, they talk to the MDS, the metaservers and the object store 
 
 - `lifecycle`: create and delete file systems, and change their object store settings.
 - `quotas`: manage quota directories. `space`: report what occupies the object store.
+- `partitions`, `referrals`: add metadata partitions, and assign the names in the root directory to them.
+- `stores`: add object stores, and start and cancel their drains.
 - `paths`: find files by their paths.
 - `dump`, `fsck`: export, import and check the metadata.
 - `eviction`, `lock_holders`: end a mount from outside, and find out which mounts hold a file's locks.

@@ -52,6 +52,7 @@ from curve_storage.units import KiB, MiB
 _PAGE_BYTES: Final = 256 * KiB
 """The approximate size in bytes of one page of an import."""
 _MAX_STORE_ID: Final = 10_000
+"""A dump with a higher store ID counts as corrupt, because the store table needs an entry for each ID."""
 _MAX_CONCURRENT_COPIES: Final = 8
 """The number of objects that an import copies concurrently."""
 

@@ -76,7 +76,7 @@ async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> FsckRe
 
 
 async def check_filesystem(metadata: RemoteMetadataClient, stores: StoreSet, *, read_data: bool = False) -> FsckReport:
-    """Do what `run` does, with existing clients."""
+    """Check a file system through existing clients. See `run`."""
     name, unmarked = stores.filesystem.name, []
     async with open_check(metadata, stores, read_data=read_data) as check:
         for store_id in stores.table.active:

@@ -218,8 +218,9 @@ async def delete(
     With `leave_metadata` the metaservers are not contacted, and keep the metadata forever. With `leave_objects` the
     object stores are not touched, and `leave_stores` has that effect on the stores with these IDs.
 
-    Raises InUse while the file system is mounted or, without `with_snapshots`, while it
-    has snapshots, or another CurveError.
+    Raises:
+        InUse: The file system is mounted, or it has snapshots and `with_snapshots` is not set.
+        CurveError: The metaservers or an object store cannot be used.
     """
     service = cluster.mds.filesystems
     async with admin_access(cluster, name) as (grant, metadata):

@@ -109,9 +109,7 @@ async def set_quota(
     """Change a quota directory's limits, even to less than it uses. None leaves a limit unchanged. Raises NotFound."""
     check_limits(max_bytes or 0, max_files or 0)
     async with admin_access(cluster, filesystem) as (_, metadata):
-        found = (await metadata.query(ROOT_INO, GetQuotaDirectory(encode_name(name)), expected=_ABSENT)).quota_dir
-        if found is None:
-            raise _not_found_error(filesystem, name)
+        found = await get(metadata, filesystem, name)
         reply = await metadata.execute(found.ino, SetQuota(max_bytes, max_files, encode_name(name)), expected=_ABSENT)
     if reply.usage is None:
         raise _not_found_error(filesystem, name)
@@ -139,7 +137,7 @@ async def list_directories(metadata: MetadataClient) -> list[QuotaDirectory]:
 
 
 async def list_partition(metadata: MetadataClient, ino: int) -> list[QuotaDirectory]:
-    """Return what `list_directories` does, but only for the partition of `ino`."""
+    """Return the quota directories in the partition of `ino` that are neither in the trash nor being restored."""
     found: list[QuotaDirectory] = []
     while page := (await metadata.query(ino, ListQuotaDirectories(found[-1].ino if found else 0))).quota_dirs:
         found += page

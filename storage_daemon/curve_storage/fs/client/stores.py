@@ -17,13 +17,13 @@ T = TypeVar("T")
 _FULL_SECONDS: Final = 5.0
 """Seconds for which other stores are preferred to one that was full."""
 _UNAVAILABLE_SECONDS: Final = 30.0
-"""The same for one that was unavailable."""
+"""Seconds for which other stores are preferred to one that was unavailable."""
 _PROBE_TIMEOUT: Final = 3.0
-"""Seconds within which a store that has failed must answer, before an upload is risked that could wait much longer."""
+"""Seconds within which a store that has failed must answer a probe. An upload to it could wait much longer."""
 
 
 class _TryAnotherStoreError(Exception):
-    """Ends an attempt of `StoreSet.upload`. It is no CurveError, so that no retry loop within the attempt sees it."""
+    """Ends an attempt of `StoreSet.upload`. It is not a CurveError, so no retry loop within the attempt sees it."""
 
     def __init__(self, reason: Unavailable) -> None:
         super().__init__(str(reason))
@@ -59,11 +59,6 @@ class StoreSet:
         self._avoided_until: dict[int, float] = {}
         self._upload_versions: list[int] = []
         self._turn = 0
-
-    @classmethod
-    def single(cls, store: ObjectStore, filesystem: pb.Filesystem | None = None) -> StoreSet:
-        """Return a set that consists of one store."""
-        return cls(filesystem or pb.Filesystem(), lambda _: store)
 
     def update(self, table: StoreTable | None) -> None:
         """Use this table if it is newer than the current one."""

@@ -1,4 +1,4 @@
-"""The work that gives a file system's space back. The maintenance worker and the `curve fs` commands both run it.
+"""The work that frees space and moves data. The maintenance worker and the `curve fs` commands both run it.
 
 Every step is a conditional metadata command, so several callers at once, or a crash at any point, do no harm.
 
@@ -7,4 +7,5 @@ Every step is a conditional metadata command, so several callers at once, or a c
 - `garbage`: deletes unlinked files and the objects of removed slices.
 - `trash`: lists, restores and purges deleted files and quota directories.
 - `orphans`: deletes objects that were uploaded but never committed.
+- `drain`, `tiering`: move the objects of a draining store, and unchanged files, to another store.
 """

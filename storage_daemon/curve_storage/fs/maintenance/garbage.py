@@ -86,7 +86,7 @@ async def _delete_objects(
 async def _delete_from_store(
     session: MaintenanceSession, store_id: int, batch: list[GarbageSlice], is_paced: Callable[[], bool]
 ) -> dict[bytes, CurveError]:
-    """Do what `_delete_objects` does for the slices of one store. Raises CurveError if that store is unavailable."""
+    """Delete the objects of slices from one store, and return its refusals by key. Raises CurveError if it is down."""
     failures: dict[bytes, CurveError] = {}
     stores, now, remaining = session.stores, session.metadata.clock.monotonic, iter(batch)
     await stores.check(stores.table.resolve(store_id))

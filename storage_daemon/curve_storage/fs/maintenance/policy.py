@@ -113,9 +113,10 @@ def choose(
 
 
 def move(slices: Sequence[NumberedSlice]) -> Plan | None:
-    """Plan to rewrite some slices that have objects, or the oldest of them if they are many. Return None for none.
+    """Plan to rewrite slices unchanged, or return None if none are given. They must have objects.
 
-    Each keeps its range and its sequence number, so they need not form a window.
+    Of a long list, the plan covers only the oldest slices. Each keeps its range and its sequence number, so they need
+    not form a window.
     """
     moved = list(slices[:_USUAL_WINDOW])
     return Plan(moved, [(each.offset, each.end) for _, each in moved], _overlay(moved)) if moved else None

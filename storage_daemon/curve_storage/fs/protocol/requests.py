@@ -670,9 +670,9 @@ class ImportPage(BaseCommand[Reply], tag=20):
 
 
 class SetStores(BaseCommand[Reply], tag=150):
-    """Replace the root partition's store table with its next version, or update the copy in another partition.
+    """Replace partition 0's store table with its next version, or update the copy in another partition.
 
-    Fails with ESTALE if the root partition's table has changed in another way, and with EPROTO if a mount is too old.
+    Fails with ESTALE if partition 0's table has changed in another way, and with EPROTO if a mount is too old.
     """
 
     stores: StoreTable
@@ -920,7 +920,10 @@ class ListAbandonedRestores(BaseQuery[RestoresReply], tag=118):
 
 
 class ReadView(BaseQuery[ViewReply], tag=119):
-    """Return the first pairs in sorted key ranges of a point-in-time view. `ExportPage` closes it, and fails alike."""
+    """Return the first pairs in sorted key ranges of a point-in-time view, which `ExportPage` closes.
+
+    Fails with ESTALE if the view does not exist and `create` is not set, and with EBUSY if too many views are open.
+    """
 
     view: Number
     ranges: Annotated[list[tuple[bytes, bytes]], Meta(max_length=MAX_PAGE_ITEMS)]

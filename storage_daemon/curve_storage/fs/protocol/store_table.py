@@ -3,7 +3,7 @@
 A slice records the ID of the store to which it was written, and keeps it. Draining a store copies its objects under the
 same names to another one, and then redirects the ID. Snapshots, dumps and unsent journals therefore remain valid.
 
-The root partition has the authoritative table. The other partitions and the MDS have copies, and the higher version
+Partition 0 has the authoritative table. The other partitions and the MDS have copies, and the higher version
 always wins, so restoring etcd from a backup cannot undo a change or cause an ID to be reused.
 """
 

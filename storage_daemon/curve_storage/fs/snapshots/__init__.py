@@ -5,6 +5,6 @@ operation therefore starts again when it is repeated, and the maintenance worker
 
 - `catalog`: finds, lists, pins, reads and deletes snapshots.
 - `capture`: takes them. `tree_reader` turns a point-in-time view of a partition into their items.
-- `restore`: restores and clones them into new quota directories.
+- `restore`: restores and clones them into new quota directories. `object_copier` copies objects that cannot be shared.
 - `cleanup`: removes deleted snapshots and the remains of interrupted operations.
 """

@@ -3,8 +3,8 @@
 The worker keeps no state, because the metaservers record all pending work. It needs no leader election either: a second
 worker only duplicates some of the work.
 
-- `main`, `config`, `daemon`: the process, which runs one maintainer for each file system.
-- `maintainer`: the periodic tasks for one file system.
+- `main`, `config`, `daemon`: the process, which runs one maintainer for each partition of each file system.
+- `maintainer`: the periodic tasks for one partition. `store_tasks` has those for drains and tiering.
 - `chunk_scanner`: finds the chunks that need compaction.
 - `metrics`: the Prometheus metrics.
 """

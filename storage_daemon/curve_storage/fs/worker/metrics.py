@@ -79,7 +79,9 @@ def forget(filesystem: str) -> None:
         _FREE,
         _THROTTLED,
         _PARTITION_FILES,
+        MOVED,
+        _STORES,
+        _STORE_UP,
+        _STORE_USED,
     ):
-        metric.remove_by_labels({_LABEL: filesystem})
-    for metric in (MOVED, _STORES, _STORE_UP, _STORE_USED):
         metric.remove_by_labels({_LABEL: filesystem})

@@ -22,6 +22,7 @@ from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_JOURNALED_DATA, Slice
 from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.proto import filesystems_pb2
 from curve_storage.units import KiB, MiB
 from tests.support.lease_client import Client, Mount
 
@@ -47,7 +48,8 @@ class Process:
         clock = SystemClock()
         self.client, self._numbers = client, world.numbers
         self.folder = world.folder / f"mount{client.behind.session}"
-        objects = SliceStore(StoreSet.single(store), client.behind, StallMonitor(clock, "test"), generation)
+        stores = StoreSet(filesystems_pb2.Filesystem(), lambda _: store)
+        objects = SliceStore(stores, client.behind, StallMonitor(clock, "test"), generation)
         self.cargo = SmallFileUploader(objects, clock)
         self.files = Filesystem(client.behind, objects, self.folder, clock)
         self.files.kernel = SimpleNamespace(invalidate_attributes=lambda _: None)

@@ -4,6 +4,8 @@ Partition 0 holds the root directory. Every other partition has an invisible roo
 number, which contains only its quota directories. A quota directory is therefore created, deleted and restored by one
 command in one partition. A client that meets a referral looks the name up again in that partition.
 
+Each referral has a *ticket*, a number that is higher than that of every earlier referral.
+
 A partition may use a name only between `AcceptName` and `RevokeName`. The referral is added before the first and
 removed after the second, and a revoked ticket is never accepted again. Wherever a client crashes, and however late its
 commands arrive, every quota directory has a referral and no name exists twice. A referral without a quota directory
