@@ -66,7 +66,9 @@ def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tm
 
 
 def test_cluster_without_volumes_runs_the_service_under_the_given_account(make_world: Any, tmp_path: Path) -> None:
-    world = make_world({"nodes": ["n0", "n1", "n2"], "snapShotClone": {"enable": True, "s3Config": {"bucketName": "b"}}})
+    world = make_world(
+        {"nodes": ["n0", "n1", "n2"], "snapShotClone": {"enable": True, "s3Config": {"bucketName": "b"}}}
+    )
     world.resource["kind"] = "Curvefs"
     assert world.settings.snapshotclone is None
     config, _ = start(world, tmp_path, snapShotClone={"s3": S3, "serviceAccountName": "backups"})
