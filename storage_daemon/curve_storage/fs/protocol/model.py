@@ -325,16 +325,19 @@ class PartitionTotals(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         bytes, files: Its part of the usage of the file system's quota.
         reclaimable: The bytes that compaction and garbage collection can free.
-        trashed_files, trashed_quota_dirs: The bytes of these two kinds of entries in its trash.
+        trashed_files: The bytes of the files in its trash.
+        trashed_quota_dirs: The `TrashEntry.time` and `size` of the oldest quota directories with data in its trash.
         store_full: Whether the store has just refused one of its objects.
+        stored: Its `SpaceUsage.total`.
     """
 
     bytes: PartitionTotal = 0
     files: PartitionTotal = 0
     reclaimable: int = 0
     trashed_files: int = 0
-    trashed_quota_dirs: int = 0
+    trashed_quota_dirs: list[tuple[int, int]] = []
     store_full: bool = False
+    stored: PartitionTotal = 0
 
 
 class QuotaDirectory(msgspec.Struct, array_like=True):

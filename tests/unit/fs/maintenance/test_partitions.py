@@ -16,10 +16,11 @@ from curve_storage.fs.admin import dump, partitions, paths, quotas, referrals
 from curve_storage.fs.client.meta.client import ANY_ERRNO
 from curve_storage.fs.maintenance import orphans, trash
 from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops.space import AMPLE_FREE_BYTES
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, PartitionTotals, Slice
-from curve_storage.units import MiB
+from curve_storage.fs.protocol.model import INO_BITS, PIECE_SIZE, ROOT_INO, PartitionTotals, Slice, SliceObjects
+from curve_storage.units import GiB, MiB
 
 SECOND, THIRD = (number << INO_BITS | ROOT_INO for number in (1, 2))
 
@@ -99,12 +100,14 @@ async def test_client_killed_at_any_step_leaves_no_lost_or_duplicate_directory(
 async def test_names_do_not_cross_partitions_and_referrals_cannot_be_changed(world: Any, metadata: Any) -> None:
     one, other = await create(metadata, "one", 1), await create(metadata, "other", 2)
     file = await create_file(metadata, one, 1)
+    await create(metadata, "neighbour", 1)
     for ino, command, error in (
         (one, r.Rename(one, b"data", other, b"x", 1), errno.EXDEV),
         (one, r.Rename(one, b"data", ROOT_INO, b"x", 1), errno.EXDEV),
         (other, r.Link(file, other, b"x", 1), errno.EXDEV),
         (ROOT_INO, r.Remove(ROOT_INO, b"one", True, 1), errno.EBUSY),
         (ROOT_INO, r.Rename(ROOT_INO, b"one", ROOT_INO, b"x", 1), errno.EBUSY),
+        (ROOT_INO, r.Rename(ROOT_INO, b"one", ROOT_INO, b"neighbour", 1), errno.EBUSY),
         (ROOT_INO, r.Rename(ROOT_INO, b"file", ROOT_INO, b"one", 1), errno.EBUSY),
         (ROOT_INO, r.CreateInode(ROOT_INO, b"one", stat.S_IFREG, 0, 0, 0, 1), errno.EEXIST),
     ):
@@ -146,6 +149,48 @@ async def test_full_store_purges_the_trash_of_other_partitions_as_a_last_resort(
     ):
         await metadata.execute(SECOND, r.ReportPartitions(others | {0: first}))
         assert (await metadata.execute(SECOND, r.ExpireTrash())).purged == purged
+
+
+async def trash_claim(metadata: Any, name: str, partition: int, time: int) -> None:
+    """Create a quota directory with 40 MiB of data, and move it to the trash."""
+    ino = await create_file(metadata, claim := await create(metadata, name, partition), 1)
+    objects = SliceObjects(1, time, bytes(4 * (40 * MiB // PIECE_SIZE)))
+    await metadata.execute(ino, r.Write(ino, [Slice(0, 40 * MiB, objects)], 1))
+    await metadata.execute(claim, r.DeleteQuotaDirectory(claim, time, True))
+
+
+async def exchange_totals_and_expire(metadata: Any) -> list[bytes]:
+    """Run these two steps of the worker in every partition, and return the names that remain in the trash."""
+    for ino in metadata.partition_inos:
+        await metadata.execute(ino, r.ReportPartitions(await partitions.read_totals(metadata, ino)))
+    for ino in metadata.partition_inos:
+        await metadata.execute(ino, r.ExpireTrash())
+    return [each.entry.name for each in await trash.list_items(metadata)]
+
+
+@pytest.mark.parametrize(("missing", "kept"), [(0, [b"b", b"c"]), (MiB, [b"b", b"c"]), (50 * MiB, [b"c"])])
+async def test_partitions_together_purge_only_the_oldest_claims_that_a_shortage_requires(
+    worker: Any, metadata: Any, missing: int, kept: list[bytes]
+) -> None:
+    for time, (name, partition) in enumerate((("a", 1), ("b", 2), ("c", 0)), 1):
+        await trash_claim(metadata, name, partition, time)
+    if missing:
+        for ino in metadata.partition_inos:
+            await metadata.execute(ino, r.ReportStore(100 * GiB, AMPLE_FREE_BYTES - missing))
+    else:
+        await metadata.execute(ROOT_INO, r.RequestSpace())  # A store of unknown size has refused an object.
+    assert await exchange_totals_and_expire(metadata) == kept
+    assert await exchange_totals_and_expire(metadata) == kept, "the purged data is about to be freed"
+    await worker.collect()
+    assert await exchange_totals_and_expire(metadata) == kept, "it was freed after the store's last report"
+
+
+async def test_writer_waits_while_another_partition_removes_a_purged_claim(metadata: Any) -> None:
+    await trash_claim(metadata, "claim", 1, 1)
+    await trash.purge(metadata, await trash.list_items(metadata))
+    await exchange_totals_and_expire(metadata)
+    await metadata.execute(THIRD, r.ReportStore())
+    assert (await metadata.execute(THIRD, r.RequestSpace())).expected
 
 
 async def test_trash_restores_and_purges_in_the_right_partition(metadata: Any) -> None:

@@ -140,7 +140,8 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
         fail(errno.EEXIST)
     if existing is None and request.exchange:
         fail(errno.ENOENT)
-    if existing is not None and existing.ino == entry.ino:
+    # All referrals to one partition have the same inode number, although they stand for different directories.
+    if existing is not None and existing.ino == entry.ino and not partition.is_referral(entry.ino):
         return UnlinkReply()
     inode = _get_local_inode(partition, entry)
     _check_not_quota_dir(inode)

@@ -24,7 +24,9 @@ def record(partition: Partition, reported: dict[int, PartitionTotals]) -> None:
     """Store a report, and charge it to this partition's copy of the file system's quota."""
     own, usage = own_usage(partition), partition.state.usage
     # A partition that could not be reached still uses its quota, but cannot free any space.
-    totals = {number: PartitionTotals(each.bytes, each.files) for number, each in load(partition).items()} | reported
+    totals = {
+        number: PartitionTotals(each.bytes, each.files, stored=each.stored) for number, each in load(partition).items()
+    } | reported
     usage.bytes = own.bytes + sum(each.bytes for each in totals.values())
     usage.files = own.files + sum(each.files for each in totals.values())
     partition.put(keys.OTHER_PARTITIONS, encode(totals))

@@ -42,6 +42,7 @@ _FULL_SHORTFALL: Final = 32 * MiB
 AMPLE_FREE_BYTES: Final = 4 * GiB
 """While this many bytes are free, a nearly full store keeps its trash and its retention period."""
 _MAX_HOLDS: Final = 64
+_MAX_REPORTED_QUOTA_DIRS: Final = 256
 
 
 class StoreState(msgspec.Struct, array_like=True):
@@ -49,11 +50,11 @@ class StoreState(msgspec.Struct, array_like=True):
 
     Attributes:
         capacity, free, limit: The values of the last `ReportStore`.
-        usage: The partition's `SpaceUsage.total` at that report.
+        usage: The partition's `SpaceUsage.total` at that report, plus what other partitions have freed since.
         reported_at: The time of that report, or None if there has been none.
         reported_wall: The leader's wall-clock time at that report.
         full_until: The time until which the store counts as nearly full because it has refused an object.
-        usage_when_full: The partition's `SpaceUsage.total` at the first of those refusals.
+        usage_when_full: The partition's `SpaceUsage.total` at the first of those refusals, adjusted likewise.
         holds: The start and end times of `HoldGarbage` commands.
         refused_until: Like `full_until`, but only for refusals of this partition's own objects.
     """
@@ -201,7 +202,7 @@ def request_space(partition: Partition) -> r.RequestSpaceReply:
     has_worker = store.reported_at is not None and now - store.reported_at <= r.SESSION_TTL * 1000
     freeable = _worth_waiting_for(usage, free_bytes(partition)) + usage.trash
     for other in other_partitions.load(partition).values():
-        freeable += other.reclaimable + other.trashed_files + other.trashed_quota_dirs
+        freeable += other.reclaimable + other.trashed_files + sum(size for _, size in other.trashed_quota_dirs)
     can_free = bool(freeable or partition.scan_prefix(keys.DELETED_DIR, 1))
     return r.RequestSpaceReply(expected=store.limit > store.capacity or (has_worker and can_free))
 
@@ -215,22 +216,45 @@ def _mark_full(partition: Partition) -> None:
 
 def report_partitions(partition: Partition, request: r.ReportPartitions) -> r.Reply:
     """Record what the other partitions use, and start to free space if the store has refused one of their objects."""
+    before, was_full = other_partitions.load(partition), partition.state.clock < _load(partition).full_until
+    freed = sum(before[number].stored - each.stored for number, each in request.totals.items() if number in before)
     other_partitions.record(partition, request.totals)
     if any(each.store_full for each in request.totals.values()):
         _mark_full(partition)
-    return r.Reply()
+    # What the others have freed is no longer reclaimable, but the store's last report may be older than that. It counts
+    # as free until the next report, or this partition would purge its trash for a shortage that has ended.
+    store = _load(partition)
+    usage_when_full = store.usage_when_full + (freed if was_full else max(0, freed))
+    return _update(
+        partition,
+        usage=min(MAX_INT64, store.usage + max(0, freed)),
+        usage_when_full=max(-MAX_INT64, min(MAX_INT64, usage_when_full)),
+    )
+
+
+def _bytes_in_deleted_quota_dirs(partition: Partition) -> int:
+    """Return the bytes that count as live only because garbage collection has not reached them yet."""
+    if not partition.scan_prefix(keys.DELETED_DIR, 1):
+        return 0
+    return sum(
+        decode_space(value).live
+        for key, value in partition.scan(keys.key(keys.SPACE, 1), keys.prefix_end(keys.SPACE))
+        if partition.get_quota_dir(keys.unpack(key, 1)[0]) is None
+    )
 
 
 def totals(partition: Partition) -> PartitionTotals:
     """Return what the other partitions need to know about this one."""
     own, usage = other_partitions.own_usage(partition), partition.space()
+    trashed = [(each.time, each.size) for each in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR) if each.size]
     return PartitionTotals(
         bytes=own.bytes,
         files=own.files,
-        reclaimable=_worth_waiting_for(usage, free_bytes(partition)),
+        reclaimable=_worth_waiting_for(usage, free_bytes(partition)) + _bytes_in_deleted_quota_dirs(partition),
         trashed_files=usage.trash,
-        trashed_quota_dirs=_total_usage(partition).trash - usage.trash,
+        trashed_quota_dirs=trashed[:_MAX_REPORTED_QUOTA_DIRS],
         store_full=partition.state.clock < _load(partition).refused_until,
+        stored=usage.total,
     )
 
 

@@ -105,9 +105,14 @@ def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
         if quota_dir.has_too_much_deleted(usage.unlinked):
             return trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), True
     # Files go first, so that a tenant who deletes many of them does not push another's whole PVC out of the trash.
-    if any(each.trashed_files for each in other_partitions.load(partition).values()):
-        quota_dirs = []
-    return _take(files if partition.space().trash else quota_dirs, space.shortfall(partition), 0), True
+    if partition.space().trash:
+        return _take(files, space.shortfall(partition), 0), True
+    others = other_partitions.load(partition).values()
+    if not quota_dirs or any(each.trashed_files for each in others):
+        return [], True
+    # The other partitions see the same shortage, and purge their older quota directories for it.
+    older = sum(size for each in others for time, size in each.trashed_quota_dirs if time < quota_dirs[0].time)
+    return _take(quota_dirs, space.shortfall(partition) - older, 0), True
 
 
 def _take(entries: list[TrashEntry], size: int, count: int) -> list[TrashEntry]:
