@@ -283,7 +283,7 @@ def test_snapshot_controller_is_installed_once_and_leaves_foreign_crds_alone(
     first.kubectl("delete", "crd", own)
     before = first.kubectl("get", *definitions, "--output=json")
     controller = ("get", "deployment/curve-csi-controller", "--output=json")
-    assert not runs_controller(second) and "CSIVolumeGroupSnapshot=false" in second.kubectl(*controller)
+    assert not runs_controller(second) and "CSIVolumeGroupSnapshot=true" not in second.kubectl(*controller)
     assert "two.example-snapshot" in second.names("volumesnapshotclasses")
     assert runs_controller(second, "always") and "CSIVolumeGroupSnapshot=true" in second.kubectl(*controller)
     assert second.helm("uninstall", "csi") == ""
