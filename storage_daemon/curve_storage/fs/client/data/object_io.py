@@ -26,6 +26,8 @@ from curve_storage.fs.protocol.requests import RequestSpace
 from curve_storage.units import MiB
 
 T = TypeVar("T")
+_BlockKey = tuple[int, str]
+"""A file's inode number and an object name. Clones share objects, but closing one must not cancel another's read."""
 _MAX_CONCURRENT_UPLOADS: Final = 6
 _MAX_READ_AHEAD_BLOCKS: Final = 8
 """The maximum number of blocks that are kept in memory for sequential readers."""
@@ -83,10 +85,10 @@ class SliceStore:
         self._uploads = asyncio.Semaphore(_MAX_CONCURRENT_UPLOADS)
         self._buffers: list[memoryview] = []
         self._idle: asyncio.TimerHandle | None = None
-        self._blocks: OrderedDict[str, asyncio.Task[bytes]] = OrderedDict()
+        self._blocks: OrderedDict[_BlockKey, asyncio.Task[bytes]] = OrderedDict()
         self._fetching: dict[asyncio.Task[bytes], int] = {}
         """The inode of each read-ahead task that is still running."""
-        self._consumed: set[str] = set()
+        self._consumed: set[_BlockKey] = set()
         """The read-ahead blocks that have been read to their end."""
 
     async def write(self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes]) -> Slice:
@@ -208,11 +210,11 @@ class SliceStore:
         parts = []
         for block in range(start // OBJECT_SIZE, (end - 1) // OBJECT_SIZE + 1):
             low, high = max(start, block * OBJECT_SIZE), min(end, (block + 1) * OBJECT_SIZE)
-            name = file_slice.objects.name(ino, block)
-            if (whole := self._blocks.get(name)) is not None:
-                self._blocks.move_to_end(name)
+            key = (ino, file_slice.objects.name(ino, block))
+            if (whole := self._blocks.get(key)) is not None:
+                self._blocks.move_to_end(key)
                 if high == min(file_slice.length, (block + 1) * OBJECT_SIZE):
-                    self._consumed.add(name)
+                    self._consumed.add(key)
             first = low // PIECE_SIZE * PIECE_SIZE if whole is None else block * OBJECT_SIZE
             data = await (self._get(ino, file_slice, first, high) if whole is None else asyncio.shield(whole))
             parts.append(data[low - first : high - first])
@@ -229,36 +231,36 @@ class SliceStore:
         for block in range(
             (start - file_slice.offset) // OBJECT_SIZE, (end - 1 - file_slice.offset) // OBJECT_SIZE + 1
         ):
-            name = file_slice.objects.name(ino, block)
-            if name not in self._blocks:
+            key = (ino, file_slice.objects.name(ino, block))
+            if key not in self._blocks:
                 if len(self._blocks) >= _MAX_READ_AHEAD_BLOCKS:
                     done = [known for known, task in self._blocks.items() if task.done()]
                     idle = [known for known in done if known in self._consumed] or (done if needed else [])
                     if not idle:
                         return
                     self._evict(idle[0])
-                self._blocks[name] = asyncio.ensure_future(
+                self._blocks[key] = asyncio.ensure_future(
                     self._get(ino, file_slice, block * OBJECT_SIZE, (block + 1) * OBJECT_SIZE)
                 )
-                self._fetching[self._blocks[name]] = ino
-                self._blocks[name].add_done_callback(partial(self._on_fetched, name))
+                self._fetching[self._blocks[key]] = ino
+                self._blocks[key].add_done_callback(partial(self._on_fetched, key))
             needed = False
 
-    def _on_fetched(self, name: str, task: asyncio.Task[bytes]) -> None:
+    def _on_fetched(self, key: _BlockKey, task: asyncio.Task[bytes]) -> None:
         self._fetching.pop(task, None)
-        if (task.cancelled() or task.exception()) and self._blocks.get(name) is task:
-            self._evict(name)
+        if (task.cancelled() or task.exception()) and self._blocks.get(key) is task:
+            self._evict(key)
 
     def cancel_read_ahead(self, ino: int) -> None:
         """Stop fetching blocks of a file that has no readers left."""
         if self._fetching:
-            for name, task in list(self._blocks.items()):
+            for key, task in list(self._blocks.items()):
                 if self._fetching.get(task) == ino and task.cancel():
-                    self._evict(name)
+                    self._evict(key)
 
-    def _evict(self, name: str) -> None:
-        self._blocks.pop(name, None)
-        self._consumed.discard(name)
+    def _evict(self, key: _BlockKey) -> None:
+        self._blocks.pop(key, None)
+        self._consumed.discard(key)
 
     async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes:
         """Download part of one object of a slice, and verify its checksums.
