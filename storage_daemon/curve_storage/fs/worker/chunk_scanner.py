@@ -29,6 +29,8 @@ _PAUSE_PER_EXAMINATION: Final = 4
 _MAX_PAUSE: Final = 2.0
 _RECHECK_SECONDS: Final = 600.0
 """Seconds after which a chunk is examined again even if nothing has changed."""
+_SHARED_RECHECK_SECONDS: Final = 10.0
+"""The same for a chunk with shared slices while space is short. Once they are not shared, writers may wait for it."""
 _NEAR_QUOTA_PERCENT: Final = 75
 
 _log = logs.get("fs-worker")
@@ -147,7 +149,7 @@ class ChunkScanner:
         if (plan := policy.choose(chunk.slices, effective, shared=shared)) is None:
             finished = policy.choose(chunk.slices, conditions._replace(idle=True)) is None
             if not finished:
-                self._leave_alone(changed, conditions)
+                self._leave_alone(changed, conditions, is_shared=bool(shared))
             if not conditions.short_of_space:
                 await asyncio.sleep(min(_MAX_PAUSE, _PAUSE_PER_EXAMINATION * (self._now() - started)))
             return finished
@@ -172,6 +174,9 @@ class ChunkScanner:
         usage = (await self._metadata.query(inode.ino, r.GetUsage(inode.ino), expected=(errno.ESTALE,))).usage
         return usage is not None and 0 < usage.max_bytes * _NEAR_QUOTA_PERCENT <= usage.bytes * 100
 
-    def _leave_alone(self, changed: r.ChangedChunk, conditions: Conditions, awaited_space: int = MAX_INT64) -> None:
-        examination = _Examination(changed.version, conditions, self._now() + _RECHECK_SECONDS, awaited_space)
+    def _leave_alone(
+        self, changed: r.ChangedChunk, conditions: Conditions, awaited_space: int = MAX_INT64, is_shared: bool = False
+    ) -> None:
+        seconds = _SHARED_RECHECK_SECONDS if is_shared and conditions.short_of_space else _RECHECK_SECONDS
+        examination = _Examination(changed.version, conditions, self._now() + seconds, awaited_space)
         self._examined[changed.ino, changed.chunk] = examination
