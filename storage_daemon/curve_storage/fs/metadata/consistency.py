@@ -249,6 +249,8 @@ class _ConsistencyCheck:
                     yield ROOT_INO, f"page {page} of the snapshot {snapshot.name!r} is missing"
 
     def _count_holds(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        if key.startswith(keys.CAPTURED) and value == sharing.NOT_HELD:
+            return
         for reference in snapshot_pages.references(value) if key.startswith(keys.SNAPSHOT_PAGE) else [key[9:]]:
             self._snapshot_references[reference] += 1
             if self._partition.get(reference) is None:

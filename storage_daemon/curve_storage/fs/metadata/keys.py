@@ -30,7 +30,7 @@ its arguments:
     U id                       a snapshot that is incomplete, temporary or deleted
     G id page                  one page of a snapshot's items
     H ino session number ver   the references to the objects of a slice that is shared
-    V id H-key                 a reference to a slice that was removed while the snapshot was being taken
+    V id H-key                 a slice that was removed or written while the snapshot was being taken
     X id                       a snapshot that has been removed
     F ino                      a quota directory that a restore is filling
     t id                       a removed name in the trash

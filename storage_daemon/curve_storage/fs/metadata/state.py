@@ -48,6 +48,11 @@ class Capture(msgspec.Struct, array_like=True):
     no_leases_until: int = 0
     frozen_until: int = 0
 
+    @property
+    def is_resumed(self) -> bool:
+        """Whether the writers have been resumed, which shows that the snapshot's point in time has passed."""
+        return not self.no_leases_until
+
     def covers(self, quota_dir: int) -> bool:
         return self.quota_dir in (0, quota_dir)
 

@@ -839,7 +839,7 @@ class QuiesceWriters(BaseCommand[Reply], tag=107):
 
 
 class ResumeWriters(BaseCommand[Reply], tag=108):
-    """Allow leases and changes in the source of a capture again."""
+    """Allow leases and changes in the source of a capture again. Its view must not be opened after this."""
 
     id: Number
 

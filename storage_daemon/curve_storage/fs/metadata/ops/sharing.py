@@ -4,7 +4,7 @@ Objects without a `SharedSlice` record belong to exactly one slice of one file. 
 when its last reference is dropped, so sources, snapshots and clones can be deleted in any order.
 
 A snapshot adds its references page by page, some time after its point in time. Until it has finished, it therefore
-also gets a reference to every slice that is removed from its source.
+also gets a reference to every slice that is removed from its source, unless that was written after the point in time.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import Inode, Slice, SliceObjects, SpaceUsage
 from curve_storage.fs.protocol.requests import encode
 
+NOT_HELD: Final = b"\1"
+"""The value of a CAPTURED key whose slice is newer than the snapshot. Any other such key stands for a reference."""
 _SHARED_GARBAGE: Final = 1 << 63
 """Set in the `layout` part of the garbage key of a formerly shared slice, so that it differs from all other keys."""
 
@@ -90,6 +92,17 @@ def borrow(partition: Partition, ino: int, objects: SliceObjects) -> None:
     record = _take(partition, key) or fail(errno.ESTALE)
     record.borrowers += 1
     _store(partition, key, record)
+
+
+def exclude_from_captures(partition: Partition, inode: Inode, objects: SliceObjects) -> None:
+    """Record that new objects are in none of the snapshots whose point in time has passed.
+
+    Otherwise a writer that overwrites its files would fill the store while a large snapshot is being taken.
+    """
+    for snapshot_id, capture in partition.state.captures.items():
+        marker = keys.key(keys.CAPTURED, snapshot_id) + key_of(inode.ino, objects)
+        if capture.is_resumed and capture.covers(inode.quota_dir) and partition.get(marker) is None:
+            partition.put(marker, NOT_HELD)
 
 
 def remove_from_file(partition: Partition, inode: Inode, file_slice: Slice) -> bool:

@@ -242,6 +242,8 @@ def store_slice(partition: Partition, inode: Inode, seq: int, file_slice: Slice)
         partition.space_change(inode.quota_dir).inline += file_slice.length
     if file_slice.objects is not None and file_slice.objects.origin:
         partition.space_change(inode.quota_dir).shared += file_slice.length
+    elif file_slice.objects is not None and partition.state.captures:
+        sharing.exclude_from_captures(partition, inode, file_slice.objects)
 
 
 def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Slice) -> None:

@@ -71,8 +71,9 @@ def end(partition: Partition, request: r.EndCapture) -> r.Reply:
     partition.state.captures.pop(request.id, None)
     prefix = keys.key(keys.CAPTURED, request.id)
     found = partition.scan_prefix(prefix, _REFERENCES_PER_STEP)
-    for key, _ in found:
-        sharing.release(partition, key[len(prefix) :])
+    for key, value in found:
+        if value != sharing.NOT_HELD:
+            sharing.release(partition, key[len(prefix) :])
         partition.delete(key)
     if request.drop and not found:
         # The session that took the snapshot may have ended in partition 0 only, and must not start here afterwards.
