@@ -149,6 +149,48 @@ async def test_slices_that_are_removed_while_the_snapshot_is_read_are_kept(trees
     assert await trees.describe("b") == before and len(trees.worker.objects()) == 3
 
 
+async def test_data_that_is_written_and_removed_while_the_snapshot_is_read_is_freed(trees: Trees) -> None:
+    other = await start_session(trees.world)
+
+    async def overwrite(command: r.Command) -> None:
+        if isinstance(command, r.QuiesceWriters | r.AddSnapshotPage):
+            for _ in range(3):
+                await trees.write("a/one")
+            await trees.collect()
+            objects.append(len(trees.worker.objects()))
+            assert not trees.worker.problems()
+        elif isinstance(command, r.ResumeWriters):
+            expected["first"] = await trees.describe("a")
+        elif isinstance(command, r.EndCapture) and "second" not in expected:
+            expected["second"] = await trees.describe("a")
+            await capture.create(trees.session, "second", "a")
+            await trees.truncate("a/one")
+
+    other.metadata.calls.before, objects, expected = overwrite, [], {}
+    await capture.create(other.session, "first", "a")
+    assert objects[1:] == [objects[0] + 1] * 2
+    await trees.delete_claim("a")
+    for name, content in expected.items():
+        await trees.collect()
+        await restore.restore(trees.session, name, Target(name))
+        assert await trees.describe(name) == content
+        await trees.delete_claim(name)
+        await trees.delete_snapshot(name)
+    await trees.assert_empty()
+
+
+async def test_closing_a_file_does_not_cancel_a_read_of_its_clone(trees: Trees) -> None:
+    await restore.clone(trees.session, "a", Target("b"))
+    source, clone, objects = await trees.ino("a/one"), await trees.ino("b/one"), trees.files.objects
+    ((_, original),) = (await load_chunk(trees.metadata, source, 0)).slices
+    ((_, borrowed),) = (await load_chunk(trees.metadata, clone, 0)).slices
+    objects.read_ahead(source, original, 0, BLOCK, needed=False)
+    reading = asyncio.create_task(objects.read(clone, borrowed, 0, BLOCK))
+    await asyncio.sleep(0)
+    objects.cancel_read_ahead(source)
+    assert await asyncio.gather(reading, return_exceptions=True) == [await objects.read(source, original, 0, BLOCK)]
+
+
 @pytest.mark.parametrize("replaced", [False, True])
 async def test_snapshot_starts_again_if_its_view_is_lost(trees: Trees, replaced: bool) -> None:
     world, attempts = trees.world, []
@@ -302,6 +344,23 @@ async def test_compaction_rewrites_shared_slices_only_after_the_snapshot_is_dele
     await trees.delete_snapshot("s")
     await trees.collect()
     assert await count_slices() == 1 and await trees.describe("a") == before
+
+
+async def test_writer_that_waits_for_space_continues_soon_after_a_snapshot_is_deleted(trees: Trees) -> None:
+    for offset in range(3):
+        await trees.write("a/large", MiB, offset)
+    await capture.create(trees.session, "s", "a")
+    await trees.worker.do(r.ReportStore(100 * MiB, 4 * MiB, 100 * MiB))
+    claim, scanner = await trees.ino("a"), trees.worker.scanner()
+    scanner.urgent, scanner._now = {claim}, lambda: 0.0
+    await scanner.scan(claim)
+    await trees.delete_snapshot("s")
+    await trees.collect()
+    assert not (await trees.worker.ask(r.GetWriteBudget(claim))).bytes
+    scanner._now = lambda: 10.0
+    await scanner.scan(claim)
+    await trees.collect()
+    assert (await trees.worker.ask(r.GetWriteBudget(claim))).bytes
 
 
 async def test_orphan_collection_keeps_held_objects_and_the_check_covers_them(trees: Trees) -> None:
