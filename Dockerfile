@@ -21,12 +21,32 @@ RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 CMD ["sleep", "infinity"]
 
-# The image for test pods that run PostgreSQL.
-FROM runtime AS database
+# The image of the chart curve-postgres: PostgreSQL and Patroni. The user has the ID that CloudNativePG expects.
+FROM runtime AS postgres
+RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
+    groupadd --non-unique --gid 26 postgres \
+    && useradd --system --uid 26 --gid postgres --home-dir /var/lib/postgresql postgres \
+    && mkdir /etc/postgresql-common && echo 'create_main_cluster = false' > /etc/postgresql-common/createcluster.conf \
+    && apt-get update \
+    && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends postgresql-15 \
+    && rm -rf /etc/ssl/private/* /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
+COPY requirements.patroni.lock /opt/patroni/
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,target=/run/build-ca.crt \
+    python3 -m venv /opt/patroni \
+    && /opt/patroni/bin/pip install --no-cache-dir --require-hashes --no-deps -r /opt/patroni/requirements.patroni.lock
+ENV PATH=/opt/patroni/bin:/usr/lib/postgresql/15/bin:${PATH}
+
+# The image of the chart curve-mysql: MariaDB and its Prometheus exporter. Two programs are only unpacked, because
+# installing their packages would add Galera and a service manager, and would create a database.
+FROM runtime AS mariadb
 RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     apt-get update \
-    && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends postgresql \
-    && rm -rf /var/lib/postgresql/* /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
+    && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
+       mariadb-server-core mariadb-client \
+    && cd /tmp && apt-get download mariadb-server prometheus-mysqld-exporter \
+    && dpkg-deb --fsys-tarfile mariadb-server_*.deb | tar -xC / ./usr/bin/mariadb-binlog \
+    && dpkg-deb --fsys-tarfile prometheus-mysqld-exporter_*.deb | tar -xC / ./usr/bin ./usr/share/doc \
+    && rm -rf /tmp/*.deb /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 
 # Install the locked dependencies into a virtual environment. pip is removed afterwards. The generated classes of the
 # Kubernetes client are most of the code but are hardly used, so they get no bytecode.

@@ -31,6 +31,8 @@ lock: setup ## Regenerate the lock files from pyproject.toml
 		--custom-compile-command "make lock" -o requirements.lock
 	uv pip compile -q --no-emit-index-url --generate-hashes pyproject.toml -c requirements.lock --python-version 3.11 \
 		--custom-compile-command "make lock" -o requirements.runtime.lock
+	uv pip compile -q --no-emit-index-url --generate-hashes --group patroni --python-version 3.11 \
+		--custom-compile-command "make lock" -o requirements.patroni.lock
 
 proto: setup ## Regenerate the protobuf modules
 	python storage_daemon/curve_storage/proto/generate.py

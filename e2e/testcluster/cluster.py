@@ -159,6 +159,11 @@ class KubeCluster:
             if node.running():
                 node.load_image(archive)
 
+    def provide_images(self, *targets: dockerfile.Target) -> None:
+        """Build images that the cluster does not start with, and load them into the nodes unless they are there."""
+        with image_cache_lock(self.paths):
+            self._load_changed(dockerfile.archives(self.paths, self._progress, targets))
+
     def build_images(self) -> None:
         """Build all programs and images into the cache, without starting or changing a cluster."""
         self._images(product=True, compiled=True)

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from e2e.smoke.workload import pod
-from e2e.testcluster.images.dockerfile import DATABASE
+from e2e.testcluster.images.dockerfile import POSTGRES
 
 ACKNOWLEDGED = "/tmp/acknowledged"
 """A file outside the volumes that gains a line after each commit to the table `ledger`."""
 
 _PREAMBLE = """
-export PATH="$(echo /usr/lib/postgresql/*/bin):$PATH" PGDATA=/data/pg PGHOST=/tmp
+export PGDATA=/data/pg PGHOST=/tmp
 cd /tmp
 start() { pg_ctl start --timeout=240 -o "-k /tmp -c listen_addresses= -c shared_buffers=4MB -c max_wal_size=96MB"; }
 sql() { psql --quiet --no-align --tuples-only --set=ON_ERROR_STOP=1 "$@"; }
@@ -44,7 +44,7 @@ def database_pod(name: str, claims: Mapping[str, str], script: str) -> dict[str,
     as_postgres = "setpriv --reuid=postgres --regid=postgres --clear-groups"
     result = pod(name, claims["data"], f'chown postgres {directories}; exec {as_postgres} sh -ec "$0"')
     (container,) = result["spec"]["containers"]
-    container["image"] = DATABASE.reference
+    container["image"] = POSTGRES.reference
     container["command"].append(_PREAMBLE + script)
     container["volumeMounts"] = [{"name": role, "mountPath": f"/{role}"} for role in claims]
     result["spec"]["volumes"] = [

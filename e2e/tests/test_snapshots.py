@@ -13,7 +13,6 @@ import pytest
 from e2e.smoke.install import CLUSTER, NAMESPACE, STORAGE_CLASS, XFS_CLASS, Installation
 from e2e.smoke.workload import Workload, claim, pod, volume_snapshot
 from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.host.state import image_cache_lock
 from e2e.testcluster.images import dockerfile
 from e2e.testcluster.progress import Progress
 from e2e.testcluster.s3_server import S3_ENDPOINT, S3_KEYS, ensure_bucket
@@ -45,9 +44,7 @@ def guides(box: KubeCluster, tmp_path: Path) -> Guides:
 
 @pytest.fixture(scope="module")
 def database_image(box: KubeCluster) -> None:
-    with image_cache_lock(box.paths):
-        (archive,) = dockerfile.archives(box.paths, Progress(), [dockerfile.DATABASE])
-        box.load_image(archive.path)
+    box.provide_images(dockerfile.POSTGRES)
 
 
 def delete_snapshots(workload: Workload) -> None:
