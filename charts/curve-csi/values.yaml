@@ -16,7 +16,7 @@ cluster:
   name: curve
 
 drivers:
-  block: true  # Block volumes, which one node can use at a time.
+  block: true  # Block volumes. Pods take ownership of shared ones on node.httpPort + 2.
   fs: true  # The shared file system. Its containers listen on controller.httpPort + 1 and node.httpPort + 1.
 # The name of the block driver. The file system driver's name replaces the prefix "block." with "fs.", or adds "fs." if
 # there is no such prefix.

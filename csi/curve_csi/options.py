@@ -31,6 +31,7 @@ class Options:
     certificate: Path = Path("/var/lib/curve/certificate")
     publish: bool = False
     http: str = ""
+    ownership_port: int = 0
     nodes: dict[str, str] = field(default_factory=dict)
     log_level: str = "info"
     recover: dict[str, str] = field(default_factory=dict)
@@ -83,6 +84,9 @@ def parse(arguments: list[str]) -> Options:
     )
     parser.add_argument("--http", default="", help="host:port of /metrics, /healthz and /readyz")
     parser.add_argument(
+        "--ownership-port", type=int, default=0, help="port on which pods acquire shared block volumes (block node)"
+    )
+    parser.add_argument(
         "--node",
         action="append",
         default=[],
@@ -124,6 +128,7 @@ def parse(arguments: list[str]) -> Options:
         certificate=found.certificate_dir,
         publish=found.publish_to_nodes,
         http=found.http,
+        ownership_port=found.ownership_port,
         nodes=nodes,
         log_level=found.log_level,
         recover={kind: name for kind, _, name in (entry.partition("=") for entry in found.recover)},

@@ -33,6 +33,7 @@ class Feature(Enum):
     FILE_SYSTEMS = (2, "file systems")
     POOL_DELETION = (2, "the deletion of pools")
     SNAPSHOTS = (2, "snapshots and clones of volumes")
+    SHARED_VOLUMES = (2, "block volumes that are attached to several nodes")
 
     def __init__(self, level: int, text: str) -> None:
         self.level = level

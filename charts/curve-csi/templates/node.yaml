@@ -43,12 +43,14 @@ spec:
         - --kubelet-dir={{ .Values.kubeletDir }}
         {{- include "curve-csi.certificateArgs" . | nindent 8 }}
         - --http=0.0.0.0:{{ .Values.node.httpPort }}
+        - --ownership-port={{ add .Values.node.httpPort 2 }}
         - --log-level={{ .Values.logLevel }}
         env:
         - name: NODE_NAME
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
         ports:
         - {name: http, containerPort: {{ .Values.node.httpPort }}}
+        - {name: ownership, containerPort: {{ add .Values.node.httpPort 2 }}}
         startupProbe:
           httpGet: {path: /healthz, port: http}
           periodSeconds: 1

@@ -1,9 +1,10 @@
-"""The CSI driver block.csi.curve.io: each PVC is a block volume that is attached to one node at a time.
+"""The CSI driver block.csi.curve.io: each PVC is a block volume that one node at a time may write to.
 
 The `controller` service manages volumes at the MDS through `backend`. Publishing a volume to a node yields an attach
 epoch, which fences all earlier nodes. The `node` service has the volume host attach the volume with that epoch, and
 then formats, checks, mounts and resizes its file system (`filesystem`, `mkfs`). A device is formatted only if
-`blank_check` has proven that it holds no data. The package `snapshots` adds snapshots, backups and clones.
+`blank_check` has proven that it holds no data. The package `snapshots` adds snapshots, backups and clones. A raw
+block volume may be shared between nodes, and its pods ask for write ownership through `ownership_api`.
 
 `volume_id`, `parameters`, `io_limits`, `capabilities` and `limits` perform no I/O. `driver` assembles the services.
 """

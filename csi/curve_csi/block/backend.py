@@ -136,9 +136,13 @@ class BlockBackend:
         except NotFound:
             return
 
-    async def attach(self, volume: mds.Volume, node: str, read_only: bool) -> mds.AttachVolumeReply:
+    async def attach(
+        self, volume: mds.Volume, node: str, read_only: bool, sharing: mds.Sharing.ValueType
+    ) -> mds.AttachVolumeReply:
         return await self.client.namespace.AttachVolume(
-            mds.AttachVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node, read_only=read_only, by=self.driver),
+            mds.AttachVolumeRequest(
+                volume=mds.VolumeRef(id=volume.id), node=node, read_only=read_only, by=self.driver, sharing=sharing
+            ),
             timeout=MDS_TIMEOUT,
         )
 

@@ -9,7 +9,8 @@ from curve_storage.errors import InvalidArgument
 
 Mode = csi.VolumeCapability.AccessMode
 WRITER_MODES = {Mode.SINGLE_NODE_WRITER, Mode.SINGLE_NODE_SINGLE_WRITER, Mode.SINGLE_NODE_MULTI_WRITER}
-READER_MODES = {Mode.SINGLE_NODE_READER_ONLY}
+READER_MODES = {Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY}
+SHARED_MODES = {Mode.MULTI_NODE_MULTI_WRITER, Mode.MULTI_NODE_READER_ONLY}
 FILESYSTEMS = ("ext4", "xfs")
 DEFAULT_FILESYSTEM = "ext4"
 
@@ -52,10 +53,12 @@ def unsupported_reason(capability: csi.VolumeCapability) -> str | None:
     mode = capability.access_mode.mode
     if mode == Mode.UNKNOWN:
         return "the capability has no access mode"
-    if mode not in WRITER_MODES and mode not in READER_MODES:
+    if mode not in WRITER_MODES | READER_MODES | SHARED_MODES:
+        return f"access mode {Mode.Mode.Name(mode)} is not supported; use ReadWriteOnce or ReadWriteMany"
+    if kind == "mount" and mode in SHARED_MODES:
         return (
-            f"access mode {Mode.Mode.Name(mode)} is not supported: a block volume is attached to one node at a time; "
-            "use ReadWriteOnce or ReadWriteOncePod"
+            f"access mode {Mode.Mode.Name(mode)} is not supported with a file system, which only one node can mount; "
+            "use ReadWriteOnce, `volumeMode: Block`, or a StorageClass of the shared file system"
         )
     if kind == "mount" and capability.mount.fs_type not in ("", *FILESYSTEMS):
         return f"file system {capability.mount.fs_type!r} is not supported; use {' or '.join(FILESYSTEMS)}"

@@ -25,6 +25,17 @@ PATH = "path"
 # This key of the publish context is "false" if the volume had no allocated space when it was attached, which means that
 # it is blank.
 WRITTEN = "written"
+SHARED = "shared"
+"""The key of the publish context that holds the kind of write ownership. It is missing unless the volume is shared."""
+_SHARING = {
+    "": mds.SHARING_NONE,
+    parameters.AUTOMATIC: mds.SHARING_AUTOMATIC,
+    parameters.EXPLICIT: mds.SHARING_EXPLICIT,
+}
+
+
+def _published_nodes(volume: mds.Volume) -> list[str]:
+    return [each.node for each in volume.shared] or ([volume.attached_node] if volume.attached_node else [])
 
 
 class ControllerService(csi_pb2_grpc.ControllerServicer):
@@ -96,6 +107,9 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             raise InvalidArgument("the node id is empty", where="node_id", todo="Pass the node's name")
         capability = capabilities.check_one(request.volume_capability)
         read_only = request.readonly or capability.access_mode.mode in capabilities.READER_MODES
+        ownership = ""
+        if capability.access_mode.mode in capabilities.SHARED_MODES:
+            ownership = parameters.write_ownership_of(request.volume_context) or parameters.AUTOMATIC
         with self._locks.hold(request.volume_id, "ControllerPublishVolume"):
             volume = await self._backend.get(request.volume_id)
             if not await self._nodes.exists(request.node_id):
@@ -108,7 +122,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                     todo="Detach it first",
                 )
             try:
-                reply = await self._backend.attach(volume, request.node_id, read_only)
+                reply = await self._backend.attach(volume, request.node_id, read_only, _SHARING[ownership])
             except InUse as error:
                 raise InUse(
                     error.what,
@@ -122,6 +136,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                 PATH: volume.path,
                 "readOnly": "true" if read_only else "false",
                 WRITTEN: "true" if reply.volume.allocated else "false",
+                **({SHARED: ownership} if ownership else {}),
             }
         )
 
@@ -163,7 +178,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         reply = csi.ListVolumesResponse(next_token=token)
         for volume in volumes:
             status = csi.ListVolumesResponse.VolumeStatus(
-                published_node_ids=[volume.attached_node] if volume.attached_node else [],
+                published_node_ids=_published_nodes(volume),
                 volume_condition=csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message),
             )
             reply.entries.append(csi.ListVolumesResponse.Entry(volume=await self._to_csi(volume), status=status))
@@ -186,7 +201,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return csi.ControllerGetVolumeResponse(
             volume=await self._to_csi(volume),
             status=csi.ControllerGetVolumeResponse.VolumeStatus(
-                published_node_ids=[volume.attached_node] if volume.attached_node else [],
+                published_node_ids=_published_nodes(volume),
                 volume_condition=csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message),
             ),
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 from grpc import aio
 
@@ -10,9 +11,12 @@ from curve_csi.block.backend import BlockBackend
 from curve_csi.block.controller import ControllerService
 from curve_csi.block.limits import volumes_per_node
 from curve_csi.block.node import NodeService
+from curve_csi.block.ownership_api import OwnershipApi
 from curve_csi.block.snapshots.changed_blocks import SnapshotMetadataService
 from curve_csi.block.snapshots.groups import GroupControllerService
 from curve_csi.host.volumehost_client import VolumeHostClient
+from curve_csi.kube import credentials
+from curve_csi.kube.client import KubeApi
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
 from curve_csi.proto import csi_pb2_grpc
@@ -34,7 +38,11 @@ def _add_snapshot_services(server: aio.Server, options: Options, cluster: Cluste
 
 def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tuple[NodeService, list[BackgroundTask]]:
     max_volumes = options.max_volumes or volumes_per_node(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    return NodeService(host, nodes, options.node, options.driver, max_volumes=max_volumes), []
+    tasks: list[BackgroundTask] = []
+    if options.ownership_port:
+        api = OwnershipApi(host, KubeApi(credentials.in_cluster(), short_lived=True), options.driver)
+        tasks.append(partial(api.serve, options.ownership_port))
+    return NodeService(host, nodes, options.node, options.driver, max_volumes=max_volumes), tasks
 
 
 SERVICES = Services(_controller, _node, topology=True, add_snapshot_services=_add_snapshot_services)

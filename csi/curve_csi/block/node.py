@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from curve_csi.block import blank_check, capabilities, filesystem, parameters, volume_id
-from curve_csi.block.controller import EPOCH, WRITTEN
+from curve_csi.block.controller import EPOCH, SHARED, WRITTEN
 from curve_csi.host import mounts
 from curve_csi.host.usage import usage_of
 from curve_csi.host.volumehost_client import VolumeHostClient
@@ -90,6 +90,13 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             )
         read_only = request.publish_context.get("readOnly") == "true"
         block = capability.WhichOneof("access_type") == "block"
+        shared = SHARED in request.publish_context
+        if shared and not block:
+            raise FailedPrecondition(
+                "cannot mount a file system on a volume that is shared between nodes",
+                where=request.volume_id,
+                todo="Use `volumeMode: Block`",
+            )
         if (old := await self._host.find(number)) is not None and _is_fenced(old, epoch):
             if users := self._published_targets(old, staging, block):
                 raise Unavailable(
@@ -101,7 +108,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             await mounts.unmount(staging)
             if not block:
                 mounts.remove_mount_point(staging)
-        attachment = await self._host.attach(number, int(epoch), read_only)
+        attachment = await self._host.attach(number, int(epoch), read_only, shared)
         if not block:
             try:
                 await self._stage(attachment, staging, capability, request, report_step)
@@ -264,37 +271,37 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                         todo="Call NodeStageVolume first",
                     )
             source = attachment.device if block else staging
-            self._check_single_writer(capability, attachment, staging, target, block)
+            self._check_single_writer(request, attachment, staging, target, block)
             read_only = request.readonly or capability.access_mode.mode in capabilities.READER_MODES
             await self._publish(source, target, block, read_only)
         return csi.NodePublishVolumeResponse()
 
     def _check_single_writer(
-        self, capability: csi.VolumeCapability, attachment: host.Attachment, staging: str, target: str, block: bool
+        self, request: Staging, attachment: host.Attachment, staging: str, target: str, block: bool
     ) -> None:
-        """Raise FailedPrecondition if a ReadWriteOncePod volume is already published at another target."""
-        if capability.access_mode.mode != Mode.SINGLE_NODE_SINGLE_WRITER:
+        """Raise FailedPrecondition if the volume allows one pod on this node, and is published at another target."""
+        if request.volume_capability.access_mode.mode == Mode.SINGLE_NODE_SINGLE_WRITER:
+            rule = "ReadWriteOncePod allows one pod at a time"
+        elif request.publish_context.get(SHARED) == parameters.EXPLICIT:
+            # The pods of a node share one device, so one of them could not fence another.
+            rule = "Explicit write ownership allows one pod on each node"
+        else:
             return
         for other in self._published_targets(attachment, staging, block):
-            if other != os.path.normpath(target):
+            if other != os.path.normpath(target) and not (
+                block and mounts.pod_of(other) == mounts.pod_of(target) != ""
+            ):
                 raise FailedPrecondition(
                     f"the volume is already in use by another pod, at {other}",
                     where=target,
-                    todo="ReadWriteOncePod allows one pod at a time: wait for the other pod to terminate",
+                    todo=f"{rule}: wait for the other pod to terminate",
                 )
 
     def _published_targets(self, attachment: host.Attachment, staging: str, block: bool) -> list[str]:
         """Return the paths at which the volume is published to pods."""
-        table = mountinfo.mounts()
         if block:
-            name = f"/{os.path.basename(attachment.device)}"
-            found = [str(mount.target) for mount in table if mount.filesystem == "devtmpfs" and mount.root == name]
-            found += [
-                target
-                for target, root in ((str(mount.target), mount.root) for mount in table)
-                if root.endswith(name) and target not in found and mounts.is_block(target)
-            ]
-            return [target for target in found if target != attachment.device]
+            return [str(mount.target) for mount in mounts.binds_of_device(attachment.device)]
+        table = mountinfo.mounts()
         staged = mountinfo.find_topmost(staging, table)
         if staged is None:
             return []

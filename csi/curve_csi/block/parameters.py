@@ -12,7 +12,20 @@ from curve_csi.block.io_limits import IoLimits
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_storage.errors import InvalidArgument
 
-_IMMUTABLE = ("poolset", "owner", "user", "fsType", "fstype", "mkfsOptions", "onDelete", "accessibility", "clusterID")
+WRITE_OWNERSHIP = "writeOwnership"
+AUTOMATIC, EXPLICIT = "automatic", "explicit"
+_IMMUTABLE = (
+    "poolset",
+    "owner",
+    "user",
+    "fsType",
+    "fstype",
+    "mkfsOptions",
+    "onDelete",
+    "accessibility",
+    "clusterID",
+    WRITE_OWNERSHIP,
+)
 KNOWN = (*_IMMUTABLE, *io_limits.KEYS)
 ATTRIBUTES = ("path", *_IMMUTABLE)
 """The volumeAttributes that a PersistentVolume may have.
@@ -31,6 +44,7 @@ class Parameters:
     Attributes:
         on_delete: "recycle" keeps a deleted volume in the recycle bin; "purge" frees its space immediately.
         accessibility: "anywhere", or "zone" to restrict a volume to the zones of the PVC's topology requirement.
+        write_ownership: How a pod becomes the writer of a ReadWriteMany volume, or "" for the default.
     """
 
     poolset: str = ""
@@ -39,11 +53,12 @@ class Parameters:
     mkfs_options: str = ""
     on_delete: str = "recycle"
     accessibility: str = "anywhere"
+    write_ownership: str = ""
     limits: IoLimits = field(default_factory=IoLimits)
 
     def context(self) -> dict[str, str]:
-        """Return the parameters that the node service needs, for the volume context."""
-        pairs = {"fsType": self.filesystem, "mkfsOptions": self.mkfs_options}
+        """Return the parameters that attaching and mounting need, for the volume context."""
+        pairs = {"fsType": self.filesystem, "mkfsOptions": self.mkfs_options, WRITE_OWNERSHIP: self.write_ownership}
         return {key: value for key, value in pairs.items() if value}
 
 
@@ -71,6 +86,16 @@ def split_mkfs_options(options: str) -> list[str]:
 def filesystem_of(raw: Mapping[str, str]) -> str:
     """Return the file system type from a StorageClass or volume attributes, in any supported spelling, or ''."""
     return raw.get("fsType") or raw.get("fstype") or raw.get(f"{RESERVED_PREFIX}fstype", "")
+
+
+def write_ownership_of(raw: Mapping[str, str]) -> str:
+    """Return the kind of write ownership from a StorageClass or volume attributes, or ''. Raises InvalidArgument."""
+    value = raw.get(WRITE_OWNERSHIP, "")
+    if value not in ("", AUTOMATIC, EXPLICIT):
+        raise InvalidArgument(
+            f"{value!r} is not a valid value for parameter {WRITE_OWNERSHIP}", todo=f"Use {AUTOMATIC} or {EXPLICIT}"
+        )
+    return value
 
 
 def parse(raw: Mapping[str, str]) -> Parameters:
@@ -103,6 +128,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         mkfs_options=own.get("mkfsOptions", ""),
         on_delete=own.get("onDelete", "recycle"),
         accessibility=own.get("accessibility", "anywhere"),
+        write_ownership=write_ownership_of(own),
         limits=io_limits.parse(own, "StorageClass parameters"),
     )
 

@@ -203,3 +203,24 @@ def is_block(path: str) -> bool:
 def device_number(path: str) -> int:
     """Return the device number of a block device file, for comparison with `Mount.device_number`."""
     return os.stat(path).st_rdev
+
+
+def binds_of_device(device: str) -> list[Mount]:
+    """Return the bind mounts of a device node, by which a raw block volume is published to pods."""
+    name = f"/{os.path.basename(device)}"
+    return [
+        each
+        for each in mounts()
+        if each.root.endswith(name)
+        and str(each.target) != device
+        and ((each.filesystem == "devtmpfs" and each.root == name) or is_block(str(each.target)))
+    ]
+
+
+def pod_of(target: str) -> str:
+    """Return the UID of the pod for which the kubelet has a raw block device bound at `target`, or ''.
+
+    The kubelet has it published at volumeDevices/publish/PV/UID, and binds that to volumeDevices/PV/dev/UID.
+    """
+    parts = Path(target).parts
+    return parts[-1] if parts[-4:-3] == ("volumeDevices",) else ""

@@ -48,10 +48,18 @@ class VolumeHostClient:
                     raise error from None
             await asyncio.sleep(RETRY_INTERVAL)
 
-    async def attach(self, volume_id: int, epoch: int, read_only: bool) -> host.Attachment:
-        request = host.AttachRequest(volume_id=volume_id, epoch=epoch, read_only=read_only, backend=host.BACKEND_LOOP)
+    async def attach(self, volume_id: int, epoch: int, read_only: bool, shared: bool = False) -> host.Attachment:
+        request = host.AttachRequest(
+            volume_id=volume_id, epoch=epoch, read_only=read_only, backend=host.BACKEND_LOOP, shared=shared
+        )
         reply = await self._call(self._stub.Attach, request, ATTACH_TIMEOUT)
         return reply.attachment
+
+    async def acquire(self, volume_id: int) -> None:
+        await self._call(self._stub.Acquire, host.AcquireRequest(volume_id=volume_id), ATTACH_TIMEOUT)
+
+    async def attachments(self) -> list[host.Attachment]:
+        return list((await self._call(self._stub.List, host.ListRequest(), QUERY_TIMEOUT)).attachments)
 
     async def detach(self, volume_id: int) -> None:
         try:
@@ -61,8 +69,7 @@ class VolumeHostClient:
 
     async def find(self, volume_id: int) -> host.Attachment | None:
         """Return the attachment of a volume, or None if it is not attached to this node."""
-        reply = await self._call(self._stub.List, host.ListRequest(), QUERY_TIMEOUT)
-        for attachment in reply.attachments:
+        for attachment in await self.attachments():
             if attachment.volume_id == volume_id:
                 return attachment
         return None

@@ -42,6 +42,10 @@ class MdsMetrics:
         self._copysets = metrics.gauge("curve_mds_copysets", "Copysets by state", ("state",))
         self._running = metrics.gauge("curve_mds_operators_running", "Replica moves and leader transfers in progress")
         self._sessions = metrics.gauge("curve_mds_sessions", "Sessions of open volumes")
+        self._shared = metrics.gauge("curve_mds_shared_volumes", "Block volumes that are attached for sharing")
+        self._owner_changes = metrics.counter(
+            "curve_mds_ownership_changes", "Times that a node became the owner of a shared block volume"
+        )
         self._recycled = metrics.gauge("curve_mds_recycle_bin_volumes", "Volumes in the recycle bin")
         self._waiting = metrics.gauge(
             "curve_mds_removals_waiting", "Deleted volumes whose removal is blocked by unavailable chunkservers"
@@ -76,7 +80,9 @@ class MdsMetrics:
         self._leader.set(0)
 
     def event(self, name: str) -> None:
-        """Count the events of scheduler operations, snapshots and clones, and ignore all others."""
+        """Count the events of scheduler operations, snapshots, clones and shared volumes, and ignore all others."""
+        if name == "volume_acquired":
+            self._owner_changes.inc()
         if name in _SNAPSHOT_EVENTS:
             self._snapshot_events.labels(name).inc()
         if name.startswith("operator_"):
@@ -87,6 +93,7 @@ class MdsMetrics:
         context = term.context
         now = context.clock.monotonic()
         self._volumes.set(sum(1 for e in context.tables.entries.values() if not e.directory and not e.deleted_ms))
+        self._shared.set(sum(1 for e in context.tables.entries.values() if e.shared))
         self._provisioned.set(sum(context.tables.live_bytes.values()))
         # Drop the series of pools that have been deleted.
         self._capacity.clear()

@@ -62,6 +62,28 @@ RIGHTS_READ: Rights.ValueType  # 0
 RIGHTS_READ_WRITE: Rights.ValueType  # 1
 Global___Rights: _TypeAlias = Rights  # noqa: Y015
 
+class _Sharing:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SharingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Sharing.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SHARING_NONE: _Sharing.ValueType  # 0
+    SHARING_AUTOMATIC: _Sharing.ValueType  # 1
+    """By writing."""
+    SHARING_EXPLICIT: _Sharing.ValueType  # 2
+    """By asking for ownership. Until then, its writes fail."""
+
+class Sharing(_Sharing, metaclass=_SharingEnumTypeWrapper):
+    """Whether a volume is shared between nodes, and how a node becomes the one that may write to it."""
+
+SHARING_NONE: Sharing.ValueType  # 0
+SHARING_AUTOMATIC: Sharing.ValueType  # 1
+"""By writing."""
+SHARING_EXPLICIT: Sharing.ValueType  # 2
+"""By asking for ownership. Until then, its writes fail."""
+Global___Sharing: _TypeAlias = Sharing  # noqa: Y015
+
 class _DiskState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -234,6 +256,7 @@ class Volume(_message.Message):
     DEPENDENT_FIELD_NUMBER: _builtins.int
     FLATTENING_FIELD_NUMBER: _builtins.int
     FLATTEN_PERCENT_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     path: _builtins.str
     owner: _builtins.str
@@ -244,6 +267,7 @@ class Volume(_message.Message):
     generation: _builtins.int
     """Increases with every OpenVolume for writing within an epoch."""
     attached_node: _builtins.str
+    """For a shared volume, the node that has write ownership, if any."""
     directory: _builtins.bool
     created_ms: _builtins.int
     segment_size: _builtins.int
@@ -270,6 +294,10 @@ class Volume(_message.Message):
     @_builtins.property
     def origin(self) -> Global___Origin:
         """Set for a clone, even after it was flattened."""
+
+    @_builtins.property
+    def shared(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedAttachment]:
+        """Empty unless the volume is shared between nodes."""
 
     def __init__(
         self,
@@ -300,14 +328,54 @@ class Volume(_message.Message):
         dependent: _builtins.bool = ...,
         flattening: _builtins.bool = ...,
         flatten_percent: _builtins.int = ...,
+        shared: _abc.Iterable[Global___SharedAttachment] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "poolset", b"poolset", "read_only_attach", b"read_only_attach", "segment_size", b"segment_size", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "poolset", b"poolset", "read_only_attach", b"read_only_attach", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Volume: _TypeAlias = Volume  # noqa: Y015
+
+@_typing.final
+class SharedAttachment(_message.Message):
+    """The attachment of a shared volume to one of its nodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    SHARING_FIELD_NUMBER: _builtins.int
+    READ_ONLY_FIELD_NUMBER: _builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    OPENED_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    epoch: _builtins.int
+    """The epoch at which the attachment began, which identifies it."""
+    sharing: Global___Sharing.ValueType
+    read_only: _builtins.bool
+    by: _builtins.str
+    """See AttachVolumeRequest.by."""
+    opened: _builtins.bool
+    """See HeldVolume.opened."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+        sharing: Global___Sharing.ValueType = ...,
+        read_only: _builtins.bool = ...,
+        by: _builtins.str = ...,
+        opened: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "epoch", b"epoch", "node", b"node", "opened", b"opened", "read_only", b"read_only", "sharing", b"sharing"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedAttachment: _TypeAlias = SharedAttachment  # noqa: Y015
 
 @_typing.final
 class Origin(_message.Message):
@@ -476,16 +544,20 @@ class GetVolumeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
+    IN_USE_FIELD_NUMBER: _builtins.int
+    in_use: _builtins.bool
+    """The caller has the volume attached. If etcd has lost its data, it gets a retryable error."""
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
     def __init__(
         self,
         *,
         volume: Global___VolumeRef | None = ...,
+        in_use: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_use", b"in_use", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -756,12 +828,14 @@ class AttachVolumeRequest(_message.Message):
     READ_ONLY_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     BY_FIELD_NUMBER: _builtins.int
+    SHARING_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     read_only: _builtins.bool
     force: _builtins.bool
     """Take the volume over from another node, which is fenced first."""
     by: _builtins.str
     """The program that attaches the volume and will release it. See HeldVolume."""
+    sharing: Global___Sharing.ValueType
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
     def __init__(
@@ -772,10 +846,11 @@ class AttachVolumeRequest(_message.Message):
         read_only: _builtins.bool = ...,
         force: _builtins.bool = ...,
         by: _builtins.str = ...,
+        sharing: Global___Sharing.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "force", b"force", "node", b"node", "read_only", b"read_only", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "force", b"force", "node", b"node", "read_only", b"read_only", "sharing", b"sharing", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -803,6 +878,38 @@ class AttachVolumeReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AttachVolumeReply: _TypeAlias = AttachVolumeReply  # noqa: Y015
+
+@_typing.final
+class AcquireVolumeRequest(_message.Message):
+    """Makes a node the only writer of a shared volume. The reply is sent when the previous writer has been fenced."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    epoch: _builtins.int
+    """Must be the volume's current epoch, so that a delayed request has no effect."""
+    node: _builtins.str
+    host: _builtins.str
+    """As in OpenVolumeRequest, but required."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        node: _builtins.str = ...,
+        host: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "host", b"host", "node", b"node", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcquireVolumeRequest: _TypeAlias = AcquireVolumeRequest  # noqa: Y015
 
 @_typing.final
 class ReleaseVolumeRequest(_message.Message):
@@ -840,6 +947,7 @@ class OpenVolumeRequest(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    SHARED_NODE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """0 means the current epoch."""
     rights: Global___Rights.ValueType
@@ -853,6 +961,8 @@ class OpenVolumeRequest(_message.Message):
     host: _builtins.str
     """The machine's persistent ID, if any, because two machines may have the same node name."""
     level: _builtins.int
+    shared_node: _builtins.str
+    """For a shared volume, the node on which the client runs."""
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
     def __init__(
@@ -866,10 +976,11 @@ class OpenVolumeRequest(_message.Message):
         attempt: _builtins.int = ...,
         host: _builtins.str = ...,
         level: _builtins.int = ...,
+        shared_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "client", b"client", "epoch", b"epoch", "host", b"host", "level", b"level", "opener", b"opener", "rights", b"rights", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "client", b"client", "epoch", b"epoch", "host", b"host", "level", b"level", "opener", b"opener", "rights", b"rights", "shared_node", b"shared_node", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -921,19 +1032,23 @@ class RefreshSessionRequest(_message.Message):
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    SHARED_NODE_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     session: _builtins.str
     level: _builtins.int
+    shared_node: _builtins.str
+    """As in OpenVolumeRequest."""
     def __init__(
         self,
         *,
         volume_id: _builtins.int = ...,
         session: _builtins.str = ...,
         level: _builtins.int = ...,
+        shared_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level", "session", b"session", "shared_node", b"shared_node", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

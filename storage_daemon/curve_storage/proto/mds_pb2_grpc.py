@@ -94,6 +94,11 @@ class NamespaceStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.AttachVolumeRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.AttachVolumeReply.FromString,
                 _registered_method=True)
+        self.AcquireVolume = channel.unary_unary(
+                '/curve.mds.v1.Namespace/AcquireVolume',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.AcquireVolumeRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.VolumeReply.FromString,
+                _registered_method=True)
         self.ReleaseVolume = channel.unary_unary(
                 '/curve.mds.v1.Namespace/ReleaseVolume',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.ReleaseVolumeRequest.SerializeToString,
@@ -206,6 +211,12 @@ class NamespaceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AcquireVolume(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReleaseVolume(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -310,6 +321,11 @@ def add_NamespaceServicer_to_server(servicer, server):
                     servicer.AttachVolume,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.AttachVolumeRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.AttachVolumeReply.SerializeToString,
+            ),
+            'AcquireVolume': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcquireVolume,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.AcquireVolumeRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.VolumeReply.SerializeToString,
             ),
             'ReleaseVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.ReleaseVolume,
@@ -671,6 +687,33 @@ class Namespace:
             '/curve.mds.v1.Namespace/AttachVolume',
             curve__storage_dot_proto_dot_mds__pb2.AttachVolumeRequest.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.AttachVolumeReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcquireVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Namespace/AcquireVolume',
+            curve__storage_dot_proto_dot_mds__pb2.AcquireVolumeRequest.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.VolumeReply.FromString,
             options,
             channel_credentials,
             insecure,

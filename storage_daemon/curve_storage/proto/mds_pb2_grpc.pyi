@@ -47,6 +47,7 @@ class NamespaceStub:
     ListRecycleBin: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ListRecycleBinRequest, _mds_pb2.ListDirectoryReply]
     PurgeRecycleBin: _grpc.UnaryUnaryMultiCallable[_mds_pb2.PurgeRecycleBinRequest, _mds_pb2.PurgeRecycleBinReply]
     AttachVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.AttachVolumeRequest, _mds_pb2.AttachVolumeReply]
+    AcquireVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.AcquireVolumeRequest, _mds_pb2.VolumeReply]
     ReleaseVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ReleaseVolumeRequest, _mds_pb2.VolumeReply]
     OpenVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.OpenVolumeRequest, _mds_pb2.OpenVolumeReply]
     RefreshSession: _grpc.UnaryUnaryMultiCallable[_mds_pb2.RefreshSessionRequest, _mds_pb2.RefreshSessionReply]
@@ -70,6 +71,7 @@ class NamespaceAsyncStub(NamespaceStub):
     ListRecycleBin: _aio.UnaryUnaryMultiCallable[_mds_pb2.ListRecycleBinRequest, _mds_pb2.ListDirectoryReply]  # type: ignore[assignment]
     PurgeRecycleBin: _aio.UnaryUnaryMultiCallable[_mds_pb2.PurgeRecycleBinRequest, _mds_pb2.PurgeRecycleBinReply]  # type: ignore[assignment]
     AttachVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.AttachVolumeRequest, _mds_pb2.AttachVolumeReply]  # type: ignore[assignment]
+    AcquireVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.AcquireVolumeRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
     ReleaseVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.ReleaseVolumeRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
     OpenVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.OpenVolumeRequest, _mds_pb2.OpenVolumeReply]  # type: ignore[assignment]
     RefreshSession: _aio.UnaryUnaryMultiCallable[_mds_pb2.RefreshSessionRequest, _mds_pb2.RefreshSessionReply]  # type: ignore[assignment]
@@ -162,6 +164,13 @@ class NamespaceServicer(metaclass=_abc_1.ABCMeta):
         request: _mds_pb2.AttachVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.AttachVolumeReply, _abc.Awaitable[_mds_pb2.AttachVolumeReply]]: ...
+
+    @_abc_1.abstractmethod
+    def AcquireVolume(
+        self,
+        request: _mds_pb2.AcquireVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.VolumeReply, _abc.Awaitable[_mds_pb2.VolumeReply]]: ...
 
     @_abc_1.abstractmethod
     def ReleaseVolume(

@@ -70,6 +70,7 @@ class AttachRequest(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     BACKEND_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     path: _builtins.str
     """The volume's path in the MDS namespace. Used if volume_id is 0."""
@@ -77,6 +78,8 @@ class AttachRequest(_message.Message):
     """As returned by AttachVolume. 0 means the current epoch."""
     backend: Global___Backend.ValueType
     read_only: _builtins.bool
+    shared: _builtins.bool
+    """The volume was attached at the MDS for sharing with other nodes."""
     def __init__(
         self,
         *,
@@ -85,10 +88,11 @@ class AttachRequest(_message.Message):
         epoch: _builtins.int = ...,
         backend: Global___Backend.ValueType = ...,
         read_only: _builtins.bool = ...,
+        shared: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend", b"backend", "epoch", b"epoch", "path", b"path", "read_only", b"read_only", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend", b"backend", "epoch", b"epoch", "path", b"path", "read_only", b"read_only", "shared", b"shared", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -113,6 +117,7 @@ class Attachment(_message.Message):
     HEALTH_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     path: _builtins.str
     epoch: _builtins.int
@@ -131,6 +136,7 @@ class Attachment(_message.Message):
     health: Global___Health.ValueType
     message: _builtins.str
     """The reason if the health is not HEALTH_HEALTHY."""
+    shared: _builtins.bool
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Optional protections that could not be enabled, with the reasons."""
@@ -153,10 +159,11 @@ class Attachment(_message.Message):
         health: Global___Health.ValueType = ...,
         message: _builtins.str = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        shared: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend", b"backend", "backing_file", b"backing_file", "device", b"device", "epoch", b"epoch", "health", b"health", "message", b"message", "nbd_socket", b"nbd_socket", "path", b"path", "pid", b"pid", "read_only", b"read_only", "size", b"size", "takeovers", b"takeovers", "version", b"version", "volume_id", b"volume_id", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend", b"backend", "backing_file", b"backing_file", "device", b"device", "epoch", b"epoch", "health", b"health", "message", b"message", "nbd_socket", b"nbd_socket", "path", b"path", "pid", b"pid", "read_only", b"read_only", "shared", b"shared", "size", b"size", "takeovers", b"takeovers", "version", b"version", "volume_id", b"volume_id", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -204,6 +211,25 @@ class DetachRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DetachRequest: _TypeAlias = DetachRequest  # noqa: Y015
+
+@_typing.final
+class AcquireRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcquireRequest: _TypeAlias = AcquireRequest  # noqa: Y015
 
 @_typing.final
 class ResizeRequest(_message.Message):

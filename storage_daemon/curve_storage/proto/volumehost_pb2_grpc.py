@@ -44,6 +44,11 @@ class VolumeHostStub:
                 request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.DetachRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.Empty.FromString,
                 _registered_method=True)
+        self.Acquire = channel.unary_unary(
+                '/curve.volumehost.v1.VolumeHost/Acquire',
+                request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.AcquireRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.Empty.FromString,
+                _registered_method=True)
         self.Resize = channel.unary_unary(
                 '/curve.volumehost.v1.VolumeHost/Resize',
                 request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.ResizeRequest.SerializeToString,
@@ -107,6 +112,13 @@ class VolumeHostServicer:
 
     def Detach(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Acquire(self, request, context):
+        """Takes write ownership of a shared volume, and returns when the previous owner has been fenced.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -183,6 +195,11 @@ def add_VolumeHostServicer_to_server(servicer, server):
             'Detach': grpc.unary_unary_rpc_method_handler(
                     servicer.Detach,
                     request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.DetachRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.Empty.SerializeToString,
+            ),
+            'Acquire': grpc.unary_unary_rpc_method_handler(
+                    servicer.Acquire,
+                    request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.AcquireRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.Empty.SerializeToString,
             ),
             'Resize': grpc.unary_unary_rpc_method_handler(
@@ -289,6 +306,33 @@ class VolumeHost:
             target,
             '/curve.volumehost.v1.VolumeHost/Detach',
             curve__storage_dot_proto_dot_volumehost__pb2.DetachRequest.SerializeToString,
+            curve__storage_dot_proto_dot_volumehost__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Acquire(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.volumehost.v1.VolumeHost/Acquire',
+            curve__storage_dot_proto_dot_volumehost__pb2.AcquireRequest.SerializeToString,
             curve__storage_dot_proto_dot_volumehost__pb2.Empty.FromString,
             options,
             channel_credentials,

@@ -33,6 +33,8 @@ class VolumeHostStub:
     def __new__(cls, channel: _aio.Channel) -> VolumeHostAsyncStub: ...
     Attach: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.AttachRequest, _volumehost_pb2.AttachReply]
     Detach: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.DetachRequest, _volumehost_pb2.Empty]
+    Acquire: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.AcquireRequest, _volumehost_pb2.Empty]
+    """Takes write ownership of a shared volume, and returns when the previous owner has been fenced."""
     Resize: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.ResizeRequest, _volumehost_pb2.AttachReply]
     Upgrade: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.UpgradeRequest, _volumehost_pb2.UpgradeReply]
     List: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.ListRequest, _volumehost_pb2.ListReply]
@@ -50,6 +52,8 @@ class VolumeHostAsyncStub(VolumeHostStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Attach: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.AttachRequest, _volumehost_pb2.AttachReply]  # type: ignore[assignment]
     Detach: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.DetachRequest, _volumehost_pb2.Empty]  # type: ignore[assignment]
+    Acquire: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.AcquireRequest, _volumehost_pb2.Empty]  # type: ignore[assignment]
+    """Takes write ownership of a shared volume, and returns when the previous owner has been fenced."""
     Resize: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.ResizeRequest, _volumehost_pb2.AttachReply]  # type: ignore[assignment]
     Upgrade: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.UpgradeRequest, _volumehost_pb2.UpgradeReply]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.ListRequest, _volumehost_pb2.ListReply]  # type: ignore[assignment]
@@ -76,6 +80,14 @@ class VolumeHostServicer(metaclass=_abc_1.ABCMeta):
         request: _volumehost_pb2.DetachRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volumehost_pb2.Empty, _abc.Awaitable[_volumehost_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def Acquire(
+        self,
+        request: _volumehost_pb2.AcquireRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volumehost_pb2.Empty, _abc.Awaitable[_volumehost_pb2.Empty]]:
+        """Takes write ownership of a shared volume, and returns when the previous owner has been fenced."""
 
     @_abc_1.abstractmethod
     def Resize(

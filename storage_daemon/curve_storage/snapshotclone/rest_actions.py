@@ -170,7 +170,7 @@ class _Request:
             raise _Refusal(
                 Code.UNSUPPORTED, "cannot replace the volume of a claim or a file system. Restore into a new volume"
             )
-        if volume.attached_node or volume.snapshots:
+        if volume.attached_node or volume.shared or volume.snapshots:
             raise _Refusal(Code.INVALID_STATUS, "detach the volume and delete its local snapshots first")
         target = TargetVolume(
             path=volume.path,

@@ -204,7 +204,9 @@ class VolumeHost:
 
     # -- Operations
 
-    async def attach(self, volume_id: int, path: str, epoch: int, backend: Backend, *, read_only: bool) -> Attachment:
+    async def attach(
+        self, volume_id: int, path: str, epoch: int, backend: Backend, *, read_only: bool, shared: bool = False
+    ) -> Attachment:
         """Attach a volume by ID, or by path if the ID is 0. Repeating the call returns the existing attachment.
 
         Raises:
@@ -214,13 +216,15 @@ class VolumeHost:
         if not volume_id:
             volume_id = await self._resolve(path)
         self._refuse_newer(volume_id)
-        return await self._run_to_completion(self._attach(volume_id, path, epoch, backend, read_only))
+        return await self._run_to_completion(self._attach(volume_id, path, epoch, backend, read_only, shared))
 
-    async def _attach(self, volume_id: int, path: str, epoch: int, backend: Backend, read_only: bool) -> Attachment:
+    async def _attach(
+        self, volume_id: int, path: str, epoch: int, backend: Backend, read_only: bool, shared: bool
+    ) -> Attachment:
         while True:
             attachment = self.attachments.get(volume_id)
             if attachment is None:
-                state = VolumeState(volume_id, path, epoch, backend, read_only, Phase.ATTACHING)
+                state = VolumeState(volume_id, path, epoch, backend, read_only, Phase.ATTACHING, shared=shared)
                 attachment = self.attachments[volume_id] = Attachment(self._context, state)
                 async with attachment.lock:
                     try:
@@ -271,6 +275,10 @@ class VolumeHost:
         await attachment.detach(force=force)
         del self.attachments[attachment.volume_id]
         _log.info("detached a volume from this node", volume=attachment.volume_id, path=attachment.path, force=force)
+
+    async def acquire(self, volume_id: int) -> None:
+        """Make this node the only writer of a shared volume."""
+        await self._run_to_completion(self.get(volume_id).acquire())
 
     async def resize(self, volume_id: int, size: int) -> Attachment:
         """Apply a volume's new size to its device. Raises OutOfRange if the volume is smaller than `size` bytes."""

@@ -74,6 +74,9 @@ class VolumeCollector(Collector):
             "1 for the volume's current condition, 0 for the others",
             labels=(*_LABELS, "condition"),
         )
+        owner = GaugeMetricFamily(
+            "curve_volume_owner", "1 if this node has write ownership of a shared volume, otherwise 0", labels=_LABELS
+        )
         for attachment in self._host.attachments.values():
             labels = [str(attachment.volume_id), attachment.path]
             report = attachment.report
@@ -90,6 +93,8 @@ class VolumeCollector(Collector):
             inflight.add_metric(labels, report.get("inflight", 0))
             oldest.add_metric(labels, report.get("oldest", 0.0))
             takeovers.add_metric(labels, attachment.state.takeovers)
+            if attachment.state.shared:
+                owner.add_metric(labels, float(report.get("owner", False)))
             present, _ = attachment.condition()
             for one in Health:
                 condition.add_metric([*labels, one.value], float(one is present))
@@ -105,4 +110,4 @@ class VolumeCollector(Collector):
             "1 if the kernel is older than Linux 6.9, so that requests in flight fail when a data process crashes",
             value=float(not supports_fuse_resend(os.uname().release)),
         )
-        return [seconds, transferred, errors, resent, inflight, oldest, takeovers, condition, kept, old_kernel]
+        return [seconds, transferred, errors, resent, inflight, oldest, takeovers, condition, owner, kept, old_kernel]

@@ -69,12 +69,16 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         if backend is Backend.LOOP:
             _require_root("creating a block device", "Attach the volume with --nbd, or run the volume host as root")
         attachment = await self._host.attach(
-            request.volume_id, request.path, request.epoch, backend, read_only=request.read_only
+            request.volume_id, request.path, request.epoch, backend, read_only=request.read_only, shared=request.shared
         )
         return pb.AttachReply(attachment=await self._describe(attachment))
 
     async def Detach(self, request: pb.DetachRequest, context: Any) -> pb.Empty:
         await self._host.detach(request.volume_id, force=request.force)
+        return pb.Empty()
+
+    async def Acquire(self, request: pb.AcquireRequest, context: Any) -> pb.Empty:
+        await self._host.acquire(request.volume_id)
         return pb.Empty()
 
     async def Resize(self, request: pb.ResizeRequest, context: Any) -> pb.AttachReply:
@@ -159,6 +163,7 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
             epoch=state.epoch,
             backend=pb.BACKEND_NBD if state.backend is Backend.NBD else pb.BACKEND_LOOP,
             read_only=state.read_only,
+            shared=state.shared,
             size=state.size,
             pid=process.pid if process is not None and process.alive else 0,
             takeovers=state.takeovers,

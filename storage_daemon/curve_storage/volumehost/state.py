@@ -49,6 +49,7 @@ class VolumeState:
     Attributes:
         generation: The number of the current data process, starting at 1.
         takeovers: How often a data process was replaced after it died.
+        shared: Whether other nodes may have the volume attached too.
     """
 
     volume_id: int
@@ -61,6 +62,7 @@ class VolumeState:
     generation: int = 0
     takeovers: int = 0
     fenced: bool = False
+    shared: bool = False
     loop_number: int = -1
     # Together with `loop_number`, this identifies one binding of the loop device (see `block.attach.loop`).
     loop_sequence: int = 0
@@ -71,6 +73,9 @@ class VolumeState:
 
     def body(self) -> dict[str, object]:
         known = asdict(self)
+        if not self.shared:
+            # Release 0.1.0 rejects unknown fields, and must be able to read this state after a rollback.
+            del known["shared"]
         return {**known.pop("newer"), "version": _VERSION, **known}
 
     @classmethod

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import argparse
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from curve_storage.block.attach.device import BlockDevice, FencedDevice
 from curve_storage.block.attach.nbd_server import NbdServer
 from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
-from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound
+from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.worker import lifecycle
 from curve_storage.volumehost.worker.lifecycle import DRAIN_TIMEOUT, Worker, WorkerStage
 from curve_storage.volumehost.worker.memory_protection import protect_from_memory_pressure
 
+if TYPE_CHECKING:
+    from curve_storage.block.client.shared_volume import SharedVolume
+
+ACQUIRE_TIMEOUT_SECONDS = 30.0
 _log = logs.get("volume")
 
 
@@ -25,6 +29,7 @@ class VolumeProcess(Worker):
     def __init__(self, arguments: argparse.Namespace) -> None:
         super().__init__(arguments, "the volume", str(arguments.path or arguments.volume_id))
         self._device: BlockDevice | None = None
+        self._shared: SharedVolume | None = None
         self._cluster: Any = None
         self._file: VolumeFile | None = None
         self._nbd: NbdServer | None = None
@@ -47,6 +52,8 @@ class VolumeProcess(Worker):
             try:
                 if self._cluster is None:
                     self._cluster = Cluster(load_client_config(arguments.config), host=arguments.host)
+                if arguments.shared:
+                    return await self._open_shared()
                 return await BlockVolume.open(
                     self._cluster,
                     path="" if arguments.volume_id else arguments.path,
@@ -64,9 +71,21 @@ class VolumeProcess(Worker):
                     return FencedDevice(arguments.size, reason)
                 await self._pause_or_raise(error)
 
+    async def _open_shared(self) -> SharedVolume:
+        from curve_storage.block.client.shared_volume import SharedVolume
+
+        shared = await SharedVolume.open(self._cluster, self._arguments.volume_id, self._arguments.epoch)
+        # On standby, this process and its predecessor would keep fencing each other's sessions.
+        if not self._arguments.standby:
+            await shared.wait_for_session()
+        self._shared = shared
+        return shared
+
     async def _serve(self) -> None:
         arguments, device = self._arguments, self._device
         assert device is not None
+        if self._shared is not None:
+            self._shared.start()
         if arguments.backend == "nbd":
             self._nbd = NbdServer(
                 arguments.nbd_socket,
@@ -111,6 +130,9 @@ class VolumeProcess(Worker):
     async def _on_stopped(self) -> None:
         if self._nbd is not None:
             await self._nbd.stop(DRAIN_TIMEOUT)
+        if self._shared is not None:
+            # It would otherwise open a new session when the successor fences this one.
+            await self._shared.close()
 
     async def _close(self) -> None:
         if self._stage is not WorkerStage.STOPPING:
@@ -123,7 +145,21 @@ class VolumeProcess(Worker):
     async def _handle(self, message: dict[str, Any]) -> Reply:
         if message.get("op") == "resize":
             return {"size": await self._resize()}, []
+        if message.get("op") == "acquire":
+            await self._acquire()
+            return {}, []
         return await super()._handle(message)
+
+    async def _acquire(self) -> None:
+        if isinstance(self._device, FencedDevice):
+            raise Fenced(
+                "cannot acquire the volume: this node's attachment was released or fenced",
+                where=self._where,
+                todo="Recreate the pod, or detach the volume and attach it again",
+            )
+        if self._shared is None:
+            raise Unavailable("cannot acquire the volume: it is not open yet", where=self._where, todo="Try again")
+        await self._shared.acquire(ACQUIRE_TIMEOUT_SECONDS)
 
     async def _resize(self) -> int:
         if self._device is None:
@@ -144,6 +180,7 @@ class VolumeProcess(Worker):
             "size": device.size if device is not None else self._arguments.size,
             "stalled": device.stall_reason() if device is not None else self._stall_reason,
             "fenced": isinstance(device, FencedDevice),
+            "owner": self._shared is not None and self._shared.is_owner,
             "connections": nbd.connections if nbd is not None else 0,
             "unprotected": self._protection_warnings,
         }
@@ -158,6 +195,7 @@ def parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--nbd-socket", type=Path)
     parser.add_argument("--size", type=int, default=0, help="last known size in bytes")
     parser.add_argument("--host", default="", help="ID of this machine")
+    parser.add_argument("--shared", action="store_true", help="the volume is shared between nodes")
     arguments = parser.parse_args(argv)
     if arguments.backend == "nbd" and arguments.nbd_socket is None:
         parser.error("--backend nbd needs --nbd-socket")

@@ -119,7 +119,7 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         await asyncio.sleep(0.2)
     open_to = {
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment DeallocateSegment GetCopysets Admin/GetLeader "
-        "ClaimVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush",
+        "AcquireVolume ClaimVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush",
         "chunkserver": "RegisterChunkServer Report Admin/GetStatus Admin/GetLeader GetCopysets ListPools ExtendVolume "
         "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment ClaimVolume",
     }

@@ -40,6 +40,8 @@ class Administrator(ClientMachine):
         super().__init__(world, "administrator")
         self._scenario = scenario
         self.outcome: list[Exception | None] = []
+        self.nodes: list[ClientMachine] = []
+        """Further clients that the scenario has started."""
 
     async def work(self, cluster: Cluster) -> None:
         self.connection, self.mds = cluster, cluster.mds
@@ -235,6 +237,6 @@ def run_scenario(scenario: Callable[[Administrator], Awaitable[None]]) -> None:
                 assert world.scheduler.time < 5000, "the scenario does not end"
                 world.step()
         finally:
-            world.dispose([administrator.process])
+            world.dispose([each.process for each in (administrator, *administrator.nodes)])
     if (error := administrator.outcome[0]) is not None:
         raise error

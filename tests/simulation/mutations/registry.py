@@ -28,6 +28,7 @@ SNAPSHOTS = "simulated clusters with snapshots"
 LASTING = "steady writes beside a lasting fault"
 FULL = "loss of power on a full file system"
 HOSTILE = "hostile client"
+SHARED_VOLUMES = "shared volumes"
 SNAPSHOT_OPERATIONS = "snapshot operations"
 FILES = "simulated file systems"
 OBJECTS = "simulated object servers"
@@ -108,11 +109,12 @@ def all_mutations() -> list[Mutation]:
         layers,
         maintenance,
         object_servers,
+        shared_volumes,
         snapshot_operations,
         storage,
     )
     from tests.simulation.mutations import files as mutations_of_files
 
     assert clusters and consensus and mutations_of_files and storage
-    assert layers and maintenance and object_servers and snapshot_operations
+    assert layers and maintenance and object_servers and shared_volumes and snapshot_operations
     return MUTATIONS

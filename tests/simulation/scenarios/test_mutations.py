@@ -22,6 +22,7 @@ from tests.simulation.mutations.registry import (
     LAYERS,
     LOG,
     OBJECTS,
+    SHARED_VOLUMES,
     SNAPSHOT_OPERATIONS,
     SNAPSHOTS,
     Mutation,
@@ -34,6 +35,7 @@ from tests.simulation.scenarios import (
     test_log_crash_sweep,
     test_object_servers,
     test_persistent_faults,
+    test_shared_volumes,
     test_snapshot_operations,
 )
 
@@ -82,6 +84,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_object_servers.check(focus)
     elif kind == HOSTILE:
         test_hostile_client.CHECKS[focus]()
+    elif kind == SHARED_VOLUMES:
+        test_shared_volumes.CHECKS[focus]()
     elif kind == SNAPSHOT_OPERATIONS:
         test_snapshot_operations.CHECKS[focus]()
     elif kind == FULL:

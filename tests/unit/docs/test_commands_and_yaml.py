@@ -223,7 +223,7 @@ def test_code_map_lists_exactly_the_top_level_packages(source: str) -> None:
 
 
 def chart_objects() -> dict[str, set[str]]:
-    """Return the names, by kind, of the objects that the charts and the operator create by default."""
+    """Return the names, by kind, of the objects that the charts, the operator and the examples create by default."""
     found: dict[str, set[str]] = {}
     for template in ROOT.glob("charts/*/templates/*.yaml"):
         text = template.read_text()
@@ -232,12 +232,17 @@ def chart_objects() -> dict[str, set[str]]:
     found["deploy"] = found["deployment"]
     found["ds"] = found["daemonset"]
     found["statefulset"] = {"curve-mds"}
+    for example in ROOT.glob("examples/**/*.yaml"):
+        for kind, name in re.findall(
+            r"^kind: (Service|StatefulSet)\nmetadata:\n  name: (.+)$", example.read_text(), re.M
+        ):
+            found[kind.lower()].add(name)
     return found
 
 
 VERBS = {
     "get", "describe", "logs", "wait", "exec", "annotate", "label", "create", "delete", "drain", "uncordon", "taint",
-    "apply", "edit", "explain", "patch",
+    "apply", "edit", "explain", "patch", "rollout",
 }  # fmt: skip
 
 
@@ -247,6 +252,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
     parser.add_argument("-A", action="store_true")
     parser.add_argument("-o", "--output", choices=["wide", "yaml", "json"])
     parser.add_argument("-l", "--selector")
+    parser.add_argument("--show-labels", action="store_true")
     parser.add_argument("-c", "--container")
     for flag in ("--stdin", "--watch", "--ignore-daemonsets", "--delete-emptydir-data", "--overwrite", "--follow"):
         parser.add_argument(flag, action="store_true")
@@ -278,7 +284,7 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         words, rest = words[: words.index("--")], words[words.index("--") + 1 :]
     options = kubectl_arguments(words[1:])
     if rest:
-        assert options.verb == "exec" and rest[0] in ("curve", "curve-csi", "cat", "cp", "df")
+        assert options.verb == "exec" and rest[0] in ("curve", "curve-csi", "cat", "cp", "df", "dd", "psql", "python3")
         if rest[0] == "curve":
             check_curve(rest[1:])
     for file in filter(None, (options.f, options.patch_file)):

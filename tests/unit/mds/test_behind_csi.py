@@ -21,6 +21,7 @@ from curve_csi.server.interceptor import CsiInterceptor
 from curve_storage.clock import ManualClock
 from curve_storage.mds.api.cluster_service import add_services
 from curve_storage.mds.leader_term import LeaderTerm
+from curve_storage.mds.state.records import LevelRecord
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.mds_client import MdsClient
@@ -145,3 +146,30 @@ async def test_command_in_attach_error_releases_volume_from_lost_node(driver: Dr
     assert told is not None, refused.value.details()
     await driver.mds.namespace.ReleaseVolume(mds.ReleaseVolumeRequest(volume=mds.VolumeRef(path=told[1])))
     assert await driver.attach(volume, "n2") > first, "the old node is fenced"
+
+
+@pytest.mark.parametrize(("parameters", "ownership"), [({}, "automatic"), ({"writeOwnership": "explicit"}, "explicit")])
+async def test_read_write_many_volume_is_published_to_each_node_separately(
+    pooled: Cluster, driver: Driver, parameters: dict[str, str], ownership: str
+) -> None:
+    await pooled.term.context.state.commit(LevelRecord(level=2))
+    controller, many = (
+        driver.controller,
+        csi.VolumeCapability(block={}, access_mode={"mode": "MULTI_NODE_MULTI_WRITER"}),
+    )
+    create = csi.CreateVolumeRequest(name="v", volume_capabilities=[many], parameters=parameters)
+    volume = (await controller.CreateVolume(create)).volume
+
+    async def published() -> list[str]:
+        return list((await controller.ListVolumes(csi.ListVolumesRequest())).entries[0].status.published_node_ids)
+
+    for node in ("n1", "n2"):
+        request = csi.ControllerPublishVolumeRequest(
+            volume_id=volume.volume_id, node_id=node, volume_capability=many, volume_context=volume.volume_context
+        )
+        assert (await controller.ControllerPublishVolume(request)).publish_context["shared"] == ownership
+    assert await published() == ["n1", "n2"]
+    await controller.ControllerUnpublishVolume(
+        csi.ControllerUnpublishVolumeRequest(volume_id=volume.volume_id, node_id="n1")
+    )
+    assert await published() == ["n2"]

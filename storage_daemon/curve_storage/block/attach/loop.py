@@ -197,6 +197,18 @@ def flush(device: LoopDevice) -> None:
         fcntl.ioctl(fd.number, _BLKFLSBUF)
 
 
+def open_exclusively(device: LoopDevice) -> int:
+    """Return a descriptor that keeps the device from being mounted. Raise InUse if it already is."""
+    try:
+        return _OpenDevice(device, os.O_RDONLY | os.O_EXCL).number
+    except OSError as error:
+        if error.errno != errno.EBUSY:
+            raise
+        raise InUse(
+            "the device is mounted or opened exclusively", where=str(device.path), todo="Unmount it, then try again"
+        ) from error
+
+
 def size(device: LoopDevice) -> int:
     """Return the size of the device in bytes."""
     return int((device.sys / "block" / f"loop{device.number}" / "size").read_text()) * 512

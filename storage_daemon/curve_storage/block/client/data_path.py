@@ -116,7 +116,11 @@ class DataPath:
         await self.calls.close(Cancelled("the volume is closed", where=self._session.where, todo="Open it again"))
 
     def _handle_fenced(self, error: Fenced) -> None:
-        _log.error(
-            "another node has taken over the volume; further I/O fails", volume=self._session.where, error=str(error)
-        )
+        # The sessions of a shared volume end routinely, and are replaced.
+        if not self._session.shared_node:
+            _log.error(
+                "another node has taken over the volume; further I/O fails",
+                volume=self._session.where,
+                error=str(error),
+            )
         self.on_fenced(error)

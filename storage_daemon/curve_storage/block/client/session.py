@@ -11,11 +11,13 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
+from curve_storage.aio.tasks import ignore_exception
 from curve_storage.client.config import client_name
 from curve_storage.client.retry import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import Clock
 from curve_storage.errors import (
+    Cancelled,
     CurveError,
     FailedPrecondition,
     InvalidArgument,
@@ -44,6 +46,7 @@ class VolumeSession:
         generation: Distinguishes successive sessions within an epoch.
         sn: The highest snapshot sequence number of the volume that the client knows. Every mutation carries it.
         token: The capability token for chunkservers. It is empty until the session is opened.
+        shared_node: This node's name if the volume is shared between nodes, and otherwise empty.
         on_volume: Called with the volume's record whenever the MDS sends it.
         on_lost: Called when the MDS refuses to renew or reopen the session.
         segments: Returns the cached segments, which are reported to a restored MDS.
@@ -59,12 +62,14 @@ class VolumeSession:
         epoch: int,
         read_only: bool,
         host: str = "",
+        shared_node: str = "",
     ) -> None:
         self._mds = mds
         self._clock = clock
         self._ref = mds_pb2.VolumeRef(id=volume_id) if volume_id else mds_pb2.VolumeRef(path=path)
         self.read_only = read_only
         self._host = host
+        self.shared_node = shared_node
         self._rights = mds_pb2.RIGHTS_READ if read_only else mds_pb2.RIGHTS_READ_WRITE
         self._id = ""
         self._opener = secrets.randbits(64) or 1
@@ -108,6 +113,7 @@ class VolumeSession:
             attempt=self._attempt,
             host=self._host,
             level=LEVEL,
+            shared_node=self.shared_node,
         )
         reply = await self._mds.namespace.OpenVolume(request, timeout=timeout)
         self._ref = mds_pb2.VolumeRef(id=reply.volume.id)
@@ -131,7 +137,10 @@ class VolumeSession:
             NotFound: The MDS no longer has the session.
         """
         reply = await self._mds.namespace.RefreshSession(
-            mds_pb2.RefreshSessionRequest(volume_id=self.volume_id, session=self._id, level=LEVEL), timeout=timeout
+            mds_pb2.RefreshSessionRequest(
+                volume_id=self.volume_id, session=self._id, level=LEVEL, shared_node=self.shared_node
+            ),
+            timeout=timeout,
         )
         self._claiming = reply.claim_wanted
         if reply.claim_wanted:
@@ -160,7 +169,13 @@ class VolumeSession:
             return
         if self._reopening is None or self._reopening.done():
             self._reopening = asyncio.get_running_loop().create_task(self._renew_or_reopen(timeout))
-        await asyncio.shield(self._reopening)
+            self._reopening.add_done_callback(ignore_exception)
+        attempt = self._reopening
+        await asyncio.wait([attempt])
+        # `close` cancels the attempt, which must not look as if the caller's own task had been cancelled.
+        if attempt.cancelled():
+            raise Cancelled("the volume is closed", where=self.where, todo="Open it again")
+        attempt.result()
 
     async def close(self) -> None:
         """Stop renewing and release the session. If the MDS does not reply promptly, the session is left to expire."""

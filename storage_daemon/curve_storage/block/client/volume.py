@@ -102,12 +102,14 @@ class BlockVolume:
         epoch: int = 0,
         read_only: bool = False,
         timeout: float | None = None,
+        shared_node: str = "",
     ) -> BlockVolume:
         """Open a volume by path or by ID.
 
         Args:
             epoch: The epoch that AttachVolume returned, or 0 for the current one. An outdated epoch raises Fenced.
             timeout: Seconds for which each operation is retried. None retries forever, as an attached volume should.
+            shared_node: This node's name, if this is one session of a `SharedVolume`.
         """
         session = VolumeSession(
             cluster.mds,
@@ -117,6 +119,7 @@ class BlockVolume:
             epoch=epoch,
             read_only=read_only,
             host=cluster.host,
+            shared_node=shared_node,
         )
         stall = StallMonitor(cluster.clock, path or f"volume {volume_id}")
         await open_with_retries(session, timeout, cluster.clock, stall)
@@ -151,6 +154,10 @@ class BlockVolume:
             callback()
         else:
             self._fence_callbacks.append(callback)
+
+    def abandon(self) -> None:
+        """Fail all requests with Fenced, because the caller has learned that this session's epoch has ended."""
+        self._calls.fail_all(Fenced(f"epoch {self.epoch} of the volume has ended", where=self.path))
 
     # ---- I/O operations
 
@@ -332,7 +339,7 @@ class BlockVolume:
     async def _read_piece(self, offset: int, length: int) -> memoryview:
         chunks = self._segments.get(offset >> _SEGMENT_SHIFT)
         if chunks is None:
-            chunks = await self._segment(offset >> _SEGMENT_SHIFT, allocate=False)
+            chunks = await self._segment_for_read(offset >> _SEGMENT_SHIFT)
             if chunks is None:
                 return zeros(length)
         group, chunk = chunks[(offset & _SEGMENT_MASK) >> _CHUNK_SHIFT]
@@ -421,6 +428,16 @@ class BlockVolume:
                 await self._write_unaligned(start, zeros(size))
 
     # ---- Segment lookup
+
+    async def _segment_for_read(self, index: int) -> Chunks | None:
+        """Look up a segment that is not cached.
+
+        Another node may have written to a shared volume just before this read, even if this one still considers itself
+        the owner. Only a lookup that begins now can show that the segment is unallocated.
+        """
+        if self._session.shared_node:
+            return await self._load_segment(index, False)
+        return await self._segment(index, allocate=False)
 
     async def _segment(self, index: int, *, allocate: bool) -> Chunks | None:
         """Return the chunks of a segment, or None if it is unallocated. Concurrent lookups share one MDS request."""

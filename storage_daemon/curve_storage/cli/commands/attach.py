@@ -1,14 +1,15 @@
-"""The `curve volume` commands that use this node's volume host: attach, detach, attachments, extend, upgrade."""
+"""The `curve volume` commands that use this node's volume host, such as attach, acquire, detach and extend."""
 
 from __future__ import annotations
 
 import contextlib
 import sys
+from enum import StrEnum
 from typing import Annotated, Any
 
 import typer
 
-from curve_storage.cli.commands.volume import VolumeArgument, show_volume
+from curve_storage.cli.commands.volume import VolumeArgument, attached_nodes, show_volume
 from curve_storage.cli.connect import (
     ConfigOption,
     HostOption,
@@ -42,9 +43,23 @@ COLUMNS = (
 )
 
 
+class Ownership(StrEnum):
+    """How a node becomes the writer of a shared volume."""
+
+    AUTOMATIC = "automatic"
+    EXPLICIT = "explicit"
+
+
+_SHARING = {
+    None: mds_pb2.SHARING_NONE,
+    Ownership.AUTOMATIC: mds_pb2.SHARING_AUTOMATIC,
+    Ownership.EXPLICIT: mds_pb2.SHARING_EXPLICIT,
+}
+
+
 def register(app: typer.Typer) -> None:
     """Add this module's commands to the `curve volume` group."""
-    for command in (attach, detach, attachments, extend, upgrade):
+    for command in (attach, acquire, detach, attachments, extend, upgrade):
         app.command()(command)
 
 
@@ -59,6 +74,13 @@ def attach(
     force: Annotated[
         bool, typer.Option("--force", help="Take the volume over from the node it is attached to, and fence that node.")
     ] = False,
+    shared: Annotated[
+        Ownership | None,
+        typer.Option(
+            "--shared",
+            help="Share the volume with other nodes. With `explicit`, writes fail until `curve volume acquire`.",
+        ),
+    ] = None,
     config: ConfigOption = None,
     host_socket: HostOption = None,
     output: OutputOption = Format.TABLE,
@@ -67,20 +89,28 @@ def attach(
 
     async def work() -> dict[str, Any]:
         async with connect_volume_host(host_socket) as host, connect_mds(config) as client:
-            return await _attach(client, host, volume, read_only=read_only, nbd=nbd, force=force)
+            return await _attach(client, host, volume, read_only=read_only, nbd=nbd, force=force, shared=shared)
 
     data = run(work())
     show(data, output, lambda out: out.print(data["device"] or data["nbd_socket"]))
 
 
 async def _attach(
-    client: MdsClient, host: VolumeHostClient, volume: str, *, read_only: bool, nbd: bool, force: bool
+    client: MdsClient,
+    host: VolumeHostClient,
+    volume: str,
+    *,
+    read_only: bool,
+    nbd: bool,
+    force: bool,
+    shared: Ownership | None,
 ) -> dict[str, Any]:
     node = await _node_name(host)
     ref = volume_ref(volume)
     before = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=ref))).volume
     granted = await client.namespace.AttachVolume(
-        mds_pb2.AttachVolumeRequest(volume=ref, node=node, read_only=read_only, force=force), timeout=ATTACH_TIMEOUT
+        mds_pb2.AttachVolumeRequest(volume=ref, node=node, read_only=read_only, force=force, sharing=_SHARING[shared]),
+        timeout=ATTACH_TIMEOUT,
     )
     request = volumehost_pb2.AttachRequest(
         volume_id=granted.volume.id,
@@ -88,11 +118,12 @@ async def _attach(
         epoch=granted.epoch,
         backend=volumehost_pb2.BACKEND_NBD if nbd else volumehost_pb2.BACKEND_LOOP,
         read_only=read_only,
+        shared=shared is not None,
     )
     try:
         return message_to_dict((await host.call("Attach", request, timeout=ATTACH_TIMEOUT)).attachment)
     except CurveError:
-        if before.attached_node != node:
+        if node not in attached_nodes(message_to_dict(before)):
             # The device was not created, so release the volume to let another node attach it immediately.
             await _release(client, granted.volume.id, node)
         raise
@@ -105,6 +136,21 @@ async def _release(client: MdsClient, volume_id: int, node: str) -> None:
         )
     except CurveError as error:
         print(f"warning: failed to release the volume; it remains attached to node {node}: {error}", file=sys.stderr)
+
+
+def acquire(volume: VolumeArgument, config: ConfigOption = None, host_socket: HostOption = None) -> None:
+    """Make this node the only writer of a volume that is attached with `--shared explicit`, and fence the previous one.
+
+    The device must not be mounted on this node. Safe to repeat.
+    """
+
+    async def work() -> None:
+        async with connect_volume_host(host_socket) as host, connect_mds(config) as client:
+            found = await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume_ref(volume)))
+            await host.call("Acquire", volumehost_pb2.AcquireRequest(volume_id=found.volume.id), timeout=ATTACH_TIMEOUT)
+
+    run(work())
+    print(f"{volume} acquired")
 
 
 def detach(
@@ -136,12 +182,13 @@ async def _detach(client: MdsClient, host: VolumeHostClient, volume: str, *, for
     volume_id = await _find_attached_id(host, volume)
     if volume_id is None:
         known = (await client.namespace.GetVolume(lookup)).volume
-        if known.attached_node != node:
+        nodes = attached_nodes(message_to_dict(known))
+        if node not in nodes:
             raise NotFound(
                 "the volume is not attached to this node",
                 where=known.path,
-                todo=f"It is attached to {known.attached_node}. On that node, run: curve volume detach {known.path}"
-                if known.attached_node
+                todo=f"It is attached to {nodes[0]}. On that node, run: curve volume detach {known.path}"
+                if nodes
                 else "See `curve volume attachments`",
             )
         volume_id = known.id
@@ -195,19 +242,20 @@ def extend(
                 where=data["path"],
                 todo="Specify the new total size, not the amount to add",
             )
-        if data["attached_node"]:
+        if attached_nodes(data):
             await _resize_here(data)
         return data
 
     async def _resize_here(data: dict[str, Any]) -> None:
         try:
             async with connect_volume_host(host_socket) as host:
-                if await _node_name(host) == data["attached_node"]:
+                if await _node_name(host) in attached_nodes(data):
                     request = volumehost_pb2.ResizeRequest(volume_id=data["id"], size=data["size"])
                     await host.call("Resize", request, timeout=DETACH_TIMEOUT)
         except (Unavailable, NotFound) as error:
+            nodes = ", ".join(attached_nodes(data))
             print(
-                f"note: could not resize the device on node {data['attached_node']} from this machine: {error}",
+                f"note: could not resize the device on node {nodes} from this machine: {error}",
                 file=sys.stderr,
             )
 

@@ -22,7 +22,7 @@ COLUMNS = (
     Column("ID", lambda r: str(r["id"]), right=True),
     Column("SIZE", lambda r: "" if r["directory"] else size(r["size"]), right=True),
     Column("ALLOCATED", lambda r: "" if r["directory"] else size(r["allocated"]), right=True),
-    Column("ATTACHED TO", lambda r: r["attached_node"]),
+    Column("ATTACHED TO", lambda r: ", ".join(attached_nodes(r))),
     Column("OWNER", lambda r: r["owner"]),
     Column("CREATED", lambda r: short_time(r["created"])),
 )
@@ -37,6 +37,11 @@ BIN_COLUMNS = (
 def short_time(text: str | None) -> str:
     """Shorten an ISO 8601 timestamp to the date, hours and minutes."""
     return text[:16].replace("T", " ") if text else ""
+
+
+def attached_nodes(data: dict[str, Any]) -> list[str]:
+    """Return the nodes that a volume is attached to."""
+    return [each["node"] for each in data["shared"]] or ([data["attached_node"]] if data["attached_node"] else [])
 
 
 def show_volume(data: dict[str, Any], output: Format) -> None:
@@ -59,7 +64,9 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("flattening", f"{data['flatten_percent']} %" if data["flattening"] else ""),
             ("owner", data["owner"]),
             ("poolset", data["poolset"]),
-            ("attached to", data["attached_node"] + (" read-only" if data["read_only_attach"] else "")),
+            ("attached to", ", ".join(attached_nodes(data)) + (" read-only" if data["read_only_attach"] else "")),
+            ("write ownership", data["shared"][0]["sharing"] if data["shared"] else ""),
+            ("writing node", (data["attached_node"] or "none") if data["shared"] else ""),
             ("open sessions", str(data["open_sessions"] or "")),
             ("limits", "" if data["directory"] else ", ".join(limit_words) or "none"),
             ("labels", ", ".join(f"{k}={v}" for k, v in sorted(data["labels"].items()))),
@@ -279,7 +286,7 @@ def release(
     """Release a volume from a node that is permanently lost, so that another node can attach it.
 
     If the node is still running, use `curve volume detach` there instead. Otherwise it can keep writing until another
-    node attaches the volume.
+    node attaches the volume. Without `--node`, a shared volume is released from all its nodes.
     """
 
     async def work() -> dict[str, Any]:

@@ -34,7 +34,7 @@ def _rules(service: str, roles: frozenset[CallerRole], methods: str) -> dict[str
 RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("mds.v1.Namespace", _ALL, "GetVolume OpenVolume RefreshSession CloseVolume"),
     **_rules("mds.v1.Namespace", _ALL, "GetSegment ClaimVolume"),
-    **_rules("mds.v1.Namespace", _NODES, "DeallocateSegment"),
+    **_rules("mds.v1.Namespace", _NODES, "DeallocateSegment AcquireVolume"),
     **_rules("mds.v1.Namespace", _ADMIN_ONLY, "CreateVolume CreateDirectory ListDirectory DeleteVolume RecoverVolume"),
     **_rules("mds.v1.Namespace", _ADMIN_ONLY, "RenameVolume UpdateVolume ListRecycleBin PurgeRecycleBin"),
     **_rules("mds.v1.Namespace", _SERVERS, "AttachVolume ReleaseVolume"),

@@ -61,6 +61,17 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord) -> pb.Vo
         dependent=bool(entry.sources),
         flattening=entry.flattening,
         flatten_percent=100 * flattened // total,
+        shared=[
+            pb.SharedAttachment(
+                node=node,
+                epoch=each.epoch,
+                sharing=pb.SHARING_EXPLICIT if each.explicit else pb.SHARING_AUTOMATIC,
+                read_only=each.read_only,
+                by=each.by,
+                opened=each.opened,
+            )
+            for node, each in sorted(entry.shared.items())
+        ],
     )
 
 
@@ -306,10 +317,11 @@ def nodes(context: MdsContext, holders: dict[str, NodeHoldings], silent: float) 
     for name, holder in sorted(holders.items()):
         node = reply.nodes.add(name=name, silent_ms=int(holder.silent * 1000))
         for entry in holder.volumes:
-            opened = entry.read_only_attach or entry.generation > 0
+            shared = entry.shared.get(name)
+            opened = shared.opened if shared else entry.read_only_attach or entry.generation > 0
             if holder.silent >= silent or not opened:
-                epoch = entry.attach_epoch or entry.epoch
-                node.volumes.add(id=entry.id, epoch=epoch, opened=opened, by=attached_by(entry), poolset=entry.poolset)
+                by = shared.by if shared else attached_by(entry)
+                node.volumes.add(id=entry.id, epoch=entry.epoch_of(name), opened=opened, by=by, poolset=entry.poolset)
         for mount in holder.mounts:
             # A file system that a restore has discovered has no record until an administrator adopts it.
             record = context.tables.filesystems.get(mount.filesystem)

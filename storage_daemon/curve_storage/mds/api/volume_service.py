@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
-from curve_storage.errors import NotFound
+from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.feature_level import Feature
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.authorization import check_server
@@ -63,7 +64,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         )
 
     async def GetVolume(self, request: pb.GetVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
-        term = await self._confirmed_term(context)
+        term = await (self._term_for_client(context) if request.in_use else self._confirmed_term(context))
         entry = term.namespace.find(request.volume.path, request.volume.id)
         check_node(entry, calling_node())
         check_server(entry)
@@ -140,19 +141,36 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def AttachVolume(self, request: pb.AttachVolumeRequest, context: Context[Any, Any]) -> pb.AttachVolumeReply:
         term = await self._confirmed_term(context)
         _restrict_server(term, request.volume.path, request.volume.id)
+        if request.sharing == pb.SHARING_NONE:
+            attach = partial(term.attachments.attach, force=request.force)
+        elif request.force:
+            raise InvalidArgument(
+                "cannot attach a shared volume by force", todo="Release it from the failed node: curve volume release"
+            )
+        else:
+            attach = partial(term.attachments.attach_shared, explicit=request.sharing != pb.SHARING_AUTOMATIC)
         entry: EntryRecord = await term.run(
-            term.attachments.attach(
+            attach(
                 request.volume.path,
                 request.volume.id,
                 node=request.node,
                 read_only=request.read_only,
-                force=request.force,
                 timeout=time_left(context),
                 by=request.by,
             )
         )
         volume = convert.volume(term.context, term.sessions, entry)
-        return pb.AttachVolumeReply(volume=volume, epoch=entry.attach_epoch or entry.epoch)
+        return pb.AttachVolumeReply(volume=volume, epoch=entry.epoch_of(request.node))
+
+    async def AcquireVolume(self, request: pb.AcquireVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        await self._term_for_client(context)
+        node = calling_node() or request.node
+        return await self._entry(
+            context,
+            lambda term: term.attachments.acquire(
+                request.volume_id, epoch=request.epoch, node=node, host=request.host, timeout=time_left(context)
+            ),
+        )
 
     async def ReleaseVolume(self, request: pb.ReleaseVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         _restrict_server(await self._confirmed_term(context), request.volume.path, request.volume.id)
@@ -163,6 +181,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def OpenVolume(self, request: pb.OpenVolumeRequest, context: Context[Any, Any]) -> pb.OpenVolumeReply:
         term = await self._term_for_client(context)
         _restrict_server(term, request.volume.path, request.volume.id)
+        shared_node = calling_node() or request.shared_node
         opened: OpenedVolume = await term.run(
             term.attachments.open(
                 request.volume.path,
@@ -176,9 +195,10 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 host=request.host,
                 level=request.level,
                 node=calling_node(),
+                shared_node=shared_node,
             )
         )
-        term.node_liveness.record_session_contact(opened.entry, opened.session)
+        term.node_liveness.record_session_contact(opened.entry, opened.session, shared_node)
         return pb.OpenVolumeReply(
             volume=convert.volume(term.context, term.sessions, opened.entry),
             session=opened.session.id,
@@ -194,7 +214,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     ) -> pb.RefreshSessionReply:
         if self._leadership.term().restore.wants_claim(request.volume_id, request.session):
             return pb.RefreshSessionReply(claim_wanted=True)
-        return await self._refresh(request.volume_id, request.session, request.level, context)
+        return await self._refresh(request.volume_id, request.session, request.level, context, request.shared_node)
 
     async def ClaimVolume(self, request: pb.ClaimVolumeRequest, context: Context[Any, Any]) -> pb.RefreshSessionReply:
         term = self._leadership.term()
@@ -221,12 +241,12 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         return term
 
     async def _refresh(
-        self, volume: int, session: str, level: int, context: Context[Any, Any]
+        self, volume: int, session: str, level: int, context: Context[Any, Any], shared_node: str = ""
     ) -> pb.RefreshSessionReply:
         term = await self._term_for_volume(volume, context)
         _restrict_server(term, "", volume)
         opened = await term.run(term.attachments.refresh(volume, session, calling_node(), level))
-        term.node_liveness.record_session_contact(opened.entry, opened.session)
+        term.node_liveness.record_session_contact(opened.entry, opened.session, calling_node() or shared_node)
         return pb.RefreshSessionReply(
             volume=convert.volume(term.context, term.sessions, opened.entry),
             token=opened.token,

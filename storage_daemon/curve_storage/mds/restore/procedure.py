@@ -333,9 +333,22 @@ class RestoreProcedure:
                 entry, _ = await self._assign_path(entry, claim.path)
             entry = volumes.apply_claim(entry, claim)
             await context.state.commit(entry, claim.session, *more)
+        if entry.shared:
+            entry = await self._end_shared_sessions(entry)
         await self._reconcile_empty_segments(volume, claim.segments)
         await self._store_segments(entry, traces, claim.segments)
         self._completed.add(volume)
+
+    async def _end_shared_sessions(self, entry: EntryRecord) -> EntryRecord:
+        """Start a new epoch of a shared volume with the same owner, so that all its nodes forget their segments.
+
+        A reader may know segments that the owner has not claimed. Their unwritten chunks may now be placed in other
+        copysets, and the reader would miss the writes to them.
+        """
+        entry = replace(entry, epoch=self._context.next_epoch(entry.epoch), generation=0, attach_epoch=0)
+        await self._sessions.commit_epoch(entry)
+        await self._fence_everywhere(entry)
+        return entry
 
     async def _assign_path(self, entry: EntryRecord, path: str) -> tuple[EntryRecord, str]:
         """Place a volume at `path` if that is free, or else in /lost+found. The caller must hold `_naming`."""

@@ -73,7 +73,7 @@ def is_in_use(tables: Tables, volume: int, traces: VolumeTraces) -> bool:
         return bool(traces.chunks) or traces.newest[1] > 0 or bool(traces.cuts)
     written = any(session.write for session in tables.sessions.get(volume, {}).values())
     newer = bool(traces.chunks) or traces.newest > (entry.epoch, entry.generation)
-    return newer or written or bool(entry.attached_node) or entry.fenced_epoch < entry.epoch
+    return newer or written or bool(entry.nodes) or entry.fenced_epoch < entry.epoch
 
 
 def apply_claim(entry: EntryRecord, claim: WriterClaim) -> EntryRecord:
@@ -89,7 +89,7 @@ def apply_claim(entry: EntryRecord, claim: WriterClaim) -> EntryRecord:
         entry, epoch=session.epoch, generation=session.generation, fenced_epoch=0,
         size=max(entry.size, claimed_entry.size),
         attached_node=claimed_entry.attached_node, read_only_attach=claimed_entry.read_only_attach,
-        labels=claimed_entry.labels,
+        labels=claimed_entry.labels, shared=claimed_entry.shared,
     )  # fmt: skip
 
 
@@ -97,7 +97,9 @@ def with_new_epoch(entry: EntryRecord, traces: VolumeTraces, epoch: int) -> Entr
     """Return the volume's record with a new epoch that fences all writers. Its node may still reopen it."""
     # The volume was attached to an unknown node after the backup.
     if traces.newest[0] > entry.epoch:
-        entry = replace(entry, attached_node="", read_only_attach=False, hosts=(), attach_epoch=traces.newest[0])
+        entry = replace(
+            entry, attached_node="", read_only_attach=False, shared={}, hosts=(), attach_epoch=traces.newest[0]
+        )
     return replace(entry, attach_epoch=entry.attach_epoch or entry.epoch, epoch=epoch, generation=0, fenced_epoch=0)
 
 

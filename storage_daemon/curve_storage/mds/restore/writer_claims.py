@@ -8,7 +8,7 @@ from __future__ import annotations
 from curve_storage.errors import Fenced, InvalidArgument, PermissionDenied, Unauthenticated
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.restore.volumes import WriterClaim
-from curve_storage.mds.state.records import ROOT_ID, EntryRecord, SegmentRecord, pack_ids
+from curve_storage.mds.state.records import ROOT_ID, EntryRecord, SegmentRecord, SharedAttachment, pack_ids
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import check_node
 from curve_storage.mds.volumes.sessions import Sessions
@@ -30,10 +30,16 @@ def validate_claim(
         InvalidArgument: The session ID or a segment is malformed.
     """
     claimed = request.volume
+    shared = {
+        each.node: SharedAttachment(
+            each.epoch, each.sharing != pb.SHARING_AUTOMATIC, each.read_only, each.by, each.opened
+        )
+        for each in claimed.shared
+    }
     entry = EntryRecord(
         id=claimed.id, parent=ROOT_ID, name=str(claimed.id), owner=claimed.owner, created_ms=claimed.created_ms,
         size=min(claimed.size, context.config.max_volume_size), poolset=claimed.poolset,
-        attached_node=claimed.attached_node,
+        attached_node=claimed.attached_node, shared=shared,
         read_only_attach=claimed.read_only_attach, labels=dict(claimed.labels), iops=claimed.throttle.iops,
         bytes_per_second=claimed.throttle.bytes_per_second, attach_epoch=request.attach_epoch,
         hosts=(request.host,) if request.host else (),

@@ -71,6 +71,23 @@ class PendingClone(msgspec.Struct, frozen=True):
     serial: int
 
 
+class SharedAttachment(msgspec.Struct, frozen=True):
+    """The attachment of a shared volume to one of its nodes. See `volumes.sharing`.
+
+    Attributes:
+        epoch: The epoch at which the attachment began, which identifies it.
+        explicit: Whether the node must ask for ownership before it writes.
+        by: The component that requested the attachment.
+        opened: Whether the node has opened the volume with this attachment.
+    """
+
+    epoch: int
+    explicit: bool = False
+    read_only: bool = False
+    by: str = ""
+    opened: bool = False
+
+
 class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     """A volume or directory. Its path is derived from `parent` and `name`.
 
@@ -80,6 +97,8 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         epoch: The fencing epoch. It increases when the volume passes to another node or machine.
         fenced_epoch: The epoch that every copyset with a segment of the volume is known to have committed.
         generation: Increases each time the volume is opened for writing. It is 0 at the start of an epoch.
+        attached_node: The only node that may write. If the volume is shared, this is its current owner, if any.
+        shared: The attachments of a shared volume, by node name. It is empty for all other volumes.
         hosts: The machines that have written to the volume during this attachment, with the current one last.
         attach_epoch: The epoch at which the attachment began, or 0 if that is the current epoch.
         previous_path: The path before the last rename, which is used to recognize a retry of that rename.
@@ -106,6 +125,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     generation: int = 0
     attached_node: str = ""
     read_only_attach: bool = False
+    shared: dict[str, SharedAttachment] = {}
     hosts: tuple[str, ...] = ()
     attach_epoch: int = 0
     labels: dict[str, str] = {}
@@ -123,6 +143,15 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     flattening: bool = False
     final_path: str = ""
     rollback_id: str = ""
+
+    @property
+    def nodes(self) -> list[str]:
+        """The nodes that the volume is attached to."""
+        return sorted(self.shared) or ([self.attached_node] if self.attached_node else [])
+
+    def epoch_of(self, node: str) -> int:
+        """Return the epoch at which the volume's attachment to `node` began."""
+        return self.shared[node].epoch if self.shared else self.attach_epoch or self.epoch
 
     def without_pending_clone(self) -> EntryRecord:
         """Return the volume as it is after its clone or rollback has reached all copysets."""

@@ -7,5 +7,5 @@ thin-provisioned in segments of 1 GiB, each of which consists of chunks that are
 A volume has at most one writer, identified by (epoch, generation). The epoch increases when the volume passes to
 another node (`attachment`, `node_liveness`), and the generation each time it is opened for writing (`sessions`). A new
 epoch is committed in etcd and in all of the volume's copysets before any client learns it. Every change of a volume is
-made under that volume's lock.
+made under that volume's lock. A volume that is attached to several nodes has at most one writer too (`sharing`).
 """

@@ -21,8 +21,10 @@ from dataclasses import dataclass
 import msgspec
 
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable
+from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.state.records import EntryRecord, SessionRecord
+from curve_storage.mds.state.records import EntryRecord, SessionRecord, SharedAttachment
+from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.cuts import supports_snapshots
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
@@ -68,10 +70,16 @@ def check_node(entry: EntryRecord, node: str, *, write: bool = False) -> None:
         write: Whether the caller needs write access.
 
     Raises:
-        Fenced: The volume is not attached to the node. A node that has lost its attachment gets the same error.
+        Fenced: The volume is not attached to the node. A node that has lost its attachment gets the same error, and
+            so does one that needs write access to a shared volume that it does not own.
         PermissionDenied: Write access is needed, but the attachment is read-only.
     """
-    if node and entry.attached_node != node:
+    if node in entry.shared:
+        if write and entry.attached_node != node:
+            raise Fenced(
+                f"node {node} does not own the shared volume", where=f"volume {entry.id}", todo="Acquire it first"
+            )
+    elif node and entry.attached_node != node:
         raise Fenced(
             f"the volume is not attached to node {node}",
             where=f"volume {entry.id}",
@@ -81,6 +89,13 @@ def check_node(entry: EntryRecord, node: str, *, write: bool = False) -> None:
     if node and write and entry.read_only_attach:
         raise PermissionDenied(
             f"the volume is attached read-only to node {node}", where=f"volume {entry.id}", todo="Open it for reading"
+        )
+
+
+def _require_node_name(node: str, path: str) -> None:
+    if not node:
+        raise InvalidArgument(
+            "cannot attach the volume: the request names no node", where=path, todo="Specify the node name"
         )
 
 
@@ -107,17 +122,20 @@ class Attachments:
             by: Who requests the attachment; see `attached_by`.
 
         Raises:
-            InUse: The volume is attached to another node and `force` is not set.
+            InUse: The volume is shared, or it is attached to another node and `force` is not set.
             FailedPrecondition: The volume is attached to this node in the other access mode.
         """
-        if not node:
-            raise InvalidArgument(
-                "cannot attach the volume: the request names no node", where=path, todo="Specify the node name"
-            )
+        _require_node_name(node, path)
         entry = self._namespace.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_complete_volume(entry.id)
             where = self._context.tables.path(entry)
+            if entry.shared:
+                raise InUse(
+                    f"the volume is shared by the nodes {', '.join(entry.nodes)}",
+                    where=where,
+                    todo="Attach it as a shared volume too, or detach it from those nodes first",
+                )
             if entry.attached_node == node:
                 if entry.read_only_attach != read_only:
                     raise FailedPrecondition(
@@ -154,11 +172,52 @@ class Attachments:
             )
             return await self.fence(entry, timeout)
 
+    async def attach_shared(
+        self, path: str, entry_id: int, *, node: str, explicit: bool, read_only: bool, timeout: float, by: str = ""
+    ) -> EntryRecord:
+        """Attach a volume to a node, in addition to the nodes that share it. See `sharing.with_attachment`."""
+        context = self._context
+        _require_node_name(node, path)
+        FeatureLevel(context.tables.level).require(Feature.SHARED_VOLUMES)
+        entry = self._namespace.find_volume(path, entry_id)
+        async with context.locks.hold(entry.id):
+            entry = self._namespace.find_complete_volume(entry.id)
+            wanted = SharedAttachment(context.next_epoch(entry.epoch), explicit, read_only, by)
+            entry = sharing.with_attachment(entry, node, wanted, context.tables.path(entry))
+            await self.commit_sharing(entry, "volume_attached", node)
+            return await self.fence(entry, timeout)
+
+    async def acquire(self, volume: int, *, epoch: int, node: str, host: str, timeout: float) -> EntryRecord:
+        """Make a machine the owner of a shared volume, and return the volume once the previous owner is fenced.
+
+        Raises:
+            Fenced: `epoch` has ended. This keeps a delayed request from taking the volume from a later owner.
+            PermissionDenied: The volume is not shared with the node for writing.
+        """
+        context = self._context
+        async with context.locks.hold(volume):
+            entry = self._namespace.find_complete_volume(volume)
+            self.check_epoch(entry, epoch)
+            entry = sharing.with_owner(entry, node, host, context.next_epoch(entry.epoch), context.tables.path(entry))
+            await self.commit_sharing(entry, "volume_acquired", node)
+            return await self.fence(entry, timeout)
+
+    async def commit_sharing(self, entry: EntryRecord, event: str, node: str) -> None:
+        """Commit the result of a rule in `sharing` if it has a new epoch. The caller must hold the volume's lock."""
+        if entry is not self._context.tables.entries[entry.id]:
+            await self._sessions.commit_epoch(entry)
+            self._context.on_event(event, {"volume": entry.id, "node": node, "epoch": entry.epoch})
+
     async def release(self, path: str, entry_id: int, *, node: str) -> EntryRecord:
         """Detach a volume from `node`, or from any node if `node` is empty. Do nothing if it is not attached there."""
         entry = self._namespace.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
+            if entry.shared:
+                # The next client that opens the volume fences the old epoch, so detaching needs no chunkserver.
+                entry = sharing.without_attachment(entry, node, self._context.next_epoch(entry.epoch))
+                await self.commit_sharing(entry, "volume_released", node)
+                return entry
             if not entry.attached_node or (node and node != entry.attached_node):
                 return entry
             self._context.on_event("volume_released", {"volume": entry.id, "node": entry.attached_node})
@@ -213,6 +272,7 @@ class Attachments:
         host: str = "",
         level: int = 0,
         node: str = "",
+        shared_node: str = "",
     ) -> OpenedVolume:
         """Open a session on a volume, fencing previous writers first if necessary.
 
@@ -228,6 +288,7 @@ class Attachments:
             host: The ID of the client's machine, or "" if the client did not send one.
             level: The highest feature level that the client supports.
             node: See `check_node`.
+            shared_node: The node on which the client of a shared volume runs.
         """
         entry = self._namespace.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
@@ -245,6 +306,14 @@ class Attachments:
                     where=where,
                     todo="Open it for reading, or attach it for writing",
                 )
+            if write and entry.shared and not sharing.is_owner(entry, shared_node, host):
+                raise PermissionDenied(
+                    "cannot open the shared volume for writing: this machine does not own it",
+                    where=where,
+                    todo="Attach it as a shared volume, or detach it from all nodes first",
+                )
+            if (opened := sharing.with_opened(entry, shared_node)) is not entry:
+                entry = await self._store(opened)
             if write and host and entry.hosts[-1:] != (host,):
                 entry = await self._switch_host(entry, host)
             entry = await self.fence(entry, timeout)

@@ -303,9 +303,9 @@ class Namespace:
 
     def check_unused(self, entry: EntryRecord, where: str) -> None:
         """Raise InUse if the volume is attached or open for writing."""
-        if entry.attached_node:
+        if entry.nodes:
             raise InUse(
-                f"the volume is attached to node {entry.attached_node}",
+                f"the volume is attached to node {', '.join(entry.nodes)}",
                 where=where,
                 todo=f"Detach it there first, or release it: curve volume release {where}",
             )

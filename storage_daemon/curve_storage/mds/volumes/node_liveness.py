@@ -14,6 +14,7 @@ import msgspec
 from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, MountRecord, SessionRecord
+from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.objectstore.protocol import address_of
@@ -50,12 +51,15 @@ class NodeLiveness:
         if node:
             self._last_seen[node] = self._context.clock.monotonic()
 
-    def record_session_contact(self, entry: EntryRecord, session: SessionRecord) -> None:
+    def record_session_contact(self, entry: EntryRecord, session: SessionRecord, shared_node: str = "") -> None:
         """Count a session refresh as a sign that the volume's node is alive.
 
-        A reader of a volume that is attached for writing does not count, because it may run on any machine.
+        A reader of a volume that is attached for writing does not count, because it may run on any machine. The
+        client of a shared volume names its node.
         """
-        if session.write or entry.read_only_attach:
+        if shared_node in entry.shared:
+            self.record_contact(shared_node)
+        elif session.write or entry.read_only_attach:
             self.record_contact(entry.attached_node)
 
     def holders(self) -> dict[str, NodeHoldings]:
@@ -65,9 +69,10 @@ class NodeLiveness:
         """
         now, result = self._context.clock.monotonic(), dict[str, NodeHoldings]()
         for entry in self._context.tables.entries.values():
-            # An attachment that holds an object server's address does not belong to a node.
-            if entry.attached_node and not entry.deleted_ms and not address_of(entry.attached_node):
-                result.setdefault(entry.attached_node, NodeHoldings()).volumes.append(entry)
+            for node in entry.nodes:
+                # An attachment that holds an object server's address does not belong to a node.
+                if not entry.deleted_ms and not address_of(node):
+                    result.setdefault(node, NodeHoldings()).volumes.append(entry)
         for mount in self._context.tables.mounts.values():
             result.setdefault(mount.node, NodeHoldings()).mounts.append(mount)
         self._last_seen = {node: self._last_seen.get(node, now) for node in result}
@@ -96,10 +101,13 @@ class NodeLiveness:
         for volume_id in volumes:
             async with context.locks.hold(volume_id):
                 entry = context.tables.entries.get(volume_id)
-                if entry is None or entry.attached_node != node or entry.deleted_ms:
+                if entry is None or node not in entry.nodes or entry.deleted_ms:
                     continue
+                if entry.shared:
+                    entry = sharing.with_fenced_node(entry, node, context.next_epoch(entry.epoch))
+                    await self._attachments.commit_sharing(entry, "volume_fenced", node)
                 # Generation 0 means that nobody has written in this epoch, so no new epoch is needed.
-                if entry.generation:
+                elif entry.generation:
                     entry = msgspec.structs.replace(
                         entry, epoch=context.next_epoch(entry.epoch), generation=0, hosts=(), attach_epoch=0
                     )

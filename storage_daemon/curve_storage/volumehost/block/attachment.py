@@ -16,11 +16,12 @@ from typing import Any
 from curve_storage.block.attach import loop
 from curve_storage.block.attach.volume_file import FILE_NAME
 from curve_storage.clock import Clock
-from curve_storage.errors import CurveError, InUse, NotFound, OutOfRange
+from curve_storage.errors import CurveError, FailedPrecondition, InUse, NotFound, OutOfRange, Unavailable
 from curve_storage.fuse import mount
 from curve_storage.system.mountinfo import Mount, find_topmost, mounts
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import fuse_abort
+from curve_storage.volumehost.block import ownership
 from curve_storage.volumehost.block.loop_detach import LoopDetacher
 from curve_storage.volumehost.block.loop_search import find_recorded_device, search_loop_device
 from curve_storage.volumehost.config import VolumeHostConfig
@@ -195,6 +196,8 @@ class Attachment(SupervisedProcess):
         ]  # fmt: skip
         if state.read_only:
             arguments.append("--read-only")
+        if state.shared:
+            arguments.append("--shared")
         if state.backend is Backend.NBD:
             arguments += ["--nbd-socket", str(self.nbd_socket)]
         return state.generation, arguments
@@ -260,6 +263,23 @@ class Attachment(SupervisedProcess):
     async def sync_keeper(self, names: dict[str, Any]) -> None:
         if self.state.phase is Phase.ATTACHED:
             await super().sync_keeper(names)
+
+    # -- Ownership
+
+    async def acquire(self) -> None:
+        """Make this node the only writer of a shared volume. See `ownership.acquire`."""
+        if not self.state.shared:
+            raise FailedPrecondition(
+                "cannot acquire the volume: it is not shared, so no other node can write to it",
+                where=self.path,
+                todo="Use a ReadWriteMany PVC, or attach the volume with `--shared explicit`",
+            )
+        # The lock is not held while waiting for the cluster, so that the volume can still be detached by force.
+        async with self.lock:
+            process, device = self.process, await self.loop_device()
+        if process is None:
+            raise Unavailable(f"cannot acquire the volume: {self.condition()[1]}", where=self.path, todo="Try again")
+        await ownership.acquire(process, device, self._context.clock)
 
     # -- Resizing
 

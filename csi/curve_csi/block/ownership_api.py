@@ -1,0 +1,118 @@
+"""The HTTP API through which a pod takes write ownership of a shared block volume.
+
+A pod calls the node plugin of its own node with a service account token, which Kubernetes binds to the pod's UID. It
+may acquire exactly those devices that the kubelet has published to that UID for writing. It therefore needs neither a
+certificate of the storage cluster nor any permission in Kubernetes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from http import HTTPStatus
+
+from aiohttp import web
+
+from curve_csi.host import mounts
+from curve_csi.host.volumehost_client import VolumeHostClient
+from curve_csi.kube.client import KubeApi
+from curve_storage.errors import (
+    CurveError,
+    FailedPrecondition,
+    InvalidArgument,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
+from curve_storage.proto import volumehost_pb2 as host
+from curve_storage.telemetry import logs
+
+_TOKEN_REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
+_POD_UID = "authentication.kubernetes.io/pod-uid"
+_MAX_CONCURRENT_REVIEWS = 4
+"""Limits the load that unauthenticated callers can put on the API server."""
+_STATUSES = (
+    (InvalidArgument, HTTPStatus.BAD_REQUEST),
+    (Unauthenticated, HTTPStatus.UNAUTHORIZED),
+    (PermissionDenied, HTTPStatus.FORBIDDEN),
+    (FailedPrecondition, HTTPStatus.CONFLICT),
+)
+log = logs.get("curve_csi.block.ownership")
+
+
+class OwnershipApi:
+    """Serves `POST /v1/devices/MAJOR:MINOR/acquire`. Tokens must have been issued for `audience`."""
+
+    def __init__(self, volumes: VolumeHostClient, kube: KubeApi, audience: str) -> None:
+        self._host = volumes
+        self._kube = kube
+        self._audience = audience
+        self._reviews = asyncio.Semaphore(_MAX_CONCURRENT_REVIEWS)
+        self.application = web.Application()
+        self.application.router.add_post("/v1/devices/{device}/acquire", self._acquire)
+
+    async def serve(self, port: int) -> None:
+        """Listen on all addresses until cancelled."""
+        # A request that its caller has given up is not retried, because another pod may be the owner by now.
+        runner = web.AppRunner(self.application, access_log=None, handler_cancellation=True, shutdown_timeout=1.0)
+        await runner.setup()
+        try:
+            await web.TCPSite(runner, port=port).start()
+            await asyncio.Event().wait()
+        except OSError as error:
+            log.error("failed to listen for ownership requests; pods cannot acquire volumes", reason=str(error))
+        finally:
+            await runner.cleanup()
+
+    async def _acquire(self, request: web.Request) -> web.Response:
+        try:
+            device = _parse_device(request.match_info["device"])
+            pod = await self._authenticate(request.headers.get("Authorization", ""))
+            attachment = await self._authorize(pod, device)
+            await self._host.acquire(attachment.volume_id)
+        except CurveError as error:
+            status = next((code for kind, code in _STATUSES if isinstance(error, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
+            return web.Response(status=status, text=f"{error}\n")
+        log.info("a pod acquired a shared volume", pod=pod, volume=attachment.volume_id)
+        return web.Response(text="acquired\n")
+
+    async def _authenticate(self, header: str) -> str:
+        """Return the UID of the pod whose token is in an Authorization header."""
+        scheme, _, token = header.partition(" ")
+        if scheme.lower() == "bearer" and token:
+            review = {"spec": {"token": token, "audiences": [self._audience]}}
+            try:
+                async with self._reviews:
+                    status = (await self._kube.create(_TOKEN_REVIEWS, review))["status"]
+            except CurveError as error:
+                raise Unavailable(f"cannot verify the pod's token: {error.what}", todo=error.todo) from error
+            pods = status.get("user", {}).get("extra", {}).get(_POD_UID)
+            if status.get("authenticated") and self._audience in status.get("audiences", ()) and pods:
+                return str(pods[0])
+        raise Unauthenticated(
+            "cannot acquire the volume: the request has no valid token of a pod",
+            todo=f"Send a projected service account token with the audience {self._audience} as a bearer token",
+        )
+
+    async def _authorize(self, pod: str, device: int) -> host.Attachment:
+        """Return the attachment with this device number, provided that the pod may write to it."""
+        for attachment in await self._host.attachments():
+            if mounts.is_block(attachment.device) and mounts.device_number(attachment.device) == device:
+                binds = mounts.binds_of_device(attachment.device)
+                own = [each for each in binds if mounts.pod_of(str(each.target)) == pod]
+                if own and not any(each.read_only for each in own):
+                    return attachment
+        raise PermissionDenied(
+            "cannot acquire the volume: the device is not a writable Curve volume of this pod",
+            todo="Pass the numbers of one of the pod's volumeDevices",
+        )
+
+
+def _parse_device(text: str) -> int:
+    if (match := re.fullmatch(r"([0-9]{1,4}):([0-9]{1,7})", text)) is None:
+        raise InvalidArgument(
+            "cannot acquire the volume: the device must be given as MAJOR:MINOR",
+            todo="Use the output of `stat -c %Hr:%Lr DEVICE`",
+        )
+    return os.makedev(int(match[1]), int(match[2]))

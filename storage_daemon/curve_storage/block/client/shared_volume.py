@@ -1,0 +1,339 @@
+"""Read and write a volume that is attached to several nodes, of which only the current owner may write.
+
+The MDS starts a new epoch whenever the owner or the attachments change (see `mds.volumes.sharing`). A `SharedVolume`
+opens an ordinary `BlockVolume` for each epoch: for writing if this machine is the owner, and otherwise for reading.
+Requests that the end of an epoch interrupts are repeated in the next one.
+
+The MDS opens a session only after all copysets have fenced the earlier epochs. By the time a write is repeated or
+refused, its earlier attempts can therefore no longer be applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from curve_storage.aio.tasks import TaskSet
+from curve_storage.block.client.batching import CompletionCallback
+from curve_storage.block.client.session import OPEN_TIMEOUT
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.copyset_client import Buffer
+from curve_storage.client.retry import Backoff
+from curve_storage.errors import (
+    Cancelled,
+    CurveError,
+    DeadlineExceeded,
+    FailedPrecondition,
+    Fenced,
+    NotFound,
+    PermissionDenied,
+    Unauthenticated,
+)
+from curve_storage.proto import mds_pb2
+from curve_storage.telemetry import logs
+
+MIN_TURN_SECONDS = 1.0
+"""How long automatic ownership is left to another node, so that nodes that write concurrently all make progress."""
+_RETRY_SECONDS = 0.2
+_log = logs.get("client")
+T = TypeVar("T")
+
+
+class SharedVolume:
+    """One node's view of a shared volume, as a `BlockDevice`. Create it with `SharedVolume.open`.
+
+    A read returns data that is at least as new as every write that was acknowledged on any node before the read began.
+    With explicit ownership, writes raise PermissionDenied unless this node owns the volume. With automatic ownership,
+    they wait until it does. Requests wait for as long as the cluster is unavailable.
+
+    Only one object may be started for an attachment at a time.
+    """
+
+    def __init__(self, cluster: Cluster, volume: mds_pb2.Volume, attachment: mds_pb2.SharedAttachment) -> None:
+        self._cluster = cluster
+        self._volume = volume
+        self._attachment = attachment
+        self._is_explicit = attachment.sharing != mds_pb2.SHARING_AUTOMATIC
+        self._session: BlockVolume | None = None
+        self._session_changed = asyncio.Event()
+        self._opened_at = 0.0
+        self._read_only_sessions = 0
+        """How many sessions were opened without ownership. One lies between any two periods of ownership."""
+        self._acquiring = asyncio.Lock()
+        self._is_started = False
+        self._tasks = TaskSet()
+        self._final_error: CurveError | None = None
+        self._stall_reason: str | None = None
+        self._fence_callbacks: list[Callable[[], None]] = []
+        self.read_only = attachment.read_only
+
+    @classmethod
+    async def open(cls, cluster: Cluster, volume_id: int, epoch: int) -> SharedVolume:
+        """Look up the attachment for which AttachVolume returned `epoch`. Raise Fenced if it has ended.
+
+        This opens no session yet, so it does not disturb a process that still serves the attachment.
+        """
+        return cls(cluster, *await _find_attachment(cluster, volume_id, epoch))
+
+    def start(self) -> None:
+        """Keep a session open from now on, which also tells the MDS that this node is alive."""
+        if not self._is_started:
+            self._is_started = True
+            self._tasks.spawn(self._follow_epochs())
+
+    async def close(self) -> None:
+        self._end(Cancelled("the volume is closed", where=self.path, todo="Open it again"))
+        await self._tasks.cancel_and_wait()
+        if self._session is not None:
+            await self._session.close(grace=0.0)
+
+    # ---- State
+
+    @property
+    def path(self) -> str:
+        return (self._session or self._volume).path
+
+    @property
+    def size(self) -> int:
+        return (self._session or self._volume).size
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether this node was the owner when it last heard from the cluster."""
+        return self._session is not None and not self._session.read_only and self._final_error is None
+
+    @property
+    def fenced(self) -> bool:
+        """Whether the attachment has ended, so that reads fail too. A loss of ownership does not count."""
+        return isinstance(self._final_error, Fenced)
+
+    @property
+    def flushed(self) -> bool:
+        return self._final_error is None
+
+    def stall_reason(self) -> str | None:
+        return self._stall_reason or (self._session.stall_reason() if self._session is not None else None)
+
+    def on_fenced(self, callback: Callable[[], None]) -> None:
+        if self.fenced:
+            callback()
+        else:
+            self._fence_callbacks.append(callback)
+
+    # ---- I/O
+
+    async def read(self, offset: int, length: int) -> Buffer:
+        return await self._query(lambda session: session.read(offset, length))
+
+    async def write(self, offset: int, data: Buffer) -> None:
+        await self._mutate(lambda session: session.write(offset, data), self._read_only_sessions)
+
+    async def discard(self, offset: int, length: int) -> None:
+        await self._mutate(lambda session: session.discard(offset, length), self._read_only_sessions)
+
+    async def flush(self) -> None:
+        if self._final_error is not None:
+            raise self._final_error
+
+    async def refresh(self) -> int:
+        return await self._query(lambda session: session.refresh())
+
+    def start_read(self, offset: int, length: int, done: CompletionCallback) -> bool:
+        ended = partial(self._on_batched_result, partial(self.read, offset, length), done)
+        return self._session is not None and self._session.start_read(offset, length, ended)
+
+    def start_write(self, offset: int, data: Buffer, done: CompletionCallback) -> bool:
+        repeat = partial(self._mutate, lambda session: session.write(offset, data), self._read_only_sessions)
+        ended = partial(self._on_batched_result, repeat, done)
+        return self._session is not None and self._session.start_write(offset, data, ended)
+
+    def submit(self) -> None:
+        if self._session is not None:
+            self._session.submit()
+
+    def _on_batched_result(
+        self,
+        repeat: Callable[[], Awaitable[Buffer | None]],
+        done: CompletionCallback,
+        result: Buffer,
+        error: BaseException | None,
+    ) -> None:
+        if isinstance(error, Fenced):
+            self._tasks.spawn(_complete(repeat, done))
+        else:
+            done(result, error)
+
+    async def _query(self, request: Callable[[BlockVolume], Awaitable[T]]) -> T:
+        while True:
+            session = await self.wait_for_session()
+            try:
+                return await request(session)
+            except CurveError:
+                if not session.fenced:
+                    raise
+
+    async def _mutate(self, request: Callable[[BlockVolume], Awaitable[None]], read_only_sessions: int) -> None:
+        """Run a write or a discard. `read_only_sessions` is the value of that counter when the request arrived."""
+        while True:
+            session = await self.wait_for_session()
+            # A write must not outlive the ownership under which it was issued, even if the node is the owner again.
+            if self._is_explicit and not self._owned_since(session, read_only_sessions):
+                raise PermissionDenied(
+                    "cannot write to the shared volume: this node does not own it",
+                    where=self.path,
+                    todo=f"Take ownership first: curve volume acquire {self.path}",
+                )
+            if session.read_only:
+                await self._take_turn(session)
+                continue
+            try:
+                return await request(session)
+            except CurveError:
+                if not session.fenced:
+                    raise
+
+    # ---- Ownership
+
+    def _owned_since(self, session: BlockVolume, read_only_sessions: int) -> bool:
+        """Return whether this node has been the owner ever since that many read-only sessions had been opened."""
+        return not session.read_only and read_only_sessions == self._read_only_sessions
+
+    async def acquire(self, timeout: float) -> None:
+        """Make this node the owner, and return when no write of the previous owner can be applied any more.
+
+        Raises:
+            FailedPrecondition: The volume has automatic ownership, which fences nobody for long.
+            PermissionDenied: The attachment is read-only.
+            DeadlineExceeded: `timeout` seconds have passed. The node may or may not have become the owner.
+        """
+        if not self._is_explicit:
+            raise FailedPrecondition(
+                "cannot acquire the volume: it has automatic ownership, so every node may write to it",
+                where=self.path,
+                todo="Use a StorageClass with `writeOwnership: explicit`, or attach it with `--shared explicit`",
+            )
+        try:
+            async with asyncio.timeout(timeout), self._acquiring:
+                while not await self._request_ownership(await self.wait_for_session()):
+                    pass
+                await self.wait_for_session()
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"cannot acquire the volume within {timeout:.0f} s; the previous owner may or may not be fenced",
+                where=self.path,
+                todo="Check `curve status`, and try again",
+            ) from None
+
+    async def _take_turn(self, session: BlockVolume) -> None:
+        """Ask for automatic ownership once, unless `session` has ended while another write did so."""
+        async with self._acquiring:
+            if not session.fenced and self._volume.attached_node:
+                await asyncio.sleep(max(0.0, self._opened_at + MIN_TURN_SECONDS - self._cluster.clock.monotonic()))
+            if not session.fenced:
+                await self._request_ownership(session)
+
+    async def _request_ownership(self, session: BlockVolume) -> bool:
+        """Ask the MDS for ownership in the epoch of `session`. Return False if the request must be repeated."""
+        request = mds_pb2.AcquireVolumeRequest(
+            volume_id=self._volume.id, epoch=session.epoch, node=self._attachment.node, host=self._cluster.host
+        )
+        try:
+            reply = await self._cluster.mds.namespace.AcquireVolume(request, timeout=OPEN_TIMEOUT)
+        except Fenced:
+            session.abandon()
+            return False
+        except CurveError as error:
+            # A rejected certificate may be about to be rotated.
+            if not (error.retryable or isinstance(error, Unauthenticated)):
+                raise
+            await asyncio.sleep(_RETRY_SECONDS)
+            return False
+        if session.read_only or session.epoch != reply.volume.epoch:
+            session.abandon()
+        return True
+
+    # ---- Sessions
+
+    async def wait_for_session(self) -> BlockVolume:
+        """Return the session of the latest known epoch. Raise Fenced if the attachment has ended."""
+        self.start()
+        while self._final_error is None:
+            if self._session is not None and not self._session.fenced:
+                return self._session
+            self._session_changed.clear()
+            await self._session_changed.wait()
+        raise self._final_error
+
+    async def _follow_epochs(self) -> None:
+        while (session := await self._open_session()) is not None:
+            if self.is_owner == session.read_only:
+                _log.info("ownership of a shared volume changed", volume=self.path, is_owner=not session.read_only)
+            if self._session is not None:
+                self._tasks.spawn(self._session.close(grace=0.0))
+            self._session, self._opened_at, self._stall_reason = session, self._cluster.clock.monotonic(), None
+            self._read_only_sessions += session.read_only
+            self._session_changed.set()
+            ended = asyncio.Event()
+            session.on_fenced(ended.set)
+            await ended.wait()
+        for callback in self._fence_callbacks:
+            callback()
+
+    async def _open_session(self) -> BlockVolume | None:
+        """Open a session in the current epoch, with retries. Return None if the attachment has ended."""
+        backoff = Backoff(0.01, 1.0)
+        while True:
+            try:
+                self._volume, _ = await _find_attachment(self._cluster, self._volume.id, self._attachment.epoch)
+                # Fenced means here that the epoch has ended since the lookup.
+                with suppress(Fenced):
+                    return await self._open_epoch(self._volume)
+            except (Fenced, NotFound) as error:
+                self._end(Fenced(error.what, where=self.path, todo="Detach the volume, and attach it again"))
+                return None
+            except CurveError as error:
+                self._stall_reason = f"waiting for the MDS to reopen the volume: {error}"
+            await asyncio.sleep(backoff.next())
+
+    async def _open_epoch(self, volume: mds_pb2.Volume) -> BlockVolume:
+        node = self._attachment.node
+        open_volume = partial(
+            BlockVolume.open, self._cluster, volume_id=volume.id, epoch=volume.epoch, shared_node=node
+        )
+        if volume.attached_node == node:
+            # The owner may be another machine with the same node name.
+            with suppress(PermissionDenied):
+                return await open_volume()
+        return await open_volume(read_only=True)
+
+    def _end(self, error: CurveError) -> None:
+        self._final_error = self._final_error or error
+        self._session_changed.set()
+
+
+async def _find_attachment(
+    cluster: Cluster, volume_id: int, epoch: int
+) -> tuple[mds_pb2.Volume, mds_pb2.SharedAttachment]:
+    request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(id=volume_id), in_use=True)
+    volume = (await cluster.mds.namespace.GetVolume(request, timeout=OPEN_TIMEOUT)).volume
+    for attachment in volume.shared:
+        if attachment.epoch == epoch:
+            return volume, attachment
+    raise Fenced(
+        "this node's attachment of the shared volume was released or fenced",
+        where=volume.path,
+        todo="Attach the volume again",
+    )
+
+
+async def _complete(request: Callable[[], Awaitable[Buffer | None]], done: CompletionCallback) -> None:
+    try:
+        result = await request()
+    except Exception as error:
+        done(b"", error)
+    else:
+        done(result or b"", None)

@@ -1,0 +1,97 @@
+"""The rules for shared volumes, which are attached to several nodes. This module performs no I/O.
+
+All nodes may read, but a shared volume has at most one writer like any other volume: its owner, which is the machine
+`hosts[-1]` on the node `attached_node`. Every change of the owner or of the attachments starts a new epoch. An epoch
+therefore stands for one owner and one set of attachments, and fencing it ends all access that was based on them.
+
+The functions return the changed volume, or the same object if there is nothing to do. `epoch` is the next epoch, and
+`where` is the volume's path.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, PermissionDenied
+from curve_storage.mds.state.records import EntryRecord, SharedAttachment
+
+
+def with_attachment(entry: EntryRecord, node: str, wanted: SharedAttachment, where: str) -> EntryRecord:
+    """Attach the volume to one more node, at the epoch of `wanted`.
+
+    Raises:
+        InUse: The volume is attached without sharing, or with the other kind of write ownership.
+        AlreadyExists: The volume is attached to this node in the other access mode.
+    """
+    if entry.attached_node and not entry.shared:
+        raise InUse(
+            f"cannot share the volume: it is attached to node {entry.attached_node} alone",
+            where=where,
+            todo="Detach it from that node first",
+        )
+    if any(each.explicit != wanted.explicit for each in entry.shared.values()):
+        raise InUse(
+            f"the volume is already shared with {'automatic' if wanted.explicit else 'explicit'} write ownership",
+            where=where,
+            todo="Use the same kind of ownership on all nodes",
+        )
+    if (present := entry.shared.get(node)) is None:
+        return _with_attachments(entry, {**entry.shared, node: wanted}, wanted.epoch)
+    if present.read_only != wanted.read_only:
+        raise AlreadyExists(
+            f"the volume is already attached to node {node} {'read-only' if present.read_only else 'for writing'}",
+            where=where,
+            todo="Detach it first",
+        )
+    return entry
+
+
+def without_attachment(entry: EntryRecord, node: str, epoch: int) -> EntryRecord:
+    """Detach the volume from `node`, or from all nodes if that is empty."""
+    left = {name: each for name, each in entry.shared.items() if node not in ("", name)}
+    return entry if left == entry.shared else _with_attachments(entry, left, epoch)
+
+
+def with_fenced_node(entry: EntryRecord, node: str, epoch: int) -> EntryRecord:
+    """Replace a lost node's attachment with a new one, so that its device can neither read nor acquire the volume."""
+    present = entry.shared[node]
+    if not present.opened:
+        return entry
+    entry = without_attachment(entry, node, epoch)
+    return replace(entry, shared={**entry.shared, node: replace(present, epoch=epoch, opened=False)})
+
+
+def with_opened(entry: EntryRecord, node: str) -> EntryRecord:
+    """Record that `node` uses its attachment, if it has one."""
+    present = entry.shared.get(node)
+    if present is None or present.opened:
+        return entry
+    return replace(entry, shared={**entry.shared, node: replace(present, opened=True)})
+
+
+def with_owner(entry: EntryRecord, node: str, host: str, epoch: int, where: str) -> EntryRecord:
+    """Make the machine `host` on `node` the owner. Raise PermissionDenied unless the node is attached for writing."""
+    if not host:
+        raise InvalidArgument("cannot acquire the volume: the request has no machine ID", where=where)
+    if node not in entry.shared or entry.shared[node].read_only:
+        raise PermissionDenied(
+            f"cannot acquire the volume: it is not shared with node {node} for writing",
+            where=where,
+            todo="Attach it to that node as a shared, writable volume",
+        )
+    if is_owner(entry, node, host):
+        return entry
+    return replace(
+        with_opened(entry, node), attached_node=node, hosts=(host,), epoch=epoch, generation=0, attach_epoch=0
+    )
+
+
+def is_owner(entry: EntryRecord, node: str, host: str) -> bool:
+    """Return whether a machine owns the volume. Its node name is not enough, because two machines may share one."""
+    return (entry.attached_node, entry.hosts) == (node, (host,))
+
+
+def _with_attachments(entry: EntryRecord, shared: dict[str, SharedAttachment], epoch: int) -> EntryRecord:
+    if entry.attached_node not in shared:
+        entry = replace(entry, attached_node="", hosts=())
+    return replace(entry, shared=shared, epoch=epoch, generation=0, attach_epoch=0)

@@ -1,0 +1,46 @@
+"""Take write ownership of a shared volume without carrying cached data over from before."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+from curve_storage.block.attach import loop
+from curve_storage.clock import Clock
+from curve_storage.errors import DeadlineExceeded
+from curve_storage.volumehost.supervisor.process_handle import DataProcess
+
+_FLUSH_TIMEOUT_SECONDS = 15.0
+_REQUEST_TIMEOUT_SECONDS = 35.0
+"""Longer than the time after which the data process gives up."""
+
+
+async def acquire(process: DataProcess, device: loop.LoopDevice | None, clock: Clock) -> None:
+    """Have the data process acquire its volume, and empty the page cache of the loop device, if there is one.
+
+    Raises:
+        InUse: A file system is mounted on the device. It would overwrite the changes of other owners from its cache.
+    """
+    if device is None:
+        await _request(process)
+        return
+    exclusive = loop.open_exclusively(device)
+    try:
+        # Dirty pages of an earlier ownership are refused now. Later, they would be written.
+        began = clock.monotonic()
+        await asyncio.to_thread(loop.flush, device)
+        if clock.monotonic() - began > _FLUSH_TIMEOUT_SECONDS:
+            # The caller may have given up, and another node may have become the owner instead.
+            raise DeadlineExceeded(
+                "cannot acquire the volume: flushing its device took too long", where=str(device.path), todo="Try again"
+            )
+        await _request(process)
+        # The previous owner could write until now, so pages that were read in the meantime may be stale.
+        await asyncio.to_thread(loop.flush, device)
+    finally:
+        # The last close of a block device waits for its writes.
+        await asyncio.to_thread(os.close, exclusive)
+
+
+async def _request(process: DataProcess) -> None:
+    await process.call("acquire", timeout=_REQUEST_TIMEOUT_SECONDS)
