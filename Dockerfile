@@ -36,17 +36,13 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,ta
     && /opt/patroni/bin/pip install --no-cache-dir --require-hashes --no-deps -r /opt/patroni/requirements.patroni.lock
 ENV PATH=/opt/patroni/bin:/usr/lib/postgresql/15/bin:${PATH}
 
-# The image of the chart curve-mysql: MariaDB and its Prometheus exporter. Two programs are only unpacked, because
-# installing their packages would add Galera and a service manager, and would create a database.
+# The image of the chart curve-mysql: MariaDB and its Prometheus exporter.
 FROM runtime AS mariadb
 RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
-       mariadb-server-core mariadb-client \
-    && cd /tmp && apt-get download mariadb-server prometheus-mysqld-exporter \
-    && dpkg-deb --fsys-tarfile mariadb-server_*.deb | tar -xC / ./usr/bin/mariadb-binlog \
-    && dpkg-deb --fsys-tarfile prometheus-mysqld-exporter_*.deb | tar -xC / ./usr/bin ./usr/share/doc \
-    && rm -rf /tmp/*.deb /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
+       mariadb-server-core mariadb-client prometheus-mysqld-exporter \
+    && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 
 # Install the locked dependencies into a virtual environment. pip is removed afterwards. The generated classes of the
 # Kubernetes client are most of the code but are hardly used, so they get no bytecode.
