@@ -19,7 +19,7 @@ from statistics import median
 
 import pytest
 
-from curve_storage.units import KiB, MiB
+from curve_storage.units import MiB
 from e2e.databases.load import Load
 from e2e.databases.servers import Database, MySql, Patroni
 from e2e.smoke.faults import container_processes
@@ -148,13 +148,16 @@ class TestMySql:
         assert sample(metrics, "mysql_heartbeat_stored_timestamp_seconds") > load.commits()[0].started
 
     def test_large_transaction_is_replicated_whole_or_not_at_all(self, box: KubeCluster, mysql: MySql) -> None:
-        size, rows = 64 * MiB, 64 * MiB // KiB
-        insert = f"INSERT INTO bulk SELECT repeat(md5(seq), {KiB // 32}) FROM seq_1_to_{rows}"
+        size, rows = 64 * MiB, 16_384
+        insert = f"INSERT INTO bulk SELECT repeat(md5(seq), {size // rows // 32}) FROM seq_1_to_{rows}"
         count = "SELECT count(*) FROM bulk"
         mysql.sql(mysql.source, f"CREATE TABLE bulk (payload TEXT); {insert}")
         mysql.await_replication(mysql.replica)
         assert mysql.sql(mysql.replica, count) == str(rows)
 
+        # Only a replica that is behind reads the half-written transaction.
+        mysql.sql(mysql.replica, "STOP SLAVE")
+        mysql.sql(mysql.source, mysql.insert(1).format(number=1))
         processes = container_processes(box, mysql.source, "mariadb", DEFAULT)
         (server,) = [process for process in processes if process.name == "mariadbd"]
         binlog = max(Path(f"/proc/{server.pid}/root/data/mysql").glob("binlog.0*"))
@@ -165,7 +168,8 @@ class TestMySql:
             os.kill(server.pid, signal.SIGKILL)
             assert transaction.exception(), "the server was killed too late"
         # A replica that receives a later transaction has passed the torn one.
-        box.wait("source restarted", lambda: mysql.sql(mysql.source, "DROP TABLE IF EXISTS none; SELECT 1"), 300, 2)
+        box.wait("source restarted", lambda: mysql.sql(mysql.source, "DROP TABLE IF EXISTS absent; SELECT 1"), 300, 2)
+        mysql.sql(mysql.replica, "START SLAVE")
         mysql.await_replication(mysql.replica)
         found = int(mysql.sql(mysql.replica, count))
         assert found in (rows, 2 * rows) and found == int(mysql.sql(mysql.source, count))

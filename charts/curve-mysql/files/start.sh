@@ -17,6 +17,17 @@ account() {
   echo "GRANT $3 TO $1 ${4:-};"
 }
 
+# A source that crashes during a commit leaves a torn event at the end of its binary log. A replica that was behind
+# stops there with error 1236. If it reconnects after applying all complete transactions, it begins with the next log.
+resume_after_torn_log() {
+  local pattern='Last_IO_Errno: 1236.*Gtid_IO_Pos: ([0-9,-]*)'
+  while sleep 5; do
+    if [[ $(mariadb --vertical --execute 'SHOW SLAVE STATUS' 2> /dev/null) =~ $pattern ]]; then
+      mariadb --execute "DO MASTER_GTID_WAIT('${BASH_REMATCH[1]}'); STOP SLAVE; START SLAVE" || true
+    fi
+  done
+}
+
 : "${ROOT_PASSWORD:?must not be empty}" "${REPLICATION_PASSWORD:?must not be empty}" "${APP_PASSWORD:?must not be empty}"
 
 # The directory gets its final name only when it is complete, so an interrupted initialization starts again.
@@ -62,6 +73,7 @@ CHANGE MASTER TO MASTER_HOST = '$SOURCE', MASTER_USER = 'replication', MASTER_PA
   MASTER_USE_GTID = slave_pos, MASTER_CONNECT_RETRY = 2;
 START SLAVE;
 SQL
+  resume_after_torn_log &
 fi
 
 # Closing the system tables spares them a repair after a crash.

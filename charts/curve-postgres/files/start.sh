@@ -24,4 +24,7 @@ read -ra priorities <<< "$PRIORITIES"
 mkdir -p /data/postgres
 chmod 700 /data/postgres
 
+# Kubernetes has the current settings. On a restored volume, this copy would bring in those of the original release.
+rm -f /data/postgres/patroni.dynamic.json
+
 exec patroni /tmp/patroni.yaml
