@@ -70,6 +70,10 @@ def measure(templates: Path, place: Path, *, seconds: int, rounds: int, report: 
 @contextmanager
 def _postgres(data: Path) -> Iterator[Callable[..., str]]:
     """Run a server, and yield a function that runs a client program against it."""
+
+    def run_client(name: str, *arguments: str) -> str:
+        return command([str(program(name)), *connection, *arguments, "postgres"], timeout=_TIMEOUT)
+
     with tempfile.TemporaryDirectory() as scratch:
         shutil.chown(scratch, "postgres")
         daemons, connection = Daemons(Path(scratch, "log")), (f"--host={scratch}", "--username=postgres")
@@ -77,7 +81,7 @@ def _postgres(data: Path) -> Iterator[Callable[..., str]]:
         daemons.start("postgres", [*AS_POSTGRES, str(program("postgres")), *options])
         try:
             daemons.until("PostgreSQL to start", lambda: succeeds([str(program("pg_isready")), *connection]), _TIMEOUT)
-            yield lambda name, *arguments: command([str(program(name)), *connection, *arguments], timeout=_TIMEOUT)
+            yield run_client
         finally:
             daemons.stop(_TIMEOUT)
 

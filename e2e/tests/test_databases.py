@@ -232,7 +232,7 @@ class TestPostgres:
             box.kubectl("wait", "pod", *standbys, applied, "--timeout=100s")
 
         def measure(host: str) -> float:
-            command = ["pgbench", "--no-vacuum", "--client=12", "--time=8", "--file=-", "-h", host, "-U", "app"]
+            command = ["pgbench", "--no-vacuum", "--client=12", "--time=8", "--file=-", "-h", host, "-U", "app", "app"]
             query = "SELECT max(md5(payload)) FROM ledger WHERE number = 0"
             printed = box.kubectl("exec", "--stdin", postgres.client_pod(), "--", *command, stdin=query)
             return float(re.findall(r"^tps = ([\d.]+)", printed, re.M)[0])
