@@ -112,6 +112,7 @@ class ObjectServer:
             address=address,
             service=volume.service,
             max_size=volume.max_size,
+            allocation_unit=volume.allocation_unit,
         )
 
     async def hand_over(self) -> None:

@@ -88,6 +88,7 @@ class FailoverBackend:
         address: The address of this server.
         service: The address that leads to any server of the volume.
         max_size: The size in bytes up to which the volume is extended automatically.
+        allocation_unit: The allocation unit in bytes with which a blank volume is formatted.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class FailoverBackend:
         address: str,
         service: str,
         max_size: int = 0,
+        allocation_unit: int = BLOCK_SIZE,
     ) -> None:
         self.name = protocol.holder_name(address, secrets.token_hex(4))
         self._cluster = cluster
@@ -109,6 +111,7 @@ class FailoverBackend:
         self._clock = clock
         self._volume = volume
         self._service = service
+        self._layout = Layout(unit=allocation_unit // BLOCK_SIZE)
         self._growth = VolumeGrowth(cluster, max_size)
         self._term: _ActiveTerm | None = None
         self._takeover_task: asyncio.Task[_ActiveTerm] | None = None
@@ -473,8 +476,7 @@ class FailoverBackend:
                 opening.cancel()
 
         loop = asyncio.get_running_loop()
-        layout = Layout(unit=self._volume.allocation_unit // BLOCK_SIZE)
-        opening = loop.create_task(VolumeObjectStore.open(watched, self._volume.path, layout, epoch=epoch))
+        opening = loop.create_task(VolumeObjectStore.open(watched, self._volume.path, self._layout, epoch=epoch))
         testing = loop.create_task(_repeat(test))
         try:
             await asyncio.wait([opening])
