@@ -75,6 +75,14 @@ filesystem:
     s3: {bucket: files, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
          caBundle: pem, addressingStyle: virtual, proxy: "http://proxy", serverSideEncryption: "aws:kms", kmsKeyId: key, timeoutSeconds: 60}
 ---
+filesystem:
+  spec:
+    objectServer: {stores: 2, allocationUnit: 64Ki}
+    tiering:
+      afterDays: 7
+      s3: {bucket: cold, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
+           caBundle: pem, addressingStyle: virtual, proxy: "http://proxy", serverSideEncryption: "aws:kms", kmsKeyId: key, timeoutSeconds: 60}
+---
 # The other fields of spec have their cases in tests/support/cluster_edits.py.
 filesystem: {enabled: false}
 spec:
