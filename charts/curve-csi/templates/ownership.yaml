@@ -1,4 +1,4 @@
-{{- if .Values.drivers.block }}
+{{- if (include "curve-csi.drivers" . | fromYaml).block }}
 # Pods take write ownership of shared block volumes here. Each pod reaches the plugin of its own node, so its token does
 # not cross the network.
 apiVersion: v1

@@ -173,7 +173,7 @@ rules:
 - apiGroups: [certificates.k8s.io]
   resources: [certificatesigningrequests]
   verbs: [create, get]
-{{- if .Values.drivers.block }}
+{{- if (include "curve-csi.drivers" . | fromYaml).block }}
 # To identify the pod that asks for write ownership of a shared block volume.
 - apiGroups: [authentication.k8s.io]
   resources: [tokenreviews]

@@ -438,7 +438,7 @@ def test_sidecar_arguments_can_reference_pod_variables() -> None:
     """All variable names from earlier releases must work, because Kubernetes leaves unknown references unexpanded."""
     named = {"POD_NAME": "metadata.name", "POD_NAMESPACE": "metadata.namespace", "NAMESPACE": "metadata.namespace"}
     sidecars = [one for _, one in containers(render("curve-csi", NO_SNAPSHOT_CONTROLLER)) if "command" not in one]
-    assert len(sidecars) == 6
+    assert len(sidecars) == 7
     for container in sidecars:
         known = {entry["name"]: entry["valueFrom"]["fieldRef"]["fieldPath"] for entry in container["env"]}
         assert known.items() >= named.items(), container["name"]

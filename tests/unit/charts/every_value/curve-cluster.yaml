@@ -78,6 +78,7 @@ filesystem:
 filesystem:
   spec:
     objectServer: {stores: 2, allocationUnit: 64Ki}
+    metadataPartitions: 5
     tiering:
       afterDays: 7
       s3: {bucket: cold, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
