@@ -20,6 +20,7 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import trash
 from curve_storage.fs.protocol.model import ROOT_INO, QuotaDirectory
 from curve_storage.fs.protocol.requests import Lookup
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
@@ -40,6 +41,26 @@ def check_size(volume: VolumeId, size: int, required: int, limit: int) -> None:
             where=str(volume),
             todo="Choose another name, or delete that volume first",
         )
+
+
+def choose_dedicated_store(model: pb.Access, existing: str = "") -> tuple[str, dict[str, str]]:
+    """Return the location and options of the first store of `model` that accepts new data.
+
+    `existing` is the location that an earlier attempt chose. It is kept even if that store has been drained since.
+    Raises FailedPrecondition if the options of an S3 store are unknown.
+    """
+    table = StoreTable.decode(model.filesystem.store_table)
+    locations = table.locations(model.filesystem.store)
+    location = existing if existing in locations else locations[table.writable[0]]
+    if location == model.filesystem.store:
+        return location, dict(model.store_options)
+    if location.startswith("s3://") and location not in model.added_store_options:
+        raise FailedPrecondition(
+            "cannot create a dedicated file system: the S3 options of its store are not known",
+            where=location,
+            todo=f"Run `curve fs set-store {model.filesystem.name} --store-id {locations.index(location)}`",
+        )
+    return location, dict(model.added_store_options[location].options)
 
 
 class FilesystemBackend:
@@ -132,10 +153,14 @@ class FilesystemBackend:
                 todo="Check `kubectl get curvefilesystems -A`; the PVC is bound as soon as the file system exists",
             ) from error
         if class_parameters.dedicated:
+            existing = ""
+            with suppress(NotFound):
+                request = pb.NameRequest(name=volume.filesystem)
+                existing = (await cluster.mds.filesystems.Get(request, timeout=MDS_TIMEOUT)).store
+            store, options = choose_dedicated_store(model, existing)
             await lifecycle.create(
-                cluster, volume.filesystem, store=model.filesystem.store, options=model.store_options,
-                poolset=class_parameters.poolset,
-            )  # fmt: skip
+                cluster, volume.filesystem, store=store, options=options, poolset=class_parameters.poolset
+            )
 
     async def discard_filesystem(self, volume: VolumeId) -> None:
         """Delete the dedicated file system of a volume that could not be created, unless it holds anything."""

@@ -38,6 +38,11 @@ class StoreSpace(NamedTuple):
     free: int
     limit: int
 
+    @property
+    def room(self) -> int:
+        """The bytes that the store accepts if it grows to its limit."""
+        return self.free + max(0, self.limit - self.total)
+
 
 class ObjectStore(Protocol):
     """The objects of one file system."""

@@ -178,7 +178,7 @@ class _ChunkReader:
             return b"".join(await gather_or_cancel(map(self._read_piece, chunk.pieces)))
         except Corruption:
             # In the wrong store, every object would seem to be lost.
-            await self._session.check_store()
+            await self._session.stores.check_all()
             raise
         except TimeoutError:
             raise Unavailable(
@@ -267,7 +267,7 @@ async def check_target(context: TermContext, task: Task) -> None:
 async def fill(run: TaskRun) -> None:
     """Build the target directory from the backup. It gets its name only when it is complete."""
     task = run.task
-    target, origin = _target_of(task.target), f"backup:{task.source.id}"
+    target, origin = _target_of(task.target), restore.origin_of("backup", task.source.id)
     async with _open_session(run.context, task.target.path) as session:
         if not await restore.is_restored(session, target, origin):
             async with await _open_backup(run) as reader:

@@ -15,6 +15,7 @@ import pytest
 from bench.harness.fs_cluster import read_metric
 from curve_storage.fs.admin import fsck, partitions, quotas
 from curve_storage.fs.protocol.requests import SESSION_TTL
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.proto import filesystems_pb2 as pb
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 from tests.integration.fs.test_metadata_restore import lose_etcd, reasons
@@ -127,16 +128,29 @@ def test_mounted_claim_is_served_while_the_root_partition_has_no_majority(own_fi
                     os.close(each)
 
 
-def test_restoring_etcd_from_before_partitions_were_added_loses_nothing(
+def test_restoring_etcd_from_before_partitions_and_a_store_were_added_loses_nothing(
     own_files: FsPlayground, tmp_path: Path
 ) -> None:
     files = own_files
     with files.made("restored") as shared:
         files.curve("metadata", "backup", tmp_path / "backup")
         add_claims(files, shared)
+        (added := tmp_path / "added").mkdir()
+        files.curve("fs", "store", "add", shared.name, added)
+        written = [f"{name}/file" for name in CLAIMS]
+
+        def write_reaches_added_store() -> bool:
+            written.append(f"b/{len(written)}")
+            write_synced(shared.one / written[-1])
+            return any(path.is_file() and path.stat().st_size >= len(DATA) for path in added.rglob("*"))
+
+        until(write_reaches_added_store)
         lose_etcd(files)
         until(lambda: files.on_cluster(reasons) == ["metadata_lost"])
         files.curve("metadata", "restore", tmp_path / "backup")
         assert [each["trees"] for each in files.data("fs", "partitions", shared.name)] == [["a"], ["b"], ["c"]]
+        record = files.on_cluster(lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=shared.name)))
+        assert StoreTable.decode(record.store_table).locations(record.store) == [record.store, str(added)]
         files.curve("fs", "gc", shared.name, "--now")
-        assert all((shared.other / name / "file").read_bytes() == DATA for name in CLAIMS)
+        assert all((shared.other / path).read_bytes() == DATA for path in written)
+        assert not files.on_cluster(lambda cluster: fsck.run(cluster, shared.name, read_data=True)).problems

@@ -132,3 +132,10 @@ def test_deletion_waits_for_guests_then_empties_the_bucket_and_deletes_all_volum
     assert [call.id for call in place.step().calls] == [SECOND.id]
     place.answers = replace(place.answers, added_volumes={})
     assert [call.id for call in place.step().calls] == [VOLUME.id]
+
+
+def test_outage_of_the_cold_store_is_reported_and_leaves_the_file_system_ready(place: FilesystemHarness) -> None:
+    report(place, TWO.with_store("s3://cold", 1), cold_store_error="no reply")
+    failed = {each.type: each.reason for each in place.step().conditions if each.ok is False}
+    assert failed == {"StoresConfigured": "ColdStoreUnreachable"}
+    assert place.status.phase == "Ready" and "no reply" in place.status.message

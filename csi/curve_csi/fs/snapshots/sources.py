@@ -11,7 +11,6 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Literal
 
 from curve_csi.fs.backend import FilesystemBackend, check_size
 from curve_csi.fs.parameters import Parameters
@@ -43,7 +42,7 @@ _MAX_DATA_COPIES = 4
 class _Source:
     """A backup's ID, or the name of a snapshot or a quota directory in `filesystem`."""
 
-    kind: Literal["backup", "snapshot", "clone"]
+    kind: restore.SourceKind
     name: str
     size: int
     filesystem: str = ""
@@ -51,7 +50,7 @@ class _Source:
     @property
     def origin(self) -> str:
         """The `QuotaDirectory.origin` of a volume that was created from this source."""
-        return f"{self.kind}:{self.filesystem}/{self.name}" if self.filesystem else f"{self.kind}:{self.name}"
+        return restore.origin_of(self.kind, self.name, self.filesystem)
 
 
 class DirectorySources:

@@ -49,10 +49,12 @@ def plan_stores(
         plan.notes.append("objectServer.stores is ignored, because the first store is not a volume of the cluster")
     for store_id in record.stores.in_phase(StorePhase.DRAINING, StorePhase.MOVED):
         pending.append(f"store {store_id} is being drained: see `curve fs store list {record.name}`")
+    if outage := observed.reported.cold_store_error:
+        pending.insert(0, f"the files in the cold store cannot be read: {outage}")
     for text in pending:
         plan.wait_for(text)
     if pending or record.stores.version:
-        reason = "Pending" if pending else "Configured"
+        reason = "ColdStoreUnreachable" if outage else "Pending" if pending else "Configured"
         plan.conditions.append(ConditionUpdate("StoresConfigured", not pending, reason, "; ".join(pending)))
 
 

@@ -242,11 +242,23 @@ async def _query_cluster(
         )
     except CurveError as error:
         reported = replace(reported, usage_error=str(error))
+    regular = record.stores.regular
+    cold = [each for each in record.stores.active if each not in regular]
+    return replace(
+        reported,
+        store_error=await _check_stores(cluster, record, regular),
+        cold_store_error=await _check_stores(cluster, record, cold) if cold else "",
+    )
+
+
+async def _check_stores(cluster: Cluster, record: FilesystemRecord, store_ids: list[int]) -> str:
+    """Return why one of these stores cannot be used, or an empty string."""
+    where = ", ".join(record.locations[each] for each in store_ids)
     try:
-        await with_timeout(TIMEOUT, record.store, lifecycle.check(cluster, record.name))
+        await with_timeout(TIMEOUT, where, lifecycle.check(cluster, record.name, store_ids))
     except CurveError as error:
-        reported = replace(reported, store_error=str(error))
-    return reported
+        return str(error)
+    return ""
 
 
 async def _snapshot_names(cluster: Cluster, filesystem: str) -> tuple[str, ...]:

@@ -94,7 +94,7 @@ class ReportedState:
 
     Attributes:
         error: Why the MDS could not be queried. `usage_error` and `store_error` are the same for the metaservers and
-            the object store.
+            the regular object stores, and `cold_store_error` for the cold one.
         record: The file system with this name, even if it uses another object store.
         sharing: Other file systems in the same object store that have no CurveFilesystem.
         options: The object store options that the MDS holds.
@@ -118,6 +118,7 @@ class ReportedState:
     usage: QuotaUsage | None = None
     usage_error: str = ""
     store_error: str = ""
+    cold_store_error: str = ""
     volume: StoreVolume | None = None
     stray: StoreVolume | None = None
     found_volumes: tuple[int, ...] = ()

@@ -171,11 +171,14 @@ async def _resolve_source(cluster: Cluster, source: str) -> list[pb.CreateBackup
 async def _start_backup(client: BackupClient, request: pb.CreateBackupRequest) -> pb.Backup:
     try:
         backup: pb.Backup = await client.rpc.Create(request)
-    except Unavailable as error:
+    except Unavailable:
         # The snapshot of a directory with many files can take longer than the service lets a call wait.
-        if not (request.directory and error.where.startswith("task ")):
+        if not request.directory or request.snapshot:
             raise
-        backup = await client.rpc.Get(pb.BackupRef(backup=error.where.removeprefix("task ")))
+        listed = await client.list_backups(volume_path=request.directory, name=request.name)
+        if not (running := [each for each in listed if each.state == pb.STATE_RUNNING]):
+            raise
+        backup = running[0]
     return backup
 
 

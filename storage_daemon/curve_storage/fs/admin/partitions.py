@@ -76,6 +76,7 @@ async def rank_available(metadata: MetadataClient) -> list[int]:
     return sorted(totals, key=lambda number: totals[number].files) or [0]
 
 
-async def least_used(metadata: MetadataClient) -> int:
-    """Return an inode number of the available partition that has the fewest files."""
-    return (await rank_available(metadata))[0] << INO_BITS | ROOT_INO
+async def choose(metadata: MetadataClient) -> int:
+    """Return an inode number of the partition in which `quotas.create` would put a new quota directory."""
+    reply = await metadata.query(ROOT_INO, r.ChoosePartition(await rank_available(metadata)))
+    return reply.partition << INO_BITS | ROOT_INO

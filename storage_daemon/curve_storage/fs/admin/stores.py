@@ -11,7 +11,7 @@ from typing import Final
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Aborted, CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound
+from curve_storage.errors import Aborted, CurveError, InvalidArgument, NoSpace, NotFound
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.stores import StoreSet, marker_content
@@ -38,7 +38,7 @@ class StoreStatus:
         """The bytes that the store is known to accept if it grows to its limit."""
         if self.space is None:
             return 0 if self.error else MAX_INT64
-        return self.space.free + self.space.limit - self.space.total
+        return self.space.room
 
 
 async def read_status(stores: StoreSet) -> dict[int, StoreStatus]:
@@ -82,16 +82,10 @@ class StoreAdmin:
         """
         name = self.stores.filesystem.name
         reply = await self.metadata.execute(ROOT_INO, r.SetStores(table), expected=(errno.ESTALE, errno.EPROTO))
-        if reply.errno == errno.ESTALE:
-            raise Aborted("another client has changed the stores at the same time", where=name, todo="Retry")
+        if reply.errno == errno.EPROTO:
+            await lifecycle.check_mount_levels(self.metadata, name, ROOT_INO, "change the stores")
         if reply.errno:
-            sessions = (await self.metadata.query(ROOT_INO, r.ListSessions())).sessions
-            old = ", ".join(f"{each.session:016x}" for each in sessions if each.level < r.MOUNT_LEVEL)
-            raise FailedPrecondition(
-                f"cannot change the stores, because these mounts are too old to use several: {old}",
-                where=name,
-                todo=f"Find their nodes with `curve fs mounts {name}`, and run `curve fs upgrade` there",
-            )
+            raise Aborted("the stores or the mounts have changed at the same time", where=name, todo="Retry")
         self.stores.update(table)
         await self.publish(table)
 

@@ -112,9 +112,9 @@ class StoreSet:
             raise FailedPrecondition(f"{failure} has other content", where=store.where, todo=todo)
         self._verified.add(store_id)
 
-    async def check_all(self) -> None:
-        """Verify every store from which objects are read. Raises as `check`."""
-        for store_id in self.table.active:
+    async def check_all(self, store_ids: list[int] | None = None) -> None:
+        """Verify these stores, or by default every store from which objects are read. Raises as `check`."""
+        for store_id in self.table.active if store_ids is None else store_ids:
             await self.check(store_id)
 
     async def _verified_client(self, store_id: int) -> ObjectStore:

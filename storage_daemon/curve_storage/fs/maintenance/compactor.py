@@ -23,6 +23,7 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import Corruption, CurveError, NoSpace, NotFound, Unavailable
 from curve_storage.fs.admin import paths
+from curve_storage.fs.admin.lifecycle import check_mount_levels
 from curve_storage.fs.client.data.object_io import SliceStore, checksums_of
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import policy
@@ -160,7 +161,9 @@ class Compactor:
             FailedPrecondition: A mount is too old, or this process sees the wrong object store.
             CurveError: The object store is full or unavailable, or the metaservers are unavailable.
         """
-        await self._session.check_mount_levels(chunk.inode.ino, "compact files")
+        await check_mount_levels(
+            self._session.metadata, self._session.filesystem.name, chunk.inode.ino, "compact files"
+        )
         return await self._session.stores.upload(partial(self._execute_in_store, chunk, plan), cold=cold)
 
     async def _execute_in_store(self, chunk: Chunk, plan: Plan, store: int) -> bool:

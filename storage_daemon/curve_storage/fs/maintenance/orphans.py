@@ -70,7 +70,7 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
     """
     report, name = OrphanReport([]), session.filesystem.name
     async with fsck.open_check(session.metadata, session.stores) as check:
-        await session.check_store()
+        await session.stores.check_all()
         if problems := (await check.run()).problems:
             raise Corruption(
                 f"orphaned objects were not deleted, because the file system check found {problems} problems",

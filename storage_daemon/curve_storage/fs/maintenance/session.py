@@ -16,18 +16,16 @@ from typing import Final
 
 from curve_storage.aio.tasks import TaskSet, gather_all
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import CurveError, FailedPrecondition
+from curve_storage.errors import CurveError
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.model import MAX_INT64
 from curve_storage.fs.protocol.requests import (
-    MOUNT_LEVEL,
     SESSION_TTL,
     EndSession,
     GetSpace,
-    ListSessions,
     RenewMaintenance,
     ReportStore,
 )
@@ -46,28 +44,10 @@ class MaintenanceSession:
     metadata: RemoteMetadataClient
     stores: StoreSet
 
-    async def check_store(self) -> None:
-        """Verify that this process sees the file system's object stores. Raises CurveError.
-
-        In another store, uploads and deletions would appear to succeed.
-        """
-        await self.stores.check_all()
-
     async def renew(self, partition_ino: int) -> None:
         """Renew the session in a partition, and update its store table. Raises CurveError."""
         reply = await self.metadata.execute(partition_ino, RenewMaintenance(self.stores.acknowledged_version))
         self.stores.update(reply.stores)
-
-    async def check_mount_levels(self, ino: int, operation: str) -> None:
-        """Raise FailedPrecondition if a mount is too old for the result of an operation in the partition of `ino`."""
-        sessions = (await self.metadata.query(ino, ListSessions())).sessions
-        if old := [f"{each.session:016x}" for each in sessions if each.level < MOUNT_LEVEL]:
-            name = self.filesystem.name
-            raise FailedPrecondition(
-                f"cannot {operation}, because these mounts are too old to read the result: {', '.join(old)}",
-                where=name,
-                todo=f"Find their nodes with `curve fs mounts {name}`, and run `curve fs upgrade` there",
-            )
 
     async def report_store(self, partition_ino: int) -> None:
         """Tell a partition the stores' size and free space, and that a worker is active. Raises CurveError."""

@@ -112,6 +112,8 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
             )
         case r.DescribePartition():
             return _describe_partition(partition)
+        case r.ChoosePartition():
+            return r.ChoiceReply(partition=referrals.choose_partition(partition, query.candidates))
         case r.ListReferrals():
             return referrals.list_page(partition, query)
         case r.GetQuotaDirectory():

@@ -83,7 +83,7 @@ class FilesystemMount:
             try:
                 # The other stores are verified on first use, so that their outage does not prevent a mount.
                 stores = grant.stores(cluster)
-                await stores.check(stores.table.resolve(0))
+                await stores.check(stores.table.regular[0])
             finally:
                 await grant.close()
         return cls(cluster, grant, mount)

@@ -475,6 +475,12 @@ class ReferralsReply(Reply):
     referrals: list[tuple[bytes, DirEntry]] = []
 
 
+class ChoiceReply(Reply):
+    """The number of the partition for a new quota directory."""
+
+    partition: int = 0
+
+
 class RecallReply(Reply):
     """The reply to `RecallLease`: whether the mount that was asked to release the lease still holds it."""
 
@@ -1346,6 +1352,12 @@ class ListReferrals(BaseQuery[ReferralsReply], tag=141):
     after: Number = 0
 
 
+class ChoosePartition(BaseQuery[ChoiceReply], tag=142):
+    """Ask partition 0 which of these partitions `CreateQuotaDirectory` would choose."""
+
+    candidates: list[PartitionNumber]
+
+
 class ExportPage(BaseQuery[ExportReply], tag=75):
     """Return the next page of a point-in-time view of the partition's keys. For administrators only.
 
@@ -1405,6 +1417,7 @@ Query = (
     | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
     | ListLocks | GetDeletionBacklog | FindUnlinked | GetWriteBudget | GetSpace | ListChangedChunks | PeekInode
     | ListSessions | ListTrash | SnapshotQuery | DescribePartition | ListReferrals | GetStores | ListUnchangedFiles
+    | ChoosePartition
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -76,6 +76,11 @@ class StoreTable(msgspec.Struct, frozen=True, omit_defaults=True):
         return [store_id for store_id, entry in enumerate(self.entries) if entry.is_active]
 
     @property
+    def regular(self) -> list[int]:
+        """The active stores that are not cold. There is at least one."""
+        return [each for each in self.active if not self.entries[each].cold_after]
+
+    @property
     def in_use(self) -> list[int]:
         """The stores that may contain objects."""
         return self.active + self.in_phase(StorePhase.MOVED)

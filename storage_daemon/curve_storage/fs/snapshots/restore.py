@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import AsyncIterator
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from curve_storage.errors import (
     Aborted,
@@ -22,7 +22,7 @@ from curve_storage.errors import (
     NotFound,
     OutOfRange,
 )
-from curve_storage.fs.admin import partitions, quotas, referrals
+from curve_storage.fs.admin import lifecycle, partitions, quotas, referrals
 from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol import requests as r
@@ -31,6 +31,7 @@ from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree, TreeItem
 from curve_storage.fs.snapshots import capture, catalog, object_copier
 from curve_storage.fs.snapshots.object_copier import ObjectCopier, ObjectReader
 
+SourceKind = Literal["backup", "snapshot", "clone"]
 _REFUSALS: Final[dict[int, tuple[type[CurveError], str, str]]] = {
     errno.ENOSPC: (NoSpace, "the file system has reached its quota", "Raise the quota or delete files, then retry"),
     errno.ESTALE: (Aborted, "the maintenance session was out of contact for too long", "Retry"),
@@ -48,6 +49,11 @@ class Target(NamedTuple):
     max_files: int | None = None
 
 
+def origin_of(kind: SourceKind, name: str, filesystem: str = "") -> str:
+    """Return the `QuotaDirectory.origin` for a backup's ID, or for a snapshot or quota directory of `filesystem`."""
+    return f"{kind}:{filesystem}/{name}" if filesystem else f"{kind}:{name}"
+
+
 async def restore(
     session: MaintenanceSession,
     name: str,
@@ -61,7 +67,7 @@ async def restore(
     From a snapshot of a whole file system, `tree` selects one quota directory. Otherwise each of them is restored as
     TARGET-NAME, and all other files as TARGET. `into` is the session of another file system to restore into.
     """
-    origin = f"snapshot:{session.filesystem.name}/{name}" + ("" if tree is None else f"/{tree}")
+    origin = origin_of("snapshot", name if tree is None else f"{name}/{tree}", session.filesystem.name)
     if await is_restored(into or session, target, origin):
         return []
     async with catalog.pinned(session, name) as snapshot:
@@ -80,7 +86,7 @@ async def clone(
     session: MaintenanceSession, source: str | None, target: Target, *, into: MaintenanceSession | None = None
 ) -> list[str]:
     """Restore a temporary snapshot of a quota directory, or with None of the whole file system. See `restore`."""
-    origin = f"clone:{session.filesystem.name}/{source or ''}"
+    origin = origin_of("clone", source or "", session.filesystem.name)
     if await is_restored(into or session, target, origin):
         return []
     async with capture.temporary(session, source) as snapshot:
@@ -143,7 +149,7 @@ async def check_fits(session: MaintenanceSession, target: Target, trees: list[Sn
                 todo=f"Raise it with `curve fs quota {name}`, or delete files",
             )
     if copy and (space := await session.stores.space()) is not None:
-        needed, left = sum(each.object_bytes for each in trees), space.free + max(0, space.limit - space.total)
+        needed, left = sum(each.object_bytes for each in trees), space.room
         if needed > left:
             raise NoSpace(
                 f"{failure}: {needed} bytes must be copied, but the object store has room for {left}",
@@ -194,10 +200,10 @@ async def _build(
 
     if read is None:
         partition_ino = tree.partition << INO_BITS
-        await session.check_mount_levels(partition_ino, f"create {target.name!r}")
+        await lifecycle.check_mount_levels(metadata, session.filesystem.name, partition_ino, f"create {target.name!r}")
     else:
-        partition_ino = await partitions.least_used(metadata)
-        await session.check_store()
+        partition_ino = await partitions.choose(metadata)
+        await session.stores.check_all(session.stores.table.writable)
     (top,) = check(await metadata.execute(partition_ino, r.BeginRestore(tree.inodes), expected=ANY_ERRNO)).inos
     try:
         copier = None if read is None else ObjectCopier(session, top, read)

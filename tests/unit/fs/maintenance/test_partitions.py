@@ -21,6 +21,7 @@ from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, PIECE_SIZE, ROOT_INO, PartitionTotals, Slice, SliceObjects
 from curve_storage.units import GiB, MiB
+from tests.unit.fs.maintenance.trees import Trees
 
 SECOND, THIRD = (number << INO_BITS | ROOT_INO for number in (1, 2))
 
@@ -236,3 +237,13 @@ async def test_import_links_a_directory_that_was_created_during_the_dump(world: 
         world.engine.write({}, [(keys.prefix(1, 0), keys.prefix(2, 0))])
         await dump.import_partitions(world.mount(0).files.metadata, "copy", [Partition(saved, 1, n) for n in range(3)])
     assert await list_root(metadata) == expected and len(expected) == 2
+
+
+async def test_restore_goes_to_the_partition_with_the_fewest_directories(worker: Any, metadata: Any) -> None:
+    trees = Trees(worker)
+    for name, number in zip("abcde", (0, 0, 1, 2, 2), strict=True):
+        await create(metadata, name, number)
+    for number in range(5):
+        await trees.make(f"c/{number}")
+    await trees.copy("a", "restored")
+    assert await trees.ino("restored") >> INO_BITS == 1

@@ -485,3 +485,13 @@ async def test_invalid_items_are_refused_and_leave_nothing(trees: Trees) -> None
             await restore.fill(trees.session, Target("b"), tree, pages(item), origin="test", read=read)
     await trees.delete_claim("a")
     await trees.assert_empty()
+
+
+async def test_directories_record_the_origin_that_the_csi_driver_expects(trees: Trees) -> None:
+    await capture.create(trees.session, "s", "a")
+    await restore.restore(trees.session, "s", Target("snapshot"))
+    await restore.clone(trees.session, "a", Target("clone"))
+    name = trees.session.filesystem.name
+    for kind, source in (("snapshot", "s"), ("clone", "a")):
+        recorded = (await quotas.get(trees.metadata, name, kind)).origin
+        assert recorded == restore.origin_of(kind, source, name) == f"{kind}:{name}/{source}"

@@ -359,3 +359,23 @@ async def test_snapshots_clones_trash_and_dumps_survive_tiering_and_drains(
         await trees.delete_claim(name)
     await trees.collect()
     assert site.counts() == [0, 2, 0]
+
+
+async def test_restore_needs_no_cold_store(site: Site) -> None:
+    await site.add(cold_after=60)
+    trees, stores = Trees(site.worker), site.worker.session.stores
+    trees.files, trees.metadata = site.mount.files, site.mount.files.metadata
+    await trees.claim("a")
+    await trees.write("a/file")
+    with site.outage(2):
+        await trees.copy("a", "b")
+        assert await trees.describe("b") == await trees.describe("a")
+        await stores.check_all(stores.table.regular)
+        with pytest.raises(Unavailable):
+            await stores.check_all()
+    await site.drain(0, 2)
+    assert site.admin.stores.table.regular == [1]
+
+
+def test_room_includes_growth_and_is_never_less_than_the_free_space() -> None:
+    assert [StoreSpace(100, 30, limit).room for limit in (200, 100, 50)] == [130, 30, 30]

@@ -12,7 +12,7 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, SpaceUsage
-from curve_storage.fs.snapshots import catalog, cleanup
+from curve_storage.fs.snapshots import capture, catalog, cleanup, object_copier, restore
 from tests.unit.fs.maintenance.conftest import Maintenance
 
 BLOCK = 20_000
@@ -33,6 +33,13 @@ class Trees:
     async def claim(self, name: str, max_bytes: int = 0, partition: int = 0) -> None:
         command = r.CreateQuotaDirectory(name.encode(), 0o770, 1, max_bytes, 0, 7, 8)
         await quotas.create_in(self.session.metadata, command, [partition])
+
+    async def copy(self, source: str, name: str) -> None:
+        """Copy a quota directory with its objects, in the way that a backup is restored."""
+        async with capture.temporary(self.session, source) as snapshot:
+            tree, read = snapshot.trees[0], object_copier.reader_of(self.session)
+            pages = catalog.read_pages(self.session.metadata, snapshot, tree)
+            await restore.fill(self.session, restore.Target(name), tree, pages, origin="test", read=read)
 
     async def delete_claim(self, name: str, *, to_trash: bool = False) -> None:
         ino = await self.ino(name)
