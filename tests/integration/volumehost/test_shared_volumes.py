@@ -13,7 +13,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, ExitStack, aclosing
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
 import pytest
@@ -28,8 +28,7 @@ from curve_csi.kube.client import KubeApi
 from curve_csi.kube.credentials import in_cluster_or_kubeconfig
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
-from curve_storage.client.cluster import Cluster
-from curve_storage.client.config import load_client_config
+from curve_storage.cli.connect import connect_mds
 from curve_storage.errors import DeadlineExceeded, FailedPrecondition, InUse, PermissionDenied, Unavailable
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import is_alive
@@ -70,12 +69,8 @@ class Device:
     """Direct I/O on one node's loop device."""
 
     def __init__(self, node: ClusterNode, attachment: pb.Attachment) -> None:
-        self.node, self.volume_id, self.path, self.epoch = (
-            node,
-            attachment.volume_id,
-            attachment.device,
-            attachment.epoch,
-        )
+        self.node = node
+        self.volume_id, self.path, self.epoch = attachment.volume_id, attachment.device, attachment.epoch
         self.descriptor = os.open(self.path, os.O_RDWR | os.O_DIRECT)
 
     async def read(self, offset: int, length: int = BLOCK_SIZE) -> bytes:
@@ -125,8 +120,8 @@ def nodes(playground: Playground, tmp_path_factory: pytest.TempPathFactory) -> I
 @pytest.fixture
 async def devices(playground: Playground, nodes: list[ClusterNode]) -> AsyncIterator[list[Device]]:
     """Provide the volume /disk, blank and owned by the first node. The tests share its attachments."""
-    async with aclosing(Cluster(load_client_config(playground.directory / "client.yaml"))) as cluster:
-        namespace, made = cluster.mds.namespace, []
+    async with connect_mds(playground.directory / "client.yaml") as client:
+        namespace, made = client.namespace, []
         if not nodes[0].devices_used:
             await namespace.CreateVolume(mds.CreateVolumeRequest(path="/disk", size=SIZE), timeout=60)
         for node in nodes:
@@ -253,7 +248,6 @@ async def test_pod_can_acquire_only_a_device_that_is_published_to_it_for_writing
     plane: ControlPlane, devices: list[Device], tmp_path: Path
 ) -> None:
     owner, device, _ = devices
-    plane.kubectl("create", "serviceaccount", "default")
     uids = {
         name: plane.kubectl("run", name, "--image=none", "--output=jsonpath={.metadata.uid}").stdout
         for name in ("user", "other")
@@ -281,7 +275,8 @@ async def test_pod_can_acquire_only_a_device_that_is_published_to_it_for_writing
         return (await client.post(url, headers={"Authorization": f"Bearer {token}"})).status
 
     async with AsyncExitStack() as cleanup:
-        host = await cleanup.enter_async_context(aclosing(VolumeHostClient(str(device.node.root / "host.sock"))))
+        host = VolumeHostClient(str(device.node.root / "host.sock"))
+        cleanup.push_async_callback(host.close)
         api = OwnershipApi(host, KubeApi(in_cluster_or_kubeconfig(), short_lived=True), DRIVER)
         client = await cleanup.enter_async_context(test_utils.TestClient(test_utils.TestServer(api.application)))
         target = await publish("user", read_only=True)
