@@ -54,7 +54,7 @@ class OwnershipApi:
 
     async def serve(self, port: int) -> None:
         """Listen on all addresses until cancelled."""
-        # A request that its caller has given up is not retried, because another pod may be the owner by now.
+        # Cancel a request when its caller disconnects, so that it cannot take the volume from a later owner.
         runner = web.AppRunner(self.application, access_log=None, handler_cancellation=True, shutdown_timeout=1.0)
         await runner.setup()
         try:

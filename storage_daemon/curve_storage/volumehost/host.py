@@ -277,8 +277,8 @@ class VolumeHost:
         _log.info("detached a volume from this node", volume=attachment.volume_id, path=attachment.path, force=force)
 
     async def acquire(self, volume_id: int) -> None:
-        """Make this node the only writer of a shared volume."""
-        await self._run_to_completion(self.get(volume_id).acquire())
+        """Make this node the only writer of a shared volume. Cancelling the call withdraws the request."""
+        await self.get(volume_id).acquire()
 
     async def resize(self, volume_id: int, size: int) -> Attachment:
         """Apply a volume's new size to its device. Raises OutOfRange if the volume is smaller than `size` bytes."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 from typing import Any
@@ -78,7 +79,10 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         return pb.Empty()
 
     async def Acquire(self, request: pb.AcquireRequest, context: Any) -> pb.Empty:
-        await self._host.acquire(request.volume_id)
+        # Unlike other calls, this one ends when its caller gives up, because another node may be made the owner next.
+        task = asyncio.create_task(self._host.acquire(request.volume_id))
+        context.add_done_callback(lambda _context: task.cancel())
+        await task
         return pb.Empty()
 
     async def Resize(self, request: pb.ResizeRequest, context: Any) -> pb.AttachReply:

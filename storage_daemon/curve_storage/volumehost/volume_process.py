@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from curve_storage.block.attach.device import BlockDevice, FencedDevice
 from curve_storage.block.attach.nbd_server import NbdServer
 from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
-from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
+from curve_storage.errors import Cancelled, CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.worker import lifecycle
@@ -159,7 +159,12 @@ class VolumeProcess(Worker):
             )
         if self._shared is None:
             raise Unavailable("cannot acquire the volume: it is not open yet", where=self._where, todo="Try again")
-        await self._shared.acquire(ACQUIRE_TIMEOUT_SECONDS)
+        try:
+            await self._shared.acquire(ACQUIRE_TIMEOUT_SECONDS)
+        except Cancelled as error:
+            raise Unavailable(
+                "cannot acquire the volume: its data process is being replaced", where=self._where, todo="Try again"
+            ) from error
 
     async def _resize(self) -> int:
         if self._device is None:

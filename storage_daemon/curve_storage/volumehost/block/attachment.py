@@ -279,7 +279,7 @@ class Attachment(SupervisedProcess):
             process, device = self.process, await self.loop_device()
         if process is None:
             raise Unavailable(f"cannot acquire the volume: {self.condition()[1]}", where=self.path, todo="Try again")
-        await ownership.acquire(process, device, self._context.clock)
+        await ownership.acquire(process, device)
 
     # -- Resizing
 

@@ -6,16 +6,13 @@ import asyncio
 import os
 
 from curve_storage.block.attach import loop
-from curve_storage.clock import Clock
-from curve_storage.errors import DeadlineExceeded
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
 
-_FLUSH_TIMEOUT_SECONDS = 15.0
 _REQUEST_TIMEOUT_SECONDS = 35.0
 """Longer than the time after which the data process gives up."""
 
 
-async def acquire(process: DataProcess, device: loop.LoopDevice | None, clock: Clock) -> None:
+async def acquire(process: DataProcess, device: loop.LoopDevice | None) -> None:
     """Have the data process acquire its volume, and empty the page cache of the loop device, if there is one.
 
     Raises:
@@ -26,14 +23,8 @@ async def acquire(process: DataProcess, device: loop.LoopDevice | None, clock: C
         return
     exclusive = loop.open_exclusively(device)
     try:
-        # Dirty pages of an earlier ownership are refused now. Later, they would be written.
-        began = clock.monotonic()
+        # Flush first, so that the storage rejects any dirty pages that are left from an earlier ownership.
         await asyncio.to_thread(loop.flush, device)
-        if clock.monotonic() - began > _FLUSH_TIMEOUT_SECONDS:
-            # The caller may have given up, and another node may have become the owner instead.
-            raise DeadlineExceeded(
-                "cannot acquire the volume: flushing its device took too long", where=str(device.path), todo="Try again"
-            )
         await _request(process)
         # The previous owner could write until now, so pages that were read in the meantime may be stale.
         await asyncio.to_thread(loop.flush, device)

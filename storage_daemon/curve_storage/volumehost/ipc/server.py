@@ -19,6 +19,8 @@ from curve_storage.volumehost.ipc.client import encode_error
 Reply = tuple[dict[str, Any], list[int]]
 Handler = Callable[[dict[str, Any]], Awaitable[Reply]]
 
+_CANCELLABLE = ("acquire",)
+"""The operations that are cancelled when the caller closes its connection. All others run to completion."""
 _log = logs.get("control")
 
 
@@ -76,7 +78,13 @@ class ControlServer:
             os.close(descriptor)
         # Each connection carries one request, so stop reading from it.
         self._loop.remove_reader(connection.fileno())
-        self._tasks.spawn(self._reply(connection, message))
+        task = self._tasks.spawn(self._reply(connection, message))
+        if message.get("op") in _CANCELLABLE:
+            self._loop.add_reader(connection.fileno(), self._on_hangup, connection, task)
+
+    def _on_hangup(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
+        self._loop.remove_reader(connection.fileno())
+        task.cancel()
 
     async def _reply(self, connection: socket.socket, message: dict[str, Any]) -> None:
         try:
@@ -90,4 +98,5 @@ class ControlServer:
                 "failed to send a control reply to the volume host", operation=message.get("op"), reason=str(error)
             )
         finally:
+            self._loop.remove_reader(connection.fileno())
             connection.close()
