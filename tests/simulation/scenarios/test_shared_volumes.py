@@ -133,6 +133,16 @@ async def test_delayed_request_does_not_take_ownership_from_a_later_owner(admin:
 
 
 @simulated
+async def test_delayed_request_does_not_take_ownership_from_an_owner_that_has_asked_again(admin: Administrator) -> None:
+    owner, _ = await two_nodes(admin)
+    session = await owner.wait_for_session()
+    delayed = pb.AcquireVolumeRequest(volume_id=session.volume_id, epoch=session.epoch, node="b", host="b")
+    await asyncio.gather(owner.acquire(30), owner.write(0, B))
+    assert await fails(admin.mds.namespace.AcquireVolume(delayed), Fenced)
+    assert await read(owner) == B
+
+
+@simulated
 async def test_write_from_an_earlier_ownership_fails_although_the_node_owns_the_volume_again(
     admin: Administrator,
 ) -> None:
@@ -259,6 +269,19 @@ async def test_metadata_restore_does_not_return_ownership_to_the_owner_in_the_ba
     assert await admin.restore_metadata(backup) == {"attachment_lost"}
     assert await fails(former.write(0, A), Fenced)
     await admin.expect({"/v": "b..."})
+
+
+@simulated
+async def test_reader_cannot_replace_the_attachments_during_a_metadata_restore(admin: Administrator) -> None:
+    owner, reader = await two_nodes(admin)
+    await reader.refresh()
+    await owner.close()
+    hostile = (await reader.wait_for_session())._session
+    hostile._update_volume = lambda _volume: None
+    hostile.volume.read_only_attach, hostile.volume.shared[0].node = True, "stranger"
+    await admin.restore_metadata(admin.back_up_metadata())
+    restored = await admin.call(admin.mds.namespace.GetVolume, pb.GetVolumeRequest(volume=VOLUME))
+    assert [each.node for each in restored.volume.shared] == ["a", "b"]
 
 
 CHECKS = {

@@ -33,7 +33,7 @@ async def test_only_a_node_with_a_writable_attachment_can_acquire(term: Any) -> 
     for node in ("reader", "stranger"):
         with pytest.raises(PermissionDenied):
             await acquire(term, node)
-    assert await acquire(term, "writer") == await acquire(term, "writer")
+    assert (await acquire(term, "writer")).attached_node == "writer"
 
 
 async def test_node_cannot_get_a_write_token_by_imitating_the_owner(term: Any) -> None:

@@ -50,7 +50,7 @@ class SharedVolume:
     With explicit ownership, writes raise PermissionDenied unless this node owns the volume. With automatic ownership,
     they wait until it does. Requests wait for as long as the cluster is unavailable.
 
-    Only one object may be started for an attachment at a time.
+    Start only one instance for each attachment, because two would keep fencing each other's sessions.
     """
 
     def __init__(self, cluster: Cluster, volume: mds_pb2.Volume, attachment: mds_pb2.SharedAttachment) -> None:
@@ -62,7 +62,10 @@ class SharedVolume:
         self._session_changed = asyncio.Event()
         self._opened_at = 0.0
         self._read_only_sessions = 0
-        """How many sessions were opened without ownership. One lies between any two periods of ownership."""
+        """The number of sessions opened as a reader.
+
+        A former owner always opens one before it acquires the volume again, so a change reveals a loss of ownership.
+        """
         self._acquiring = asyncio.Lock()
         self._is_started = False
         self._tasks = TaskSet()
@@ -206,7 +209,7 @@ class SharedVolume:
         """Make this node the owner, and return when no write of the previous owner can be applied any more.
 
         Raises:
-            FailedPrecondition: The volume has automatic ownership, which fences nobody for long.
+            FailedPrecondition: The volume has automatic ownership, so any node could take it back by writing.
             PermissionDenied: The attachment is read-only.
             DeadlineExceeded: `timeout` seconds have passed. The node may or may not have become the owner.
         """
@@ -229,7 +232,7 @@ class SharedVolume:
             ) from None
 
     async def _take_turn(self, session: BlockVolume) -> None:
-        """Ask for automatic ownership once, unless `session` has ended while another write did so."""
+        """Wait for the end of the owner's turn, then ask for ownership. Do nothing if `session` has ended by then."""
         async with self._acquiring:
             if not session.fenced and self._volume.attached_node:
                 await asyncio.sleep(max(0.0, self._opened_at + MIN_TURN_SECONDS - self._cluster.clock.monotonic()))
@@ -242,7 +245,7 @@ class SharedVolume:
             volume_id=self._volume.id, epoch=session.epoch, node=self._attachment.node, host=self._cluster.host
         )
         try:
-            reply = await self._cluster.mds.namespace.AcquireVolume(request, timeout=OPEN_TIMEOUT)
+            await self._cluster.mds.namespace.AcquireVolume(request, timeout=OPEN_TIMEOUT)
         except Fenced:
             session.abandon()
             return False
@@ -252,8 +255,7 @@ class SharedVolume:
                 raise
             await asyncio.sleep(_RETRY_SECONDS)
             return False
-        if session.read_only or session.epoch != reply.volume.epoch:
-            session.abandon()
+        session.abandon()
         return True
 
     # ---- Sessions

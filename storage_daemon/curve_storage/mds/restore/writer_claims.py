@@ -25,7 +25,7 @@ def validate_claim(
     `node` is the node named in the caller's certificate, or "" for an administrator.
 
     Raises:
-        Fenced: The token cannot be verified, or the volume is not attached to the node.
+        Fenced: The token cannot be verified, the volume is not attached to the node, or a reader claims a shared one.
         PermissionDenied: The token does not match the session.
         InvalidArgument: The session ID or a segment is malformed.
     """
@@ -59,6 +59,13 @@ def validate_claim(
         raise PermissionDenied("the epoch of the token does not match the epoch of the session", where=claimed.path)
     check_node(entry, node)
     known = context.tables.entries.get(claimed.id)
+    # A restore accepts a reader's claim if it has a read-only attachment, and so is the volume's only user.
+    if entry.read_only_attach and (shared or (known is not None and known.shared)):
+        raise Fenced(
+            "the metadata was restored, and only the owner of a shared volume may report its attachments",
+            where=claimed.path,
+            todo="Attach the volume again",
+        )
     if known is not None and known.epoch == session.epoch and known.generation:
         # The metadata shows which node holds this epoch. A node that has released the volume must not regain it with an
         # old token.

@@ -198,8 +198,9 @@ class Attachments:
         async with context.locks.hold(volume):
             entry = self._namespace.find_complete_volume(volume)
             self.check_epoch(entry, epoch)
+            event = "volume_reacquired" if sharing.is_owner(entry, node, host) else "volume_acquired"
             entry = sharing.with_owner(entry, node, host, context.next_epoch(entry.epoch), context.tables.path(entry))
-            await self.commit_sharing(entry, "volume_acquired", node)
+            await self.commit_sharing(entry, event, node)
             return await self.fence(entry, timeout)
 
     async def commit_sharing(self, entry: EntryRecord, event: str, node: str) -> None:

@@ -1,7 +1,7 @@
 """The rules for shared volumes, which are attached to several nodes. This module performs no I/O.
 
 All nodes may read, but a shared volume has at most one writer like any other volume: its owner, which is the machine
-`hosts[-1]` on the node `attached_node`. Every change of the owner or of the attachments starts a new epoch. An epoch
+`hosts[0]` on the node `attached_node`. Every change of the owner or of the attachments starts a new epoch. An epoch
 therefore stands for one owner and one set of attachments, and fencing it ends all access that was based on them.
 
 The functions return the changed volume, or the same object if there is nothing to do. `epoch` is the next epoch, and
@@ -79,8 +79,7 @@ def with_owner(entry: EntryRecord, node: str, host: str, epoch: int, where: str)
             where=where,
             todo="Attach it to that node as a shared, writable volume",
         )
-    if is_owner(entry, node, host):
-        return entry
+    # Even a request of the current owner starts an epoch, which invalidates the delayed requests of other nodes.
     return replace(
         with_opened(entry, node), attached_node=node, hosts=(host,), epoch=epoch, generation=0, attach_epoch=0
     )
