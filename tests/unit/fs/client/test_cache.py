@@ -177,6 +177,26 @@ async def test_cache_evicts_least_recently_used_files_except_pinned_ones(tmp_pat
     assert small.used == sum(512 * each.stat().st_blocks for each in (tmp_path / "cache").iterdir()) <= 450 * KiB
 
 
+@pytest.mark.parametrize("noticed_by", ("write", "read", "background"))
+async def test_write_does_not_wait_for_whole_cache_to_be_evicted(tmp_path: Path, noticed_by: str) -> None:
+    cache = DiskCache(tmp_path, CacheLimits(64 * MiB, 0), CacheOwner())
+    inodes = [await put(cache, node, PIECE_SIZE) for node in range(1, 101)]
+    # This has the same effect as another program that fills the disk.
+    cache._limits = CacheLimits(64 * MiB, 1.0)
+    async with asyncio.TaskGroup() as tasks:
+        background = tasks.create_task(cache.run())
+        if noticed_by == "read":
+            cache.fill(inodes[-1], 0, b"x" * PIECE_SIZE)
+        elif noticed_by == "background":
+            async with asyncio.timeout(30):
+                while (tmp_path / "1").exists():
+                    await asyncio.sleep(0)
+        await put(cache, 101)
+        assert len(cached(tmp_path)) > 10
+        await until(lambda: not cached(tmp_path))
+        background.cancel()
+
+
 async def test_number_of_cached_files_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_cache, "MAX_FILES", 2)
     large = DiskCache(tmp_path / "cache", CacheLimits(64 * MiB, 0), CacheOwner())

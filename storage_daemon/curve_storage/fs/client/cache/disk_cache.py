@@ -34,6 +34,8 @@ _MAX_RECENT_FILES: Final = 32
 _MAX_PENDING_BYTES: Final = 16 * MiB
 """The most bytes that may wait to be written to the cache. If the disk is slower, further data is not cached."""
 _SCAN_BATCH_SIZE: Final = 500
+_TRIM_BATCH_SIZE: Final = 8
+"""How many files are evicted at a time from a cache that exceeds its limits. A commit may have to wait for them."""
 _VERIFY_BATCH_BYTES: Final = 4 * MiB
 
 _log = logs.get("cache")
@@ -98,7 +100,13 @@ class DiskCache:
         `data` must consist of whole pieces (PIECE_SIZE bytes) of this version of the file, and must not be modified
         afterwards.
         """
-        self._submit_if_idle(inode.ino, len(data), partial(self._put, inode.ino, ContentStamp.of(inode), offset, data))
+        ino, stamp = inode.ino, ContentStamp.of(inode)
+
+        def put() -> None:
+            if self._trim(ino):
+                self._put(ino, stamp, offset, data)
+
+        self._submit_if_idle(ino, len(data), put)
 
     async def fill_and_wait(self, inode: Inode, offset: int, data: bytes | bytearray) -> None:
         """Like `fill`, but wait for a busy disk instead of dropping the data. Raises OSError, such as ENOSPC."""
@@ -175,7 +183,8 @@ class DiskCache:
         while True:
             if self._sizes:
                 with suppress(OSError):
-                    await self._run_in_worker(lambda: self._make_space(0, 0))
+                    while not await self._run_in_worker(lambda: self._trim(0)):
+                        pass
             await asyncio.sleep(1.0)
 
     def stop(self) -> None:
@@ -310,7 +319,8 @@ class DiskCache:
         if file is not None and file.stamp.version >= stamp.version:
             return
         # Do not let one large stream of writes evict everything else.
-        if after.used_bytes > self._limits.size // 2 or not self._make_space(sum(b - a for a, b in ranges), ino):
+        too_large = after.used_bytes > self._limits.size // 2
+        if too_large or not self._trim(ino) or not self._make_space(sum(b - a for a, b in ranges), ino):
             self._drop(ino)
             return
         if file is None or file.stamp.version != stamp.version - 1:
@@ -368,10 +378,26 @@ class DiskCache:
         blocks, inodes = disk.f_blocks * share - disk.f_bavail, disk.f_files * share - disk.f_favail
         return int(blocks * disk.f_frsize) + size, int(inodes / 2)
 
-    def _make_space(self, size: int, ino: int) -> bool:
+    def _excess(self, size: int, ino: int) -> tuple[int, int]:
+        """Return how many bytes and files must be evicted to cache `size` more bytes of an inode within all limits."""
         short, files = self._shortfall(size, self._limits.free)
         files = max(files, len(self._sizes) + (ino not in self._sizes) - MAX_FILES)
-        return self._evict(max(short, self.used + size - self._limits.size), files, ino)
+        return max(short, self.used + size - self._limits.size), files
+
+    def _make_space(self, size: int, ino: int) -> bool:
+        excess_bytes, excess_files = self._excess(size, ino)
+        return self._evict(excess_bytes, excess_files, ino)
+
+    def _trim(self, exclude: int) -> bool:
+        """Evict one batch of files if the cache exceeds its limits. Return False if there may be more to evict.
+
+        When another program fills the disk, thousands of files may have to go. Evicting them all at once would occupy
+        the cache's thread, for which fsync and close wait, for many seconds.
+        """
+        for _ in range(_TRIM_BATCH_SIZE):
+            if max(self._excess(0, exclude)) <= 0 or not self._evict(0, 1, exclude):
+                return True
+        return False
 
     def _evict(self, size: int, files: int, exclude: int) -> bool:
         """Evict files other than `exclude` until `size` bytes and `files` files are freed. Return whether they are."""
