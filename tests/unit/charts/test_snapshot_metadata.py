@@ -20,7 +20,7 @@ def objects(*settings: str) -> dict[tuple[str, str], Any]:
 @pytest.mark.parametrize("settings", [(), (*ENABLED, "snapshots.enabled=false"), (*ENABLED, "drivers.block=false")])
 def test_nothing_is_installed_by_default_or_without_snapshots(settings: tuple[str, ...]) -> None:
     text = manifests("curve-csi", *settings)
-    assert not [word for word in ("snapshot-metadata", "metadata-tls", "tokenreviews") if word in text]
+    assert not [word for word in ("snapshot-metadata", "metadata-tls", "subjectaccessreviews") if word in text]
 
 
 def test_advertised_address_leads_to_the_sidecar_of_the_block_driver() -> None:

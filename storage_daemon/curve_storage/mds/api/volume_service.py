@@ -145,7 +145,8 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             attach = partial(term.attachments.attach, force=request.force)
         elif request.force:
             raise InvalidArgument(
-                "cannot attach a shared volume by force", todo="Release it from the failed node: curve volume release"
+                "cannot attach a shared volume by force",
+                todo="Release it from the failed node: curve volume release PATH --node NODE",
             )
         else:
             attach = partial(term.attachments.attach_shared, explicit=request.sharing != pb.SHARING_AUTOMATIC)
