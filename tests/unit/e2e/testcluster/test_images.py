@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from e2e.testcluster.images import catalog, dockerfile, oci
-from e2e.testcluster.images.dockerfile import TARGETS, Target, content_key, pip_configuration
+from e2e.testcluster.images.dockerfile import POSTGRES, TARGETS, Target, content_key, pip_configuration
 from e2e.testcluster.images.wheel import source_files
 from e2e.testcluster.paths import REPOSITORY, ClusterPaths
 
@@ -128,7 +128,7 @@ def test_every_file_copied_by_dockerfile_is_part_of_cache_key() -> None:
     text = (REPOSITORY / "Dockerfile").read_text()
     copied = {word for line in re.findall(r"^COPY (?!--from)(.*)$", text, re.MULTILINE) for word in line.split()[:-1]}
     product = next(target for target in TARGETS if target.stage == "curve")
-    assert copied <= set(product.sources)
+    assert copied <= {*product.sources, *POSTGRES.sources}
     allowed = set(re.findall(r"^!(.*)$", (REPOSITORY / ".dockerignore").read_text(), re.MULTILINE))
     assert copied == allowed
     assert source_files(["storage_daemon"])
