@@ -47,6 +47,7 @@ from curve_storage.cli.commands import (
     warmup,
 )
 from curve_storage.errors import CurveError
+from curve_storage.telemetry import logs
 
 app = typer.Typer(
     name="curve",
@@ -125,6 +126,8 @@ def report(error: CurveError) -> None:
 
 def main() -> None:
     """Run the command and exit with its status. Typer itself reports wrong usage, with status 2."""
+    # By default, the client libraries would log to standard output and corrupt JSON results and backups.
+    logs.configure("warning")
     try:
         app()
     except CurveError as error:
