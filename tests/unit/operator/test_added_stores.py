@@ -16,7 +16,9 @@ from curve_operator.controllers.filesystem.actions import (
     DrainStore,
     LabelVolume,
 )
+from curve_operator.controllers.filesystem.observe import shares_store
 from curve_operator.controllers.filesystem.observed import DELETED, StoreVolume
+from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.units import GiB, KiB
@@ -132,6 +134,21 @@ def test_deletion_waits_for_guests_then_empties_the_bucket_and_deletes_all_volum
     assert [call.id for call in place.step().calls] == [SECOND.id]
     place.answers = replace(place.answers, added_volumes={})
     assert [call.id for call in place.step().calls] == [VOLUME.id]
+
+
+def test_forced_deletion_includes_only_file_systems_that_still_depend_on_the_stores(place: FilesystemHarness) -> None:
+    moved = StoreTable().with_store("s3://elsewhere").with_drain(0, 1).with_phase(0, StorePhase.REMOVED)
+    others = [
+        replace(RECORD, name="csi.first"),
+        replace(RECORD, name="csi.second", store=LOCATION),
+        replace(RECORD, name="moved", stores=moved),
+        replace(RECORD, name="guest", store="s3://elsewhere", stores=TWO),
+    ]
+    desired = parse_filesystem(place.resource)
+    report(place, TWO, sharing=tuple(each for each in others if shares_store(desired, each)))
+    place.delete(confirmed=True)
+    deleted = [call.name for call in place.step().calls if isinstance(call, DeleteFilesystem)]
+    assert deleted == ["csi.first", "csi.second", "shared"]
 
 
 def test_outage_of_the_cold_store_is_reported_and_leaves_the_file_system_ready(place: FilesystemHarness) -> None:

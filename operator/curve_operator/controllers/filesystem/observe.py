@@ -144,6 +144,15 @@ async def _list_store_objects(kube: KubeClient, desired: FilesystemSettings) -> 
     return found
 
 
+def shares_store(desired: FilesystemSettings, other: FilesystemRecord) -> bool:
+    """Return whether another file system was created in a store of this resource, and still uses one of them."""
+    if desired.spec.s3 is not None:
+        return other.store == desired.store
+    return desired.store_number(other.store) is not None and any(
+        desired.store_number(each) is not None for each in other.locations.values()
+    )
+
+
 def _find_guests(desired: FilesystemSettings, others: Iterable[FilesystemRecord]) -> dict[int, list[str]]:
     """Return the value of `ReportedState.guests`. File systems that were created in the first store do not count."""
     guests: dict[int, list[str]] = {}
@@ -204,7 +213,7 @@ async def _query_cluster(
         )
     records = {item.name: _record(item) for item in listed}
     record = records.pop(desired.name, None)
-    sharing = [each for each in records.values() if each.store == desired.store]
+    sharing = [each for each in records.values() if shares_store(desired, each)]
     # Several CurveFilesystems may share one bucket. Each manages its own file system, so leave those out.
     if sharing and desired.spec.s3 is not None:
         resources = await kube.list_custom(names.FILESYSTEM_KIND, desired.namespace)
