@@ -23,6 +23,7 @@ SPEC = {
     "metaserver": {"port": 6801, "httpPort": 2380},
     "snapShotClone": {"enable": True, "port": 5556, "dummyPort": 5555, "restUsersSecret": "users"},
 }
+EVERYONE = "every pod"
 DRIVER = {"snapshot-controller", "controller", "node", "volumehost", "keeper"}
 DAEMONS = {"mds", "chunkserver", "metaserver", "snapshotclone"}
 
@@ -97,7 +98,7 @@ def connections(policy: Manifest, cluster: Manifest, operator: str = "storage") 
         unnamed = {"name": "any other", "containerPort": 22}
         for port in (unnamed, *(port for each in pod["spec"]["containers"] for port in each.get("ports", ()))):
             if inside := {name for name, source in sources.items() if admitted(policies, source, pod, port)}:
-                found[f"{role}:{port['name']}"] = inside
+                found[f"{role}:{port['name']}"] = {EVERYONE} if inside == sources.keys() else inside
     return found
 
 
@@ -110,6 +111,8 @@ def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
         **{key: {"backup", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")},
         "snapshotclone:rpc": {"backup", *DAEMONS, *users},
         "objectserver:data": {"snapshotclone", *users},
+        # Any application may ask for write ownership. The node plugin checks its token.
+        "node:ownership": {EVERYONE},
         **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", "fs-worker", *DAEMONS)},
         **dict.fromkeys(("node:fs-http", "controller:fs-http", *(f"{role}:http" for role in alone)), scrapers),
     }
