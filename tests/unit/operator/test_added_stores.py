@@ -16,7 +16,7 @@ from curve_operator.controllers.filesystem.actions import (
     DrainStore,
     LabelVolume,
 )
-from curve_operator.controllers.filesystem.observe import shares_store
+from curve_operator.controllers.filesystem.observe import find_guests, shares_store
 from curve_operator.controllers.filesystem.observed import DELETED, StoreVolume
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_storage.fs.objectserver.config import ObjectServerConfig
@@ -142,6 +142,7 @@ def test_forced_deletion_includes_only_file_systems_that_still_depend_on_the_sto
         replace(RECORD, name="csi.first"),
         replace(RECORD, name="csi.second", store=LOCATION),
         replace(RECORD, name="moved", stores=moved),
+        replace(RECORD, name="copied", stores=moved.with_phase(0, StorePhase.MOVED)),
         replace(RECORD, name="guest", store="s3://elsewhere", stores=TWO),
     ]
     desired = parse_filesystem(place.resource)
@@ -149,6 +150,23 @@ def test_forced_deletion_includes_only_file_systems_that_still_depend_on_the_sto
     place.delete(confirmed=True)
     deleted = [call.name for call in place.step().calls if isinstance(call, DeleteFilesystem)]
     assert deleted == ["csi.first", "csi.second", "shared"]
+    assert find_guests(desired, others) == {0: ["copied"], 1: ["csi.second", "guest"]}
+
+
+@pytest.mark.parametrize(
+    ("domain", "kept"), [("", True), (".curve", True), (".curve.svc.cluster.local", True), (".other.svc", False)]
+)
+def test_guest_is_recognized_under_every_name_of_the_service(place: FilesystemHarness, domain: str, kept: bool) -> None:
+    guest = replace(RECORD, name="guest", store=f"curve://shared-objects-1{domain}:6900")
+    scale(place, 1)
+    report(place, REMOVED, guests=find_guests(parse_filesystem(place.resource), [guest]))
+    assert calls(place) + calls(place) == ([] if kept else [DeleteVolume])
+
+
+def test_found_file_systems_block_the_deletion_even_without_the_first_volume(place: FilesystemHarness) -> None:
+    place.answers = replace(place.answers, record=None, usage=None, volume=None, found_filesystems=(9,))
+    place.delete()
+    assert not calls(place) and not calls(place)
 
 
 def test_outage_of_the_cold_store_is_reported_and_leaves_the_file_system_ready(place: FilesystemHarness) -> None:

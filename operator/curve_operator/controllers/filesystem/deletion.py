@@ -53,6 +53,8 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
         found.append(
             f"{observed.store_description} may hold file systems that a restore has found (curve metadata status)"
         )
+    elif reported.found_filesystems and reported.added_volumes:
+        found.append("its added stores may hold file systems that a restore has found (curve metadata status)")
     return found
 
 

@@ -145,20 +145,21 @@ async def _list_store_objects(kube: KubeClient, desired: FilesystemSettings) -> 
 
 
 def shares_store(desired: FilesystemSettings, other: FilesystemRecord) -> bool:
-    """Return whether another file system was created in a store of this resource, and still uses one of them."""
+    """Return whether another file system was created in a store of this resource, and still reads from one."""
     if desired.spec.s3 is not None:
         return other.store == desired.store
     return desired.store_number(other.store) is not None and any(
-        desired.store_number(each) is not None for each in other.locations.values()
+        desired.store_number(other.locations[each]) is not None for each in other.stores.active
     )
 
 
-def _find_guests(desired: FilesystemSettings, others: Iterable[FilesystemRecord]) -> dict[int, list[str]]:
-    """Return the value of `ReportedState.guests`. File systems that were created in the first store do not count."""
+def find_guests(desired: FilesystemSettings, others: Iterable[FilesystemRecord]) -> dict[int, list[str]]:
+    """Return the value of `ReportedState.guests`. It leaves out what `sharing` says about the first store."""
     guests: dict[int, list[str]] = {}
     for record in others if desired.spec.s3 is None else ():
         for store_id, location in record.locations.items():
-            if (number := desired.store_number(location)) is not None and (number or store_id):
+            number = desired.store_reached_by(location)
+            if number is not None and (number or store_id or not shares_store(desired, record)):
                 guests.setdefault(number, []).append(record.name)
     return guests
 
@@ -219,7 +220,7 @@ async def _query_cluster(
         resources = await kube.list_custom(names.FILESYSTEM_KIND, desired.namespace)
         sharing = [each for each in sharing if each.name not in {item["metadata"]["name"] for item in resources}]
     reported = ReportedState(
-        cluster_id=cluster_id, record=record, sharing=tuple(sharing), guests=_find_guests(desired, records.values())
+        cluster_id=cluster_id, record=record, sharing=tuple(sharing), guests=find_guests(desired, records.values())
     )
     try:
         reported = await with_findings(cluster.mds, reported)

@@ -61,6 +61,12 @@ class FilesystemSettings:
         match = re.match(r"curve://[^.]+-([0-9]+)\.", location)
         return int(match[1]) if match and self.for_added_store(int(match[1])).store == location else None
 
+    def store_reached_by(self, location: str) -> int | None:
+        """Return the number of the store to which a location may lead, under any DNS name of its Service, or None."""
+        host = rf"{names.store_name(self.name)}(?:-([1-9][0-9]*))?(?:\.{self.namespace}(?:\.svc[^:]*)?)?"
+        match = re.match(rf"curve://{host}(?:[:/]|$)", location.lower())
+        return int(match[1] or 0) if match else None
+
     @property
     def max_volume_size(self) -> int:
         """The size in bytes up to which the object servers extend their volume, rounded down to whole GiB."""
