@@ -84,11 +84,10 @@ class Daemons:
             out += [f"--- {log.name}", *(line[:300] for line in text)]
         return "\n".join(out)
 
-    def stop(self, timeout: float = 20.0) -> None:
-        """Terminate the daemons, and kill those that still run after `timeout` seconds."""
+    def stop(self) -> None:
         for process in self._running.values():
             process.terminate()
-        deadline = time.monotonic() + timeout
+        deadline = time.monotonic() + 20
         for process in self._running.values():
             try:
                 process.wait(max(0.1, deadline - time.monotonic()))

@@ -11,13 +11,12 @@ from tests.unit.docs.documents import ROOT, SHELL, blocks
 
 
 class Guides:
-    """Runs guides against one Kubernetes cluster, in a directory that contains the examples and charts."""
+    """Runs guides against one Kubernetes cluster, in a directory that contains the examples."""
 
     def __init__(self, kubectl: Path, kubeconfig: Path, directory: Path) -> None:
         self._directory = directory
         self._environment = {"KUBECONFIG": str(kubeconfig), "PATH": f"{kubectl.parent}:{os.environ['PATH']}"}
-        for name in ("examples", "charts"):
-            (directory / name).symlink_to(ROOT / name)
+        (directory / "examples").symlink_to(ROOT / "examples")
 
     def follow(self, name: str, section: str = "Steps", replace: Mapping[str, str] | None = None) -> str:
         """Run the shell blocks below a second-level heading, and return their output."""
@@ -35,7 +34,7 @@ class Guides:
             env={**os.environ, **self._environment},
             capture_output=True,
             text=True,
-            timeout=600,
+            timeout=300,
             check=False,
         )
         assert done.returncode == 0, done.stdout + done.stderr

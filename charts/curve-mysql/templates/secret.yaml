@@ -1,1 +1,0 @@
-{{- include "curve-database.secret" (list . "root-password" "replication-password" "app-password") }}

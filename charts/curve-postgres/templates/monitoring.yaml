@@ -1,1 +1,0 @@
-{{- include "curve-database.podMonitor" (list . "patroni") }}

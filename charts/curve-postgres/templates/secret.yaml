@@ -1,1 +1,0 @@
-{{- include "curve-database.secret" (list . "superuser-password" "replication-password" "patroni-password" "app-password") }}
