@@ -326,7 +326,7 @@ def subcharts(chart: Path) -> dict[str, Path]:
 
 
 def chart_values(chart: Path) -> dict[str, Any]:
-    found: dict[str, Any] = yaml.safe_load((chart / "values.yaml").read_text())
+    found: dict[str, Any] = yaml.load((chart / "values.yaml").read_text(), yaml.CSafeLoader)
     for alias, subchart in subcharts(chart).items():
         found[alias] = merged(chart_values(subchart), found[alias])
     return found
