@@ -117,7 +117,7 @@ class Backups(ABC):
         return backup
 
     async def find(self, name: str = "") -> list[pb.Backup]:
-        """Return the backups with this name, or all, oldest first."""
+        """Return the backups, oldest first. If a name is given, return only those with that name."""
         return [each for each in await self._client.list_backups(name=name) if each.state != pb.STATE_DELETING]
 
     async def delete(self, backup: pb.Backup) -> None:

@@ -39,7 +39,7 @@ from curve_storage.snapshotclone.format import Content
 from curve_storage.units import KiB, MiB
 
 AVERAGE_CHUNK_BYTES: Final = MiB
-"""The average size of a data chunk that consists of smaller extents. A larger extent has a chunk of its own."""
+"""The average size in bytes of a backup chunk into which small extents are packed. Larger extents are not packed."""
 _MIN_EXTENT_WEIGHT: Final = KiB
 """Smaller extents count as this many bytes, which limits their number in a chunk."""
 _METADATA_CHUNK_BYTES: Final = 512 * KiB

@@ -147,7 +147,7 @@ class StoreSet:
     async def upload(self, attempt: Callable[[int], Awaitable[T]], *, cold: bool = False) -> T:
         """Choose a store for new objects, and return the result of `attempt`, which gets its ID and calls `put`.
 
-        The stores take turns. If one is full or unavailable, `attempt` is called again with the next. With `cold`, only
+        Stores are used in rotation. If one is full or unavailable, `attempt` is retried on the next. With `cold`, only
         the cold store is used. The caller must have a session on the metaservers.
 
         Raises:

@@ -43,7 +43,7 @@ class StoreTasks:
             await admin.publish(table)
             self._published_version = table.version
             if pending:
-                # Drains take turns, so that one that keeps failing does not block the others.
+                # Drains run in rotation, so that one that keeps failing does not block the others.
                 self._turn += 1
                 store_id, copied = pending[self._turn % len(pending)], metrics.MOVED.labels(self._name, "drain")
                 if await Drain(admin, table, store_id, self._compactor.bandwidth, copied.inc).advance():

@@ -21,11 +21,11 @@ async def silent_mount(world: Any) -> tuple[Any, BackgroundTasks, int]:
     """Returns a mount with a staged write, its background work (not started), and the open handle."""
     mount = world.mount(1)
     mount.files.metadata.kept_writes = KeptWriteStore(world.folder / "kept" / f"{1:016x}", "shared", "/mnt")
-    chores = BackgroundTasks(mount.files, LIMIT)
-    await mount.files.metadata.execute(ROOT_INO, chores.registration)
+    background_tasks = BackgroundTasks(mount.files, LIMIT)
+    await mount.files.metadata.execute(ROOT_INO, background_tasks.registration)
     handle = await mount.open()
     await mount.write(b"old data", handle=handle)
-    return mount, chores, handle
+    return mount, background_tasks, handle
 
 
 def exported(world: Any) -> bytes:
@@ -37,13 +37,13 @@ def exported(world: Any) -> bytes:
 
 @pytest.mark.parametrize("flush_first", [False, True])
 async def test_overdue_staged_writes_are_kept_for_export_and_mount_continues(world: Any, flush_first: bool) -> None:
-    mount, chores, handle = await silent_mount(world)
+    mount, background_tasks, handle = await silent_mount(world)
     world.wait(LIMIT + 1)
     if flush_first:
         with pytest.raises(OSError) as raised:
             await mount.flush()
         assert raised.value.errno == errno.EIO
-    await chores._renew(ROOT_INO)
+    await background_tasks._renew(ROOT_INO)
     with pytest.raises(OSError) as raised:
         await mount.sync(handle)
     assert raised.value.errno == errno.EIO
@@ -55,10 +55,10 @@ async def test_overdue_staged_writes_are_kept_for_export_and_mount_continues(wor
 
 
 async def test_cluster_outage_does_not_count_toward_time_limit(world: Any) -> None:
-    mount, chores, _ = await silent_mount(world)
+    mount, background_tasks, _ = await silent_mount(world)
     world._wall += 86_400_000
     world.wait(LIMIT - 10)
-    await chores._renew(ROOT_INO)
+    await background_tasks._renew(ROOT_INO)
     await mount.flush()
     assert await world.mount(2).read() == b"old data"
 
