@@ -302,6 +302,8 @@ def run_new_seeds(outcome: Outcome, count: int = new_seeds.COUNT) -> None:
     outcome.code = outcome.code or code
     outcome.passed += code == 0
     outcome.failed += code != 0
+    if code != 0:
+        outcome.failures += (retry.Failure("new seeds", f"repeat them with: python {' '.join(arguments)}"),)
     outcome.left += (outcome.stage.all_seeds - count) * len(new_seeds.KINDS)
 
 

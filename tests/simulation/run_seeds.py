@@ -2,7 +2,7 @@
 
 --seeds runs consecutive seeds from --base and saves its progress in build/sim-seeds.json, so the same command resumes
 after an interruption. --new runs that many random seeds of each kind, and --seconds runs random seeds for that long;
-with both, the first limit reached applies. The same base and kinds give the same seeds in the same order. A failed seed
+with both, the first limit reached applies. The same base and kinds, in any order, give the same seeds. A failed seed
 is printed with its last 100 events and the command that reproduces it. The exit status is 1 if a seed failed.
 """
 
@@ -151,7 +151,7 @@ def fresh(kinds: list[str], base: int, until: float = math.inf, limit: int | Non
     for _ in itertools.count() if limit is None else range(limit):
         if time.monotonic() >= until:
             return
-        for kind in kinds:
+        for kind in sorted(kinds):
             yield kind, rng.randrange(1 << 31)
 
 

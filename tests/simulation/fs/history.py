@@ -66,6 +66,8 @@ class Silence:
     seconds: float
     time: float = NEVER
     """The simulated time at which the period began, in seconds."""
+    preceded_by: float = 0.0
+    """The seconds of the periods directly before this one, which only single commands have interrupted."""
 
 
 class FileHistory:
@@ -97,8 +99,15 @@ class FileHistory:
         call.line = len(self.world.trace)
         self.world.counts["calls"] += 1
 
-    def silent(self, mount: int, seconds: float = LEASE) -> list[Silence]:
-        return [each for each in self.silences if each.mount == mount and each.seconds >= seconds]
+    def silent(self, mount: int, seconds: float | None = None) -> list[Silence]:
+        """Return a mount's outages of at least `seconds`, or by default those in which it may have lost a lease.
+
+        For a lease, consecutive outages add up, because the command between them need not have renewed it.
+        """
+        own = [each for each in self.silences if each.mount == mount]
+        if seconds is None:
+            return [each for each in own if each.preceded_by + each.seconds >= LEASE]
+        return [each for each in own if each.seconds >= seconds]
 
     def losses(self, call: Call) -> list[Silence]:
         """Return the outages in which the call's effect may have been lost, because no fsync came in between."""

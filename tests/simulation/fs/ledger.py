@@ -112,7 +112,9 @@ class Ledger:
         before, time = self._heard.get(mount, (clock, 0.0))
         seconds = (clock - before) / 1000
         if seconds >= _NOTED:
-            history.silences.append(Silence(mount, history.last_heard[mount], now, seconds, time))
+            start = history.last_heard[mount]
+            earlier = sum(each.preceded_by + each.seconds for each in history.silences if each.end == start)
+            history.silences.append(Silence(mount, start, now, seconds, time, earlier))
             self.world.note("-", f"mount {mount} is heard at moment {now}, after {seconds:.1f} s")
         self._heard[mount], history.last_heard[mount] = (clock, self.world.scheduler.time), now
 
