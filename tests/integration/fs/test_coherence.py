@@ -7,6 +7,7 @@ import errno
 import fcntl
 import mmap
 import os
+import signal
 import struct
 import threading
 import time
@@ -15,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fs.cluster import FsPlayground, MountedFilesystem
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 
 
 def test_reader_that_follows_a_log_gets_only_appended_bytes(here: Path) -> None:
@@ -46,6 +47,44 @@ def test_open_finds_the_replacement_while_the_old_file_is_open(here: Path, there
         (here / "new").rename(here / "counter")
         assert (there / "counter").read_text() == "2"
         assert Path(f"/proc/self/fd/{old.fileno()}").read_text() == "1"
+
+
+def rotate_after_lookup(here: Path, there: Path) -> None:
+    """Rename `log` to `log.1` and create a new `log`, while the other mount has the old name cached."""
+    (here / "log").write_text("old")
+    (here / "new").write_text("new")
+    assert (there / "log").read_text() == "old"
+    (there / "log").stat()
+    (here / "log").rename(here / "log.1")
+    (here / "new").rename(here / "log")
+
+
+def test_file_that_another_mount_has_just_renamed_can_be_overwritten(here: Path, there: Path) -> None:
+    rotate_after_lookup(here, there)
+    (there / "log.1").write_text("replaced")
+    assert [(there / name).read_text() for name in ("log", "log.1")] == ["new", "replaced"]
+
+
+def test_file_that_another_mount_has_just_renamed_can_be_linked(here: Path, there: Path) -> None:
+    rotate_after_lookup(here, there)
+    (there / "link").hardlink_to(there / "log.1")
+    assert [(there / name).read_text() for name in ("log", "link")] == ["new", "old"]
+
+
+def test_open_finds_the_replacement_while_the_data_process_is_replaced(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
+    process = files.data_process(mounted.other)
+    with ThreadPoolExecutor(1) as pool:
+        waits_in = Path(f"/proc/self/task/{pool.submit(threading.get_native_id).result()}/wchan")
+        rotate_after_lookup(mounted.one, mounted.other)
+        os.kill(process, signal.SIGSTOP)
+        try:
+            reading = pool.submit((mounted.other / "log").read_text)
+            until(lambda: "request" in waits_in.read_text())
+        finally:
+            files.kill(process)
+        assert reading.result() == "new"
 
 
 def test_lock_discards_cached_attributes(here: Path, there: Path) -> None:

@@ -86,6 +86,8 @@ class Programs:
     def _check(self, program: Program, status: int | None) -> None:
         if program.process.poll() != status:
             summary = f"CURVE_TEST_SEED={SEED}: a program ended with status {program.process.poll()}"
+            # Put the error first, because the summary of a test run shows only the start of this message.
+            summary += ": " + program.log.read_text().rstrip().rpartition("\n")[2]
             pytest.fail(f"{summary}\n{program.last_operations()}", pytrace=False)
 
 

@@ -112,6 +112,7 @@ class Filesystem:
         cache: DiskCache | None = None,
     ) -> None:
         self.cache = cache
+        self.directory = directory
         self.metadata = metadata
         self.objects = objects
         self.clock = clock

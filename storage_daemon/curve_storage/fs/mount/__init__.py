@@ -6,6 +6,7 @@ track what it has cached and correct it where an open or a lock requires current
 - `mount`: the lifecycle of one mount in one data process.
 - `fuse_ops`, `replies`: decode requests and encode replies.
 - `kernel_cache`, `size_cache`: the names, attributes and file sizes that the kernel has cached.
+- `retries`: recognizes the kernel's retry of a request that was failed with ESTALE.
 - `xattr_cache`: answers extended attribute requests after a directory listing.
 - `passthrough`: lets the kernel read cached files directly.
 - `privileges`: clears setuid, setgid and capabilities when a file changes.

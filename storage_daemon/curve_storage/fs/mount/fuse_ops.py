@@ -12,6 +12,7 @@ import os
 import stat
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 from curve_storage.fs.client.cache.warmer import CacheWarmer
@@ -20,6 +21,7 @@ from curve_storage.fs.client.locks import LockManager, run_uninterrupted
 from curve_storage.fs.mount import privileges, replies
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager
+from curve_storage.fs.mount.retries import RetryTracker
 from curve_storage.fs.mount.size_cache import KernelSizeCache
 from curve_storage.fs.mount.xattr_cache import NegativeXattrCache
 from curve_storage.fs.protocol import requests as r
@@ -96,7 +98,7 @@ class FilesystemOperations(Operations):
         self._files = filesystem
         self._metadata = filesystem.metadata
         self._locks = LockManager(filesystem)
-        self._sizes = KernelSizeCache(filesystem.clock)
+        self._sizes = KernelSizeCache(filesystem.clock, RetryTracker(filesystem.directory / "retries"))
         self._stale_lookups: deque[tuple[int, int]] = deque(maxlen=_MAX_STALE_LOOKUPS)
         """The (thread, directory) pairs whose lookup in a removed directory has already failed with ESTALE."""
         self._xattr_cache = NegativeXattrCache(filesystem.clock, self._cache.timeouts.attributes)
@@ -118,20 +120,28 @@ class FilesystemOperations(Operations):
         return replies.entry(inode, name_timeout, self._attribute_timeout(inode, since))
 
     async def _is_stale(self, ino: int, names: list[tuple[int, bytes]]) -> bool:
-        """Return whether one of these cached names no longer leads to the inode."""
+        """Return whether one of these names no longer leads to the inode.
+
+        Such names are expired. Otherwise they would also fail the retry of a call that uses another name of the inode.
+        """
+        stale = []
         for parent, name in names:
             reply = await self._metadata.query(parent, r.Lookup(parent, name), expected=_MISSING)
             if reply.inode is None or reply.inode.ino != ino:
-                return True
-        return False
+                stale.append((parent, name))
+        if stale:
+            await self._cache.expire_names(stale, can_expire_names=bool(self.granted & _EXPIRE_ONLY))
+        return bool(stale)
 
-    async def _check_opened(self, inode: Inode) -> None:
+    async def _check_opened(self, request: Request, inode: Inode) -> None:
         """Raise ESTALE if the kernel may have reached the inode by a stale name. It then resolves the path again.
 
-        Removing or moving a name changes the inode, so names of an unchanged inode need no lookup. An open through
+        Removing or moving a name changes the inode, so names of an unchanged inode need no lookup. An unknown name
+        counts as stale, except for threads with PID 0, whose retries cannot be recognized. An open through
         /proc/PID/fd succeeds on the retry, which is not checked.
         """
-        if not inode.links or await self._is_stale(inode.ino, self._cache.names_of(inode.ino, inode)):
+        names = self._cache.doubtful_names(inode)
+        if not inode.links or (names is None and request.pid) or await self._is_stale(inode.ino, names or []):
             raise _error(errno.ESTALE)
 
     async def _check_path(self, request: Request, ino: int) -> None:
@@ -140,10 +150,10 @@ class FilesystemOperations(Operations):
         The kernel then resolves the path again and retries. Retries are not checked. Nor are threads with PID 0,
         because their retries could not be recognized.
         """
-        if not request.pid or self._sizes.consume_retry(request.pid, ino) or request.resent:
+        if not request.pid or self._sizes.consume_retry(request, ino) or request.resent:
             return
         if await self._is_stale(ino, self._cache.names_of(ino)):
-            self._sizes.on_refused(request.pid, ino)
+            self._sizes.on_refused(request, ino)
             raise _error(errno.ESTALE)
 
     # ---- Names
@@ -162,7 +172,7 @@ class FilesystemOperations(Operations):
         if reply.errno:
             self._cache.forget((ino, name))
             # A retry ends with this ENOENT, so the thread's next request is a new system call.
-            self._sizes.consume_retry(request.pid, ino)
+            self._sizes.consume_retry(request, ino)
             return errno.ENOENT
         inode = self._files.local_view(reply.inode)
         await self._files.invalidate_before_growth(inode)
@@ -207,7 +217,7 @@ class FilesystemOperations(Operations):
         except FileExistsError:
             if not or_open:
                 raise
-            self._sizes.on_refused(request.pid)
+            self._sizes.on_refused(request)
             raise _error(errno.ESTALE) from None
         if inode.size and flags & os.O_TRUNC:
             await privileges.before_write(self._files, inode.ino, keeps_setid=not how & abi.OPEN_KILL_SUIDGID)
@@ -369,14 +379,14 @@ class FilesystemOperations(Operations):
         flags = abi.OPEN_IN.unpack_from(body)[0]
         # Close-to-open consistency also applies to extended attributes.
         self._xattr_cache.forget(ino)
-        is_retry = self._sizes.consume_retry(request.pid, ino) or request.resent
+        is_retry = self._sizes.consume_retry(request, ino)
         kernel_size = None if is_retry else self._sizes.cached_size(ino)
-        check = None if is_retry else self._check_opened
+        check = None if is_retry else partial(self._check_opened, request)
         try:
             handle, keep = await self._files.open(request.fuse_request_id, ino, flags, kernel_size, check=check)
         except OSError as error:
             if error.errno == errno.ESTALE and not is_retry:
-                self._sizes.on_refused(request.pid, ino)
+                self._sizes.on_refused(request, ino)
             raise
         return await self._open_reply(ino, handle, flags, keep=keep)
 

@@ -19,6 +19,8 @@ from curve_storage.fs.protocol.model import Inode
 
 _MARGIN: Final = 0.1
 """Seconds added to a timeout, because the kernel starts it only when it processes the reply."""
+_TRACKING_SECONDS: Final = 2.0 * MAX_CACHE_SECONDS
+"""Seconds for which a name is tracked. An open may arrive some time after the kernel has resolved its path."""
 _UNCACHED_AFTER_LOCK: Final = 30.0
 """Seconds after a lock during which a kernel without FUSE_EXPIRE_ONLY may not cache names."""
 
@@ -32,13 +34,13 @@ class CacheTimeouts:
 
 
 class _CachedName:
-    """A name that the kernel has cached, with the state of its inode at the time of the lookup."""
+    """A name that was sent to the kernel, with the state of its inode at the time of the lookup."""
 
-    def __init__(self, ino: int, change: int, ctime: int, expires: float) -> None:
+    def __init__(self, ino: int, change: int, ctime: int, sent_at: float) -> None:
         self.ino = ino
         self.change = change
         self.ctime = ctime
-        self.expires = expires
+        self.sent_at = sent_at
 
 
 class KernelCache:
@@ -54,6 +56,9 @@ class KernelCache:
         self._now = filesystem.clock.monotonic
         self.timeouts = timeouts
         self._names: OrderedDict[tuple[int, bytes], _CachedName] = OrderedDict()
+        """The names that were sent to the kernel recently, even if they have expired since."""
+        self._cached_until: dict[tuple[int, bytes], float] = {}
+        """When each of those names times out, unless it was expired on request."""
         self._names_of: dict[int, set[tuple[int, bytes]]] = {}
         self._attributes: OrderedDict[int, float] = OrderedDict()
         self._wait_until = self._now() + MAX_CACHE_SECONDS + _MARGIN if inherited else float("-inf")
@@ -75,27 +80,29 @@ class KernelCache:
     def cache_name(self, parent: int, name: bytes, inode: Inode, since: int) -> float:
         """Record that the kernel is sent a directory entry, and return the seconds for which it may cache it."""
         now = self._now()
-        if since != self.epoch or not self.timeouts.entry or now < self._uncached_until:
-            return 0.0
+        timeout = 0.0 if since != self.epoch or now < self._uncached_until else self.timeouts.entry
         # No application can rename a quota directory. Expiring its name would need the lock of the root directory,
         # which a lookup in any unavailable partition can hold.
         if inode.quota_dir == inode.ino:
-            return self.timeouts.entry
-        self._add(
-            (parent, name), _CachedName(inode.ino, inode.change, inode.ctime, now + self.timeouts.entry + _MARGIN)
-        )
-        while next(iter(self._names.values())).expires < now:
+            return timeout
+        key = parent, name
+        until = now + timeout + _MARGIN if timeout else self._cached_until.get(key)
+        self._add(key, _CachedName(inode.ino, inode.change, inode.ctime, now), until)
+        while next(iter(self._names.values())).sent_at < now - _TRACKING_SECONDS:
             self.forget(next(iter(self._names)))
-        return self.timeouts.entry
+        return timeout
 
-    def _add(self, key: tuple[int, bytes], name: _CachedName) -> None:
+    def _add(self, key: tuple[int, bytes], name: _CachedName, cached_until: float | None) -> None:
         self.forget(key)
         self._names[key] = name
+        if cached_until is not None:
+            self._cached_until[key] = cached_until
         self._names_of.setdefault(name.ino, set()).add(key)
 
     def forget(self, key: tuple[int, bytes]) -> None:
         """Stop tracking a directory entry, given as (parent inode, name), because the kernel no longer caches it."""
         if (name := self._names.pop(key, None)) is not None:
+            self._cached_until.pop(key, None)
             self._names_of[name.ino].remove(key)
             if not self._names_of[name.ino]:
                 del self._names_of[name.ino]
@@ -103,31 +110,35 @@ class KernelCache:
     def on_rename_started(self, source: tuple[int, bytes], target: tuple[int, bytes]) -> None:
         """Track both names of a rename in progress as cached, so that a file lock granted meanwhile expires both."""
         for known, other in ((source, target), (target, source)):
-            if known in self._names and other not in self._names:
-                self._add(other, self._names[known])
+            if known in self._cached_until and other not in self._cached_until:
+                self._add(other, self._names[known], self._cached_until[known])
 
     def on_renamed(self, source: tuple[int, bytes], target: tuple[int, bytes], *, exchange: bool) -> None:
         """Record a rename in this mount. The kernel moves the cached name and keeps its timeout."""
         moved, replaced = self._names.get(source), self._names.get(target)
+        moved_until, replaced_until = self._cached_until.get(source), self._cached_until.get(target)
         self.forget(source)
         self.forget(target)
         if moved is not None:
-            self._add(target, moved)
+            self._add(target, moved, moved_until)
         if exchange and replaced is not None:
-            self._add(source, replaced)
+            self._add(source, replaced, replaced_until)
 
-    def names_of(self, ino: int, current: Inode | None = None) -> list[tuple[int, bytes]]:
-        """Return the (parent inode, name) entries through which the kernel's cache currently leads to an inode.
+    def names_of(self, ino: int) -> list[tuple[int, bytes]]:
+        """Return the (parent inode, name) entries through which the kernel's cache currently leads to an inode."""
+        now = self._now()
+        return [key for key in sorted(self._names_of.get(ino, ())) if self._cached_until.get(key, now) > now]
 
-        If the up-to-date inode is passed as `current`, entries are left out if the inode has not changed since their
-        lookup.
+    def doubtful_names(self, current: Inode) -> list[tuple[int, bytes]] | None:
+        """Return the names by which an open may have reached an inode, and since whose lookup the inode has changed.
+
+        Returns None if no name is known, for example because an earlier data process has answered the lookup.
         """
-        now, found = self._now(), []
-        for key in sorted(self._names_of.get(ino, ())):
-            name = self._names[key]
-            if name.expires > now and (current is None or (name.change, name.ctime) != (current.change, current.ctime)):
-                found.append(key)
-        return found
+        if current.ino not in self._names_of:
+            return None
+        state = current.change, current.ctime
+        keys = sorted(self._names_of[current.ino])
+        return [key for key in keys if (self._names[key].change, self._names[key].ctime) != state]
 
     async def expire(self, *, can_expire_names: bool) -> None:
         """Invalidate all names and attributes that the kernel has cached, and wait until it has stopped using them.
@@ -139,22 +150,25 @@ class KernelCache:
         inos, self._attributes = self._attributes, OrderedDict()
         for ino in inos:
             self._files.kernel.invalidate_attributes(ino)
-        if can_expire_names:
-            await self._expire_names()
-        else:
+        if not can_expire_names:
             self._uncached_until = self._now() + _UNCACHED_AFTER_LOCK
-            self._wait_until = max([self._wait_until, *[name.expires for name in self._names.values()]])
+        await self.expire_names(list(self._cached_until), can_expire_names=can_expire_names)
+
+    async def expire_names(self, names: list[tuple[int, bytes]], *, can_expire_names: bool) -> None:
+        """Like `expire`, but only for these (parent inode, name) entries."""
+        cached = {key: self._cached_until.pop(key) for key in names if key in self._cached_until}
+        if can_expire_names:
+            await self._request_expiry(list(cached))
+        else:
+            self._wait_until = max([self._wait_until, *cached.values()])
         if (remaining := self._wait_until - self._now()) > 0:
             await asyncio.sleep(remaining)
 
-    async def _expire_names(self) -> None:
-        """Expire the cached names, but wait no longer than until they time out.
+    async def _request_expiry(self, names: list[tuple[int, bytes]]) -> None:
+        """Ask the kernel to expire names, but wait no longer than until they time out.
 
         The kernel needs the lock of each directory, which a request to an unavailable partition can hold indefinitely.
         """
-        names = list(self._names)
-        self._names.clear()
-        self._names_of.clear()
         if names:
             started = asyncio.create_task(self._files.expire_names(names))
             self._expiring[started] = self._now() + self.timeouts.entry + _MARGIN

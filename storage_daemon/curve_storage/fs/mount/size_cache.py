@@ -16,11 +16,12 @@ from typing import Final
 
 from curve_storage.clock import Clock
 from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
+from curve_storage.fs.mount.retries import RetryTracker
 from curve_storage.fs.protocol.model import Inode
+from curve_storage.fuse.request import Request
 
 _TRACKING_SECONDS: Final = 2 * MAX_CACHE_SECONDS
 """Seconds after which the kernel certainly refreshes a file's attributes before opening it."""
-_MAX_THREADS: Final = 4096
 _RETRY_WINDOW_SECONDS: Final = 60.0
 """Seconds within which a refused open has certainly been retried."""
 _ANY: Final = 0
@@ -29,11 +30,11 @@ _ANY: Final = 0
 class KernelSizeCache:
     """Tracks the file sizes that the kernel has cached, and which threads were sent ESTALE to make it refresh them."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, retries: RetryTracker) -> None:
         self._clock = clock
         self._sizes: OrderedDict[int, tuple[float, int]] = OrderedDict()
         """For each inode, when the kernel received its size, and that size. The oldest entry comes first."""
-        self._refused: OrderedDict[int, None] = OrderedDict()
+        self._retries = retries
         self._uncached_until: dict[int, float] = {}
         """For each inode, until when the kernel may not cache its attributes."""
 
@@ -54,20 +55,18 @@ class KernelSizeCache:
         self._expire()
         return self._sizes[ino][1] if ino in self._sizes else None
 
-    def on_refused(self, thread: int, ino: int = _ANY) -> None:
+    def on_refused(self, request: Request, ino: int = _ANY) -> None:
         """Record that a thread's request is failed with ESTALE, so that the kernel's retry is recognized and accepted.
 
         Pass `ino` if the file is known.
         """
-        if not thread:
+        if not request.pid:
             now = self._clock.monotonic()
             self._uncached_until = {each: end for each, end in self._uncached_until.items() if end > now} | {
                 ino: now + _RETRY_WINDOW_SECONDS
             }
             return
-        self._refused[thread] = None
-        if len(self._refused) > _MAX_THREADS:
-            self._refused.popitem(last=False)
+        self._retries.on_refused(request)
 
     def attribute_timeout(self, inode: Inode) -> int:
         """Return the seconds for which the kernel may cache this inode's attributes."""
@@ -76,16 +75,14 @@ class KernelSizeCache:
     def _is_uncached(self, ino: int) -> bool:
         return max(self._uncached_until.get(ino, 0.0), self._uncached_until.get(_ANY, 0.0)) > self._clock.monotonic()
 
-    def consume_retry(self, thread: int, ino: int) -> bool:
+    def consume_retry(self, request: Request, ino: int) -> bool:
         """Return whether a thread's request may be the kernel's retry of one that was failed with ESTALE.
 
         The thread's next request no longer counts as a retry.
         """
-        if not thread:
-            return self._is_uncached(ino)
-        again = thread in self._refused
-        self._refused.pop(thread, None)
-        return again
+        if not request.pid:
+            return request.resent or self._is_uncached(ino)
+        return self._retries.is_retry(request)
 
     def _expire(self) -> None:
         oldest = self._clock.monotonic() - _TRACKING_SECONDS

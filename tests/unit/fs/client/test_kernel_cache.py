@@ -1,13 +1,15 @@
-"""The cases in which a lock cannot expire cached names with a notification."""
+"""The tracking of the kernel's cached names, in cases that are hard to produce with a real kernel."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from pathlib import Path
 from typing import Any
 
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
 from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
+from curve_storage.fs.mount.retries import RetryTracker
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests import GetInode
 from curve_storage.fuse import abi
@@ -67,3 +69,26 @@ async def test_reply_that_reports_another_mounts_change_of_an_open_file_is_not_c
     await writer.write(b"new")
     await writer.flush()
     assert [await getattr_timeout(), await getattr_timeout()] == [0, 1]
+
+
+async def test_open_that_a_lock_has_overtaken_still_checks_its_name(world: Any) -> None:
+    files, writer = world.mount(1).files, world.mount(2)
+    files.kernel.expire_names = lambda _: None
+    cache = KernelCache(files, CacheTimeouts(), inherited=False)
+    inode = await files.query_inode(world.node, GetInode(world.node))
+    assert cache.doubtful_names(inode) is None
+    cache.cache_name(ROOT_INO, b"file", inode, cache.epoch)
+    assert cache.doubtful_names(inode) == []
+    await writer.write(b"new")
+    await writer.flush()
+    await cache.expire(can_expire_names=True)
+    assert cache.doubtful_names(await files.query_inode(world.node, GetInode(world.node))) == [(ROOT_INO, b"file")]
+
+
+def test_next_data_process_recognizes_a_retry(tmp_path: Path) -> None:
+    def is_retry(request_id: int, thread: int = 70_000) -> bool:
+        return RetryTracker(tmp_path / "retries").is_retry(Request(request_id, True, 0, 0, thread))
+
+    RetryTracker(tmp_path / "retries").on_refused(Request(2, False, 0, 0, 70_000))
+    assert not is_retry(4, thread=7)
+    assert [is_retry(request_id) for request_id in (2, 6, 6, 8)] == [False, True, True, False]
