@@ -58,6 +58,12 @@ _UNLIMITED = timedelta(days=1)
 REFUSAL_GRACE_SECONDS = 15.0
 """How long a refused upload is retried before it fails. A new key or policy takes some seconds to propagate."""
 _MAX_TRACKED_REFUSALS = 4096
+_MIN_CRC_BYTES = MiB
+"""The size in bytes from which an upload is protected by a CRC, if possible, instead of the much slower SHA-256."""
+_WRONG_CRC = {"x-amz-checksum-crc64nvme": "AAAAAAAAAAE="}
+_CHECKSUM_MISMATCH_CODES = frozenset({"BadDigest", "XAmzContentChecksumMismatch"})
+
+_Purpose = Literal["general", "single_delete", "upload", "upload_with_crc", "upload_with_wrong_crc"]
 
 
 def _status(error: BaseException) -> int:
@@ -107,6 +113,7 @@ class S3Store:
         self._clients: dict[str, obstore.store.S3Store] = {}
         self._opened_with = dict(options)
         self._bulk_delete = True
+        self._large_uploads: _Purpose = "upload_with_wrong_crc"
         self._uploads, self._downloads = TransferWindow(), TransferWindow()
         self._monitor = UploadMonitor()
         self._refused_since: dict[str, float] = {}
@@ -117,21 +124,27 @@ class S3Store:
     def _timeout(self) -> int:
         return int(self._options.get("timeout", _DEFAULT_TIMEOUT))
 
-    def _client(self, purpose: Literal["general", "upload", "single_delete"] = "general") -> obstore.store.S3Store:
+    def _client(self, purpose: _Purpose = "general") -> obstore.store.S3Store:
         if self._opened_with != self._options:
             self._opened_with = dict(self._options)
             self._clients.clear()
+            self._large_uploads = "upload_with_wrong_crc"
             self._refused_since.clear()
         if purpose not in self._clients:
             self._clients[purpose] = self._open(purpose)
         return self._clients[purpose]
 
-    def _open(self, purpose: str) -> obstore.store.S3Store:
+    def _open(self, purpose: _Purpose) -> obstore.store.S3Store:
         config: Any = dict(self._options)
         config.pop("timeout", None)
         client: Any = {"allow_http": True, "timeout": _UNLIMITED}
-        if purpose != "upload":  # The library counts the time spent on sending as time without progress.
+        # The library counts the time spent on sending as time without progress.
+        if not purpose.startswith("upload"):
             client["read_timeout"] = timedelta(seconds=self._timeout)
+        if purpose == "upload_with_crc":
+            config |= {"unsigned_payload": True, "checksum_algorithm": "CRC64NVME"}
+        if purpose == "upload_with_wrong_crc":
+            client["default_headers"] = _WRONG_CRC
         if purpose == "single_delete":
             config["disable_bulk_delete"] = True
         if ca_bundle := config.pop("ca_bundle", ""):
@@ -162,18 +175,10 @@ class S3Store:
         """Do nothing, because S3 prefixes need not be created."""
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
-        async def upload(reply_timeout: float) -> None:
-            try:
-                async with self._monitor.watch(self._timeout, reply_timeout):
-                    await obstore.put_async(self._client("upload"), name, data, use_multipart=False)
-            except TimeoutError:
-                raise TimeoutError(
-                    f"an upload of {len(data)} bytes timed out: it made no progress for at least {self._timeout} s"
-                ) from None
-
         with self._errors(writing=True):
             try:
-                await self._uploads.run(upload, self._timeout * max(1, len(data) / _UPLOAD_UNIT))
+                if len(data) < _MIN_CRC_BYTES or not await self._try_upload_with_crc(name, data):
+                    await self._upload("upload", name, data)
             except BaseError as error:
                 if name == MARKER_NAME or not _may_be_permanent(error) or not await self._stays_refused(name, error):
                     raise
@@ -183,6 +188,43 @@ class S3Store:
                     todo="Check the bucket's policy and encryption settings, and the size limit of any proxy",
                 ) from error
         self._refused_since.pop(name, None)
+
+    async def _try_upload_with_crc(self, name: str, data: bytes | memoryview) -> bool:
+        """Upload an object with a CRC if the server supports that, and return whether the object was stored.
+
+        Some servers ignore the CRC, and would store data that was corrupted on its way. The first upload therefore has
+        a correct SHA-256 and a wrong CRC. Later uploads omit the SHA-256 only if the server has noticed the mismatch.
+        """
+        purpose = self._large_uploads
+        if purpose == "upload":
+            return False
+        if purpose == "upload_with_wrong_crc":
+            self._large_uploads = "upload"
+        try:
+            await self._upload(purpose, name, data)
+        except BaseException as error:
+            if _error_code(error) in _CHECKSUM_MISMATCH_CODES:
+                self._large_uploads = "upload_with_crc"
+            elif _status(error) in (400, 403, 501) and _error_code(error) not in _FULL_CODES:
+                # The server may not know this CRC, or a bucket policy may require signed payloads.
+                self._large_uploads = "upload"
+            else:
+                self._large_uploads = purpose
+                raise
+            return False
+        return True
+
+    async def _upload(self, purpose: _Purpose, name: str, data: bytes | memoryview) -> None:
+        async def upload(reply_timeout: float) -> None:
+            try:
+                async with self._monitor.watch(self._timeout, reply_timeout):
+                    await obstore.put_async(self._client(purpose), name, data, use_multipart=False)
+            except TimeoutError:
+                raise TimeoutError(
+                    f"an upload of {len(data)} bytes timed out: it made no progress for at least {self._timeout} s"
+                ) from None
+
+        await self._uploads.run(upload, self._timeout * max(1, len(data) / _UPLOAD_UNIT))
 
     async def _stays_refused(self, name: str, error: BaseError) -> bool:
         """Return whether S3 has refused this upload for REFUSAL_GRACE_SECONDS, despite valid credentials."""

@@ -25,6 +25,9 @@ class Server(ThreadingHTTPServer):
         self.refusals: dict[str, tuple[int, str]] = {}
         self.requests: list[str] = []
         self.session_tokens: list[str | None] = []
+        self.payload_hashes: list[str] = []
+        self.reply_to_wrong_crc: tuple[int, str] | None = None
+        self.reply_to_unsigned: tuple[int, str] | None = None
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -36,6 +39,12 @@ class Handler(BaseHTTPRequestHandler):
         self.server.requests.append(request)
         self.server.session_tokens.append(self.headers.get("x-amz-security-token"))
         status, code = self.server.refusals.get(request, (206 if self.command == "GET" else 200, ""))
+        self.server.payload_hashes.append(self.headers["x-amz-content-sha256"])
+        if self.server.payload_hashes[-1] == "UNSIGNED-PAYLOAD":
+            assert self.headers["x-amz-checksum-crc64nvme"]
+            status, code = self.server.reply_to_unsigned or (status, code)
+        elif "x-amz-checksum-crc64nvme" in self.headers:
+            status, code = self.server.reply_to_wrong_crc or (status, code)
         body = f"<Error><Code>{code}</Code></Error>".encode() if code else b"x"
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
@@ -180,3 +189,22 @@ async def test_transfers_complete_on_a_slow_link(seconds_alone: int) -> None:
         if None in results:
             return
     raise AssertionError("no transfer completed")
+
+
+@pytest.mark.parametrize(
+    ("wrong_crc", "unsigned", "expected"),
+    [
+        pytest.param((400, "BadDigest"), None, "sha sha crc crc", id="verifies"),
+        pytest.param(None, None, "sha sha sha", id="ignores"),
+        pytest.param((400, "InvalidArgument"), None, "sha sha sha sha", id="rejects"),
+        pytest.param((400, "BadDigest"), (403, "AccessDenied"), "sha sha crc sha sha", id="requires-signature"),
+    ],
+)
+async def test_large_uploads_omit_the_sha256_only_if_the_server_verifies_a_crc(
+    server: Server, wrong_crc: tuple[int, str] | None, unsigned: tuple[int, str] | None, expected: str
+) -> None:
+    server.reply_to_wrong_crc, server.reply_to_unsigned = wrong_crc, unsigned
+    store = store_at(server.server_port)
+    for name in "abc":
+        await store.put(name, bytes(1 << 20))
+    assert ["crc" if each == "UNSIGNED-PAYLOAD" else "sha" for each in server.payload_hashes] == expected.split()
