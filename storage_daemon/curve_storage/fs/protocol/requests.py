@@ -48,6 +48,8 @@ SESSION_TTL: Final = 30.0
 """Seconds without a command after which other mounts may take over a session's locks."""
 DEFAULT_LATE_WRITE_LIMIT: Final = 3600.0
 """The default for the seconds without contact after which a mount's unsynced writes are no longer applied."""
+MAX_SIBLINGS: Final = 128
+"""The maximum number of further files that one `AcquireLease` command leases."""
 LEASE_TTL: Final = 15.0
 """Seconds without renewal after which a lease expires."""
 MAX_UNSENT_ENTRIES: Final = 512
@@ -270,10 +272,14 @@ class ReserveReply(Reply):
 
 
 class AcquireReply(InodeReply):
-    """A leased inode with its extended attributes. `grant` is None if the inode cannot be leased."""
+    """A leased inode with its extended attributes. `grant` is None if the inode cannot be leased.
+
+    `siblings` are the files that were leased with it. They have no extended attributes.
+    """
 
     xattrs: dict[bytes, bytes] = {}
     grant: LeaseGrant | None = None
+    siblings: list[Inode] = []
 
 
 class ReplayReply(Reply):
@@ -1158,14 +1164,24 @@ class SetWriteError(BaseCommand[InodeReply], tag=28):
 # ---- Lease commands
 
 
+class EntryRange(msgspec.Struct, array_like=True):
+    """Up to `limit` entries of a directory, in the order of listings, from the position `start`."""
+
+    directory: Number
+    start: Number
+    limit: Annotated[int, Meta(gt=0, le=MAX_SIBLINGS)]
+
+
 class AcquireLease(BaseCommand[AcquireReply], tag=40):
     """Give the mount exclusive access to an inode, so that it can change the inode locally.
 
     The inode is added to the mount's lease for its quota directory. `need_inos` also requests new inode numbers.
+    `siblings` also requests the available files in a range of a directory that belongs to that lease.
     """
 
     ino: Number
     need_inos: bool = False
+    siblings: EntryRange | None = None
 
 
 class ReleaseInode(BaseCommand[Reply], tag=41):

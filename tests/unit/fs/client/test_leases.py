@@ -201,6 +201,40 @@ async def test_locked_file_is_not_leased(mount: Mount) -> None:
         await other.do(file, r.SetLock(file, FileLock(2, 1, 0, 9, True)))
 
 
+async def test_series_of_removals_leases_the_following_files_unless_they_are_locked(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await other.busy_in(b"a")
+    files = [await other.make(work, b"%d" % number) for number in range(40)]
+    await other.do(files[12], r.SetLock(files[12], FileLock(2, 1, 0, 9, True)))
+    await other.behind.release_leases()
+    now = one.behind.clock.monotonic()
+    one.behind.clock = SimpleNamespace(monotonic=lambda: now)
+    # Listings show the newest entry first.
+    for number in range(39, 14, -1):
+        await one.do(work, r.Remove(work, b"%d" % number, False, 1))
+    (lease,) = one.behind._leases
+    assert [_stored_lease(world, file) == lease.id for file in files[11:14]] == [True, False, True]
+    await other.write(files[13], b"written")
+    assert (await one.behind.query(files[13], r.GetInode(files[13]))).inode.size == len(b"written")
+    assert len(await other.names(work)) == 15
+
+
+async def test_series_of_removals_leaves_files_of_a_late_journal_alone(mount: Mount, world: Any) -> None:
+    one, late = await mount(1), await mount(2)
+    await late.behind.execute(ROOT_INO, r.RenewSession(limit=3_600_000))
+    work = await late.busy_in(b"a")
+    kept, *_ = [await late.make(work, b"%d" % number) for number in range(8)]
+    await late.behind.sync(work)
+    late.link.up.clear()
+    await late.write(kept, b"late")
+    world.wait(int(LEASE_TTL) + 1)
+    for number in range(7, 0, -1):
+        await one.do(work, r.Remove(work, b"%d" % number, False, 1))
+    late.link.up.set()
+    await late.behind.sync(kept)
+    assert (await one.behind.query(kept, r.GetInode(kept))).inode.size == len(b"late")
+
+
 def _stored_lease(world: Any, node: int) -> int:
     return Partition(world.engine, 1, 0).inode(node).lease
 

@@ -23,6 +23,7 @@ from curve_storage.fs.client.write_behind.lease import HeldLease, LeaseContext
 from curve_storage.fs.client.write_behind.lease_policy import LeasePolicy
 from curve_storage.fs.client.write_behind.leased_inodes import NotCachedError
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
+from curve_storage.fs.metadata.ops.directories import decode_entry
 from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, INO_BITS, Inode, partition_ino_of
@@ -46,7 +47,6 @@ _JOURNALED: Final = frozenset(get_args(r.JournaledCommand))
 _NAMESPACE_COMMANDS: Final = frozenset({r.CreateInode, r.Remove, r.Rename, r.Link})
 _LEASE_INDEPENDENT_COMMANDS: Final = frozenset({r.RenewSession, r.RequestSpace, r.CloseLocks, r.ReserveQuota})
 _LOCAL_QUERIES: Final = frozenset({r.Lookup, r.GetInode, r.GetXattr, r.GetSlices, r.NextChunk})
-_QUERIES_AFTER_FLUSH: Final = frozenset({r.ListDirectory, r.GetUsage})
 
 
 class WriteBehindClient(MetadataClient):
@@ -193,7 +193,7 @@ class WriteBehindClient(MetadataClient):
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
         if ino >> INO_BITS not in self._recovered:
             await self._wait_for_recovery(ino)
-        if type(query) in _QUERIES_AFTER_FLUSH:
+        if type(query) is r.GetUsage or (type(query) is r.ListDirectory and self._lease_of(ino) is not None):
             await self._flush_journals(ino)
         while type(query) in _LOCAL_QUERIES and (lease := await self._valid_lease_of(ino)) is not None:
             try:
@@ -305,7 +305,7 @@ class WriteBehindClient(MetadataClient):
         """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it."""
         changes_namespace, acquired, waited = type(command) in _NAMESPACE_COMMANDS, 0, False
         if changes_namespace and self._takes_leases:
-            self._policy.on_change(self.clock.monotonic())
+            self._policy.on_change(self.clock.monotonic(), is_removal=type(command) is r.Remove)
         while True:
             missing = ino
             if (lease := await self._valid_lease_of(ino)) is not None:
@@ -333,17 +333,25 @@ class WriteBehindClient(MetadataClient):
             if (
                 not changes_namespace
                 or acquired > _MAX_ACQUISITIONS_PER_COMMAND
-                or not await self._acquire(missing, ino)
+                or not await self._acquire(missing, ino, self._next_to_remove(lease, command))
             ):
                 return None
+
+    def _next_to_remove(self, lease: HeldLease | None, command: BaseCommand[ReplyT]) -> r.EntryRange | None:
+        """Return the entries that a program such as `rm -r` is likely to remove next, in the order of listings."""
+        count = min(self._policy.consecutive_removals, r.MAX_SIBLINGS)
+        if not isinstance(command, r.Remove) or count < 2:
+            return None
+        entry = None if lease is None else lease.inodes.by_ino[command.parent].entries.get(command.name)
+        return r.EntryRange(command.parent, 0 if entry is None else decode_entry(entry).position, count)
 
     def _bound_memory(self) -> None:
         """Start to release the largest lease if the local copies of all leases use more than MAX_LEASE_MEMORY."""
         if sum([lease.memory_estimate for lease in self._leases if not lease.ending]) > MAX_LEASE_MEMORY:
             max((lease for lease in self._leases if not lease.ending), key=lambda lease: lease.memory_estimate).end()
 
-    async def _acquire(self, ino: int, directory: int) -> bool:
-        """Try to lease an inode, and return whether it is leased now.
+    async def _acquire(self, ino: int, directory: int, siblings: r.EntryRange | None) -> bool:
+        """Try to lease an inode with any `siblings`, and return whether it is leased now.
 
         No lease is acquired while the kernel may still resend requests of an earlier data process, because only the
         metaservers can recognize those as duplicates.
@@ -358,7 +366,7 @@ class WriteBehindClient(MetadataClient):
             if len(self._leases) >= MAX_LEASES or any(ino in each.leaving for each in self._leases):
                 return False
             now = self.clock.monotonic()
-            reply = await context.send(r.AcquireLease(ino, context.ino_pool.is_low))
+            reply = await context.send(r.AcquireLease(ino, context.ino_pool.is_low, siblings))
             if reply.grant is None or reply.inode is None:
                 (self._policy.on_contention if reply.errno == errno.EBUSY else self._policy.on_ineffective)(
                     directory, now
@@ -372,6 +380,8 @@ class WriteBehindClient(MetadataClient):
                 return False
             lease.on_granted(reply.grant, now)
             lease.inodes.add(reply.inode, reply.xattrs, directory)
+            for sibling in reply.siblings:
+                lease.inodes.add(sibling, {}, directory)
             return True
 
     def _lease_by_id(self, ino: int, number: int) -> HeldLease | None:

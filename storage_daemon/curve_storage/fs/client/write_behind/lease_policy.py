@@ -24,9 +24,13 @@ class LeasePolicy:
         self._backoffs: OrderedDict[int, tuple[float, float]] = OrderedDict()
         """For each directory, the end of its backoff and the length of the backoff after its last recall."""
         self._paused_until = float("-inf")
+        self.consecutive_removals = 0
+        """How many of the latest changes were removals without a pause. About as many more are expected."""
 
-    def on_change(self, now: float) -> None:
+    def on_change(self, now: float, *, is_removal: bool = False) -> None:
         """Record that this mount has created, removed or renamed something."""
+        continues = is_removal and bool(self._changes) and now - self._changes[-1] <= 1.0
+        self.consecutive_removals = self.consecutive_removals + 1 if continues else 0
         self._changes.append(now)
 
     def should_acquire(self, directory: int, now: float) -> bool:

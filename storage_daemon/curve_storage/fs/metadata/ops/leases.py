@@ -20,7 +20,7 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import attributes, journaled
 from curve_storage.fs.metadata.ops.journaled import LeasedPartition
 from curve_storage.fs.metadata.partition import KeyReader, LeaseConflictError, Partition, fail
@@ -92,7 +92,33 @@ def acquire_lease(
         state.leases[inode.lease] = InodeLease(session_id, inode.quota_dir)
         session.journals[inode.lease] = 0
     partition.mark_changed(inode)
-    return r.AcquireReply(inode=inode, xattrs=xattrs, grant=_renew(partition, inode.lease, request.need_inos))
+    siblings = [] if request.siblings is None else _lease_siblings(partition, inode, request.siblings)
+    grant = _renew(partition, inode.lease, request.need_inos)
+    return r.AcquireReply(inode=inode, xattrs=xattrs, grant=grant, siblings=siblings)
+
+
+def _lease_siblings(partition: Partition, leased: Inode, entries: r.EntryRange) -> list[Inode]:
+    """Add the files in a range of a directory to the lease of the inode `leased`, and return them.
+
+    Nobody has asked for these files yet, so one is skipped if it is locked or if any journal may still change it.
+    """
+    directory = leased if entries.directory == leased.ino else partition.peek(entries.directory)
+    if directory is None or directory.lease != leased.lease:
+        return []
+    in_use = set(partition.state.leases)
+    for session_id in sessions.list_open(partition):
+        in_use.update(sessions.load(partition, session_id).journals)
+    start, end = keys.key(keys.POSITION, directory.ino, entries.start), keys.key(keys.POSITION, directory.ino + 1)
+    siblings = []
+    for _, value in partition.scan(start, end, entries.limit):
+        inode = partition.peek(int.from_bytes(value[:8]))
+        if inode is None or inode.ino in partition.inodes or inode.lease in in_use:
+            continue
+        if inode.is_file and not inode.xattr_list_size and not partition.get(keys.key(keys.LOCKS, inode.ino)):
+            inode.lease = leased.lease
+            partition.mark_changed(inode)
+            siblings.append(inode)
+    return siblings
 
 
 def _read_xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | None:
