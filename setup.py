@@ -36,7 +36,7 @@ HOT = {
     "fs.client.write_behind": "client lease lease_policy leased_inodes small_files",
     "fs.metadata": "keys partition queries",
     "fs.metadata.ops": "attributes directories journaled leases slices",
-    "fs.mount": "fuse_ops passthrough privileges replies size_cache xattr_cache",
+    "fs.mount": "fuse_ops kernel_cache passthrough privileges replies size_cache xattr_cache",
     "fuse": "abi buffers dispatch request session statistics",
     "telemetry": "latencies",
     "wire": "channel connection frame messages server",

@@ -63,7 +63,7 @@ def negotiate(
     Raises:
         OSError: EPROTO if the kernel's protocol version is too old.
     """
-    major, minor, readahead, flags = abi.INIT_IN.unpack_from(request)
+    major, minor, _, flags = abi.INIT_IN.unpack_from(request)
     if major != abi.MAJOR or minor < abi.MIN_MINOR:
         raise OSError(
             errno.EPROTO,
@@ -76,8 +76,9 @@ def negotiate(
     # A stack depth of 1 excludes backing files on stacked file systems, but still allows overlayfs on top of this
     # mount.
     depth = 1 if granted & abi.Init.PASSTHROUGH else 0
+    # The kernel reads ahead by the smaller of MAX_WRITE and the mount's own setting.
     body = abi.INIT_OUT.pack(
-        abi.MAJOR, parameters.minor, readahead, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION_THRESHOLD,
+        abi.MAJOR, parameters.minor, MAX_WRITE, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION_THRESHOLD,
         MAX_WRITE, 1, MAX_WRITE // _PAGE, 0, granted >> 32, depth,
     )  # fmt: skip
     return parameters, body

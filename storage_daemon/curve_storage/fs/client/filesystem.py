@@ -38,10 +38,13 @@ from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_INT64, Inode
 from curve_storage.telemetry import logs
+from curve_storage.units import KiB
 
 T = TypeVar("T")
 _MAX_REMEMBERED_FILES: Final = 16384
 """The maximum number of closed files whose last inode and cached version are remembered."""
+_MAX_PRELOADED_SIZE: Final = 256 * KiB
+"""Opening an uncached file of up to this size for reading also fetches its slices, which saves a round trip."""
 _SYNC_FLAGS: Final = os.O_DSYNC | os.O_DIRECT
 """The open flags that make a write synchronous."""
 _UNCACHED: Final = 1 << 62
@@ -204,6 +207,7 @@ class Filesystem:
     async def open(
         self, request_id: int, ino: int, flags: int, kernel_size: int | None = None,
         *, check: Callable[[Inode], Awaitable[None]] | None = None,
+        kernel_has: Callable[[Inode], bool] | None = None,
     ) -> tuple[int, bool]:  # fmt: skip
         """Open a file, and return its handle and whether the kernel may keep its cached pages.
 
@@ -211,8 +215,13 @@ class Filesystem:
             kernel_size: The file size that the kernel has cached. If the file is larger, the open fails with ESTALE, so
                 that the kernel refreshes the size and retries.
             check: Called with the current inode. It can refuse the open by raising OSError.
+            kernel_has: Returns whether the attributes that the kernel has cached are those of the given inode.
         """
-        inode = await self.query_inode(ino, r.GetInode(ino))
+        slices: r.SlicesReply | None = None
+        is_small = kernel_size is not None and 0 < kernel_size <= _MAX_PRELOADED_SIZE
+        if is_small and flags & os.O_ACCMODE == os.O_RDONLY and ino not in self._cached_versions:
+            slices = await self.metadata.query(ino, r.GetSlices(ino, 0))
+        inode = await self.query_inode(ino, r.GetInode(ino)) if slices is None else self.local_view(slices.inode)
         if check is not None:
             await check(inode)
         self.check_not_replaced(inode)
@@ -222,8 +231,12 @@ class Filesystem:
         keep = self._cached_versions.get(ino) == inode.version
         if not keep:
             self._cached_versions.pop(ino, None)
-            self.kernel.invalidate_attributes(ino)
-        return self.add_handle(request_id, inode, flags), keep
+            if kernel_has is None or not kernel_has(inode):
+                self.kernel.invalidate_attributes(ino)
+        handle = self.add_handle(request_id, inode, flags)
+        if slices is not None:
+            self.files[ino].content.preload(slices)
+        return handle, keep
 
     def add_handle(self, request_id: int, inode: Inode, flags: int) -> int:
         """Record an open file and return its handle. A resent request gets the same handle."""

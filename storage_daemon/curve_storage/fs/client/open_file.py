@@ -363,6 +363,8 @@ class OpenFile:
         """Upload (start, end) ranges of the file and return their slices. Small ones stay inline if that is allowed."""
         inline = self._budgets.take_inline(self.content.inode, ranges)
         parts = [self._create_slice(start, end - start, read, inline) for start, end in ranges]
+        if len(parts) == 1:
+            return [await parts[0]]
         return await gather_or_undo(parts, self._undo)
 
     async def _create_slice(self, offset: int, length: int, read: ReadRange, inline: bool) -> Slice:

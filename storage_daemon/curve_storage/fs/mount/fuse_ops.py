@@ -383,7 +383,9 @@ class FilesystemOperations(Operations):
         kernel_size = None if is_retry else self._sizes.cached_size(ino)
         check = None if is_retry else partial(self._check_opened, request)
         try:
-            handle, keep = await self._files.open(request.fuse_request_id, ino, flags, kernel_size, check=check)
+            handle, keep = await self._files.open(
+                request.fuse_request_id, ino, flags, kernel_size, check=check, kernel_has=self._sizes.is_current
+            )
         except OSError as error:
             if error.errno == errno.ESTALE and not is_retry:
                 self._sizes.on_refused(request, ino)

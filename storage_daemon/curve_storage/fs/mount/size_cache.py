@@ -25,6 +25,7 @@ _TRACKING_SECONDS: Final = 2 * MAX_CACHE_SECONDS
 _RETRY_WINDOW_SECONDS: Final = 60.0
 """Seconds within which a refused open has certainly been retried."""
 _ANY: Final = 0
+_AMBIGUOUS: Final = -1
 
 
 class KernelSizeCache:
@@ -32,8 +33,12 @@ class KernelSizeCache:
 
     def __init__(self, clock: Clock, retries: RetryTracker) -> None:
         self._clock = clock
-        self._sizes: OrderedDict[int, tuple[float, int]] = OrderedDict()
-        """For each inode, when the kernel received its size, and that size. The oldest entry comes first."""
+        self._sizes: OrderedDict[int, tuple[float, int, int]] = OrderedDict()
+        """For each inode, when the kernel received its attributes, its size, and its `change` counter.
+
+        The counter is _AMBIGUOUS if the kernel has received several states, because it may have kept any of them. The
+        oldest entry comes first.
+        """
         self._retries = retries
         self._uncached_until: dict[int, float] = {}
         """For each inode, until when the kernel may not cache its attributes."""
@@ -42,13 +47,19 @@ class KernelSizeCache:
         """Record that the kernel receives this inode's size, and return the inode."""
         if inode.is_file:
             self._expire()
-            self._sizes[inode.ino] = self._clock.monotonic(), inode.size
+            change = inode.change if inode.ino not in self._sizes or self.is_current(inode) else _AMBIGUOUS
+            self._sizes[inode.ino] = self._clock.monotonic(), inode.size, change
             self._sizes.move_to_end(inode.ino)
         return inode
 
     def on_write(self, ino: int, end: int) -> None:
         if (cached := self._sizes.get(ino)) is not None:
-            self._sizes[ino] = cached[0], max(cached[1], end)
+            self._sizes[ino] = cached[0], max(cached[1], end), _AMBIGUOUS
+
+    def is_current(self, inode: Inode) -> bool:
+        """Return whether the kernel has recently received this state of a file, and no other."""
+        cached = self._sizes.get(inode.ino)
+        return cached is not None and cached[1] == inode.size and cached[2] == inode.change
 
     def cached_size(self, ino: int) -> int | None:
         """Return the size that the kernel may have cached for a file, or None."""

@@ -1,9 +1,10 @@
-"""Test opening a file that grows on another mount, from threads whose PID the kernel reports as 0."""
+"""Test opening a file that grows on another mount, and the tracking of what the kernel knows about it."""
 
 from __future__ import annotations
 
 import errno
 import os
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,3 +35,22 @@ async def test_open_from_other_pid_namespace_gets_estale_at_most_once(world: Any
     await writer.write(b"longer still", flags=os.O_DSYNC)
     # This is the kernel's retry of the first open.
     await ask(abi.Opcode.OPEN)
+
+
+async def test_open_invalidates_attributes_unless_the_kernel_has_only_the_current_ones(world: Any) -> None:
+    writer, reader, invalidated = world.mount(1), world.mount(2), []
+    reader.files.kernel.invalidate_attributes = invalidated.append
+    reader.requests._sizes._clock = SimpleNamespace(monotonic=lambda: 0.0)
+
+    async def ask(opcode: int) -> None:
+        request = Request(next(world.numbers), False, 0, 0, pid=0)
+        await reader.requests.handlers[opcode](reader.requests, request, world.node, memoryview(bytes(16)))
+
+    await writer.write(b"old", flags=os.O_DSYNC)
+    await ask(abi.Opcode.GETATTR)
+    await ask(abi.Opcode.OPEN)
+    assert (await reader.read(), invalidated) == (b"old", [])
+    await writer.write(b"new", flags=os.O_DSYNC)
+    await ask(abi.Opcode.GETATTR)
+    await ask(abi.Opcode.OPEN)
+    assert (await reader.read(), invalidated) == (b"new", [world.node])

@@ -13,7 +13,7 @@ from curve_storage.fs.client.data.extents import ExtentMap
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, OBJECT_SIZE, Inode, Slice
-from curve_storage.fs.protocol.requests import GetInode, GetSlices, NextChunk
+from curve_storage.fs.protocol.requests import GetInode, GetSlices, NextChunk, SlicesReply
 
 _MAX_CACHED_CHUNKS: Final = 256
 """The maximum number of chunks whose slices are cached for one file."""
@@ -21,6 +21,22 @@ _MAX_CONCURRENT_FETCHES: Final = 16
 """The maximum number of slices that one read fetches concurrently."""
 _MAX_READ_AHEAD_BYTES: Final = 4 * OBJECT_SIZE
 """The read-ahead limit in bytes. Below it, the window is four times what has been read sequentially."""
+
+
+_Part = tuple[int, int, Slice]
+"""The start and end offsets of a range of a file, and the slice that has its data."""
+
+
+def _join_by_slice(parts: list[_Part]) -> list[_Part]:
+    """Return one range for each slice that is stored in objects, which spans all of its parts.
+
+    Small overwrites cut a slice into many parts. Downloading the overwritten bytes too costs less than more requests.
+    """
+    spans: dict[int, _Part] = {}
+    for part in parts:
+        if part[2].objects is not None:
+            spans[id(part[2])] = spans.get(id(part[2]), part)[0], part[1], part[2]
+    return list(spans.values())
 
 
 class _ChunkSlices:
@@ -36,6 +52,21 @@ class _ChunkSlices:
         self.version = self.layout = -1
         self.removals = (-1, -1)
         self.loading = asyncio.Lock()
+
+    def add_page(self, reply: SlicesReply) -> None:
+        """Add the page of slices that follows `after`, or start over if slices have been removed in the meantime."""
+        assert reply.inode is not None
+        removals = (reply.inode.truncations, reply.layout)
+        stale = self.after > 0 and self.removals != removals
+        self.removals, self.version = removals, -1
+        if stale:
+            self.extents, self.after = ExtentMap(), 0
+            return
+        for seq, file_slice in reply.slices:
+            self.extents.cover(file_slice.offset, file_slice.end, file_slice)
+            self.after = seq
+        if not reply.has_more:
+            self.version, self.layout = reply.inode.version, reply.inode.layout
 
 
 class ContentReader:
@@ -60,6 +91,12 @@ class ContentReader:
         assert self.inode is not None
         return self.inode
 
+    def preload(self, first_page: SlicesReply) -> None:
+        """Use the first page of the first chunk's slices, which the caller has already fetched."""
+        if 0 not in self._chunks:
+            self._chunks[0] = _ChunkSlices()
+            self._chunks[0].add_page(first_page)
+
     async def refresh(self) -> Inode:
         """Fetch the inode from the metadata client and return the newest known copy."""
         return self.update_inode((await self._metadata.query(self.ino, GetInode(self.ino))).inode)
@@ -68,7 +105,7 @@ class ContentReader:
         """Return the known inode, fetching it if there is none yet."""
         return self.inode or await self.refresh()
 
-    async def read(self, offset: int, size: int) -> bytearray:
+    async def read(self, offset: int, size: int) -> bytes | bytearray:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
         # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
         is_sequential = abs(offset - self._next) <= size
@@ -89,32 +126,46 @@ class ContentReader:
                     todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
                 ) from missing
 
-    async def _read(self, start: int, end: int, ahead: int) -> bytearray:
+    async def _read(self, start: int, end: int, ahead: int) -> bytes | bytearray:
         if start >= end:
-            return bytearray()
-        parts = []
-        for chunk_index in range(start // CHUNK_SIZE, (end - 1) // CHUNK_SIZE + 1):
-            parts += [part for part in (await self._load_chunk(chunk_index)).within(start, end) if not part[2].is_hole]
-        # The file may have been truncated while its slices were loading.
-        data = bytearray(max(0, min(end, self.update_inode(None).size) - start))
-
-        async def fetch(low: int, high: int, file_slice: Slice) -> None:
-            if low < (high := min(high, start + len(data))):
-                data[low - start : high - start] = await self._objects.read(self.ino, file_slice, low, high)
-
+            return b""
+        parts = await self._parts(start, end)
         if ahead:
-            for chunk_index in range(start // CHUNK_SIZE, (end + ahead - 1) // CHUNK_SIZE + 1):
-                if chunk_index * CHUNK_SIZE < self.update_inode(None).size:
-                    for low, high, file_slice in (await self._load_chunk(chunk_index)).within(start, end + ahead)[
-                        :_MAX_CONCURRENT_FETCHES
-                    ]:
-                        self._objects.read_ahead(self.ino, file_slice, low, high, needed=low < end)
-
-        if len(parts) == 1:
-            await fetch(*parts.pop())
-        for first in range(0, len(parts), _MAX_CONCURRENT_FETCHES):
-            await gather_or_cancel(fetch(*part) for part in parts[first : first + _MAX_CONCURRENT_FETCHES])
+            upcoming = _join_by_slice(await self._parts(start, end + ahead))
+            for low, high, file_slice in upcoming[:_MAX_CONCURRENT_FETCHES]:
+                self._objects.read_ahead(self.ino, file_slice, low, high, needed=low < end)
+        # The file may have been truncated while its slices were loading.
+        end = max(start, min(end, self.update_inode(None).size))
+        parts = [(low, min(high, end), file_slice) for low, high, file_slice in parts if low < end]
+        if len(parts) == 1 and parts[0][0] == start and parts[0][1] == end:
+            return await self._objects.read(self.ino, parts[0][2], start, end)
+        fetched = await self._fetch(parts)
+        data = bytearray(end - start)
+        for low, high, file_slice in parts:
+            offset, source = fetched.get(id(file_slice), (file_slice.offset, file_slice.data))
+            data[low - start : high - start] = memoryview(source)[low - offset : high - offset]
         return data
+
+    async def _parts(self, start: int, end: int) -> list[_Part]:
+        """Return the parts of a range of the file that have data."""
+        parts: list[_Part] = []
+        last = min(end, self.update_inode(None).size) - 1
+        for chunk_index in range(start // CHUNK_SIZE, last // CHUNK_SIZE + 1):
+            parts += [part for part in (await self._load_chunk(chunk_index)).within(start, end) if not part[2].is_hole]
+        return parts
+
+    async def _fetch(self, parts: list[_Part]) -> dict[int, tuple[int, bytes]]:
+        """Download the data of these parts, and return its file offset and bytes by the `id` of each slice."""
+        fetched: dict[int, tuple[int, bytes]] = {}
+        spans = _join_by_slice(parts)
+        for first in range(0, len(spans), _MAX_CONCURRENT_FETCHES):
+            batch = spans[first : first + _MAX_CONCURRENT_FETCHES]
+            results = await gather_or_cancel(
+                [self._objects.read(self.ino, each[2], each[0], each[1]) for each in batch]
+            )
+            for number, (low, _, file_slice) in enumerate(batch):
+                fetched[id(file_slice)] = low, results[number]
+        return fetched
 
     async def _load_chunk(self, chunk_index: int) -> ExtentMap[Slice]:
         """Return the visible slices of a chunk, loading those that were added since the last call."""
@@ -126,19 +177,8 @@ class ContentReader:
         async with chunk.loading:
             while chunk.version < known.version or chunk.layout < known.layout:
                 reply = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, chunk.after))
-                assert reply.inode is not None
                 self.update_inode(reply.inode)
-                removals = (reply.inode.truncations, reply.layout)
-                stale = chunk.after > 0 and chunk.removals != removals
-                chunk.removals, chunk.version = removals, -1
-                if stale:
-                    chunk.extents, chunk.after = ExtentMap(), 0
-                    continue
-                for seq, file_slice in reply.slices:
-                    chunk.extents.cover(file_slice.offset, file_slice.end, file_slice)
-                    chunk.after = seq
-                if not reply.has_more:
-                    chunk.version, chunk.layout = reply.inode.version, reply.inode.layout
+                chunk.add_page(reply)
             return chunk.extents
 
     async def written_after(self, seq: int) -> list[tuple[int, int]]:
