@@ -141,6 +141,10 @@ conformance: tools ## Run pjdfstest and fsx on the shared file system; needs car
 bench-space: tools compiled ## Measure compaction, garbage collection and small writes; JOBS=neighbour MINUTES=10 fills a store
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.space $(JOBS) $(if $(MINUTES),--minutes $(MINUTES))
 
+.PHONY: bench-side-by-side
+bench-side-by-side: tools compiled ## Compare the shared file system with an earlier commit, CephFS, GlusterFS and SeaweedFS; RECORD=1 updates the README's figures
+	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.side_by_side $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(RECORD),--output bench/side_by_side.json)
+
 bench-snapshots: tools compiled ## Measure snapshots, clones and backups; CEPH=1 compares with Ceph RBD
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block.snapshots $(if $(CEPH),--ceph)
 

@@ -105,14 +105,18 @@ class Ceph:
 
         Not every kernel has the faster native client.
         """
-        conf, mount = self._start(GiB), self._directory / "mnt"
+        conf = self._start(GiB)
         for pool in ("metadata", "data"):
             command(self._ceph("osd", "pool", "create", pool, "32", "32", "replicated"), timeout=90)
         command(self._ceph("fs", "new", "bench", "metadata", "data"), timeout=90)
         self._daemons.start("mds.a", ["ceph-mds", *conf, "-i", "a", "-f"])
         self._daemons.until("the MDS to be active", lambda: "up:active" in command(self._ceph("mds", "stat")), 120)
+        return self.add_mount("mnt")
+
+    def add_mount(self, name: str) -> Path:
+        mount = self._directory / name
         mount.mkdir()
-        self._daemons.start("mount", ["ceph-fuse", *conf, "-f", str(mount)])
+        self._daemons.start(name, ["ceph-fuse", "-c", str(self._file), "-f", str(mount)])
         self._daemons.until("the mount", mount.is_mount, 60)
         return mount
 

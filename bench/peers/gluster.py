@@ -63,7 +63,7 @@ class Gluster:
         return str(self.mounted() / "file")
 
     def mounted(self) -> Path:
-        for part in ("work", "run", "mnt", "brick1", "brick2", "brick3"):
+        for part in ("work", "run", "brick1", "brick2", "brick3"):
             (self._directory / part).mkdir(parents=True, exist_ok=True)
         # GlusterFS writes to these directories regardless of its configuration.
         for system in ("/var/log/glusterfs", "/run/gluster"):
@@ -80,12 +80,17 @@ class Gluster:
         for key, value in STRICT.items() if self._strict else ():
             command(self._gluster("volume", "set", VOLUME, key, value))
         command(self._gluster("volume", "start", VOLUME), timeout=120)
+        return self.add_mount(self._mount.name)
+
+    def add_mount(self, name: str) -> Path:
+        mount = self._directory / name
+        mount.mkdir()
         argv = ["glusterfs", f"--volfile-server={ADDRESS}", f"--volfile-id={VOLUME}"]
-        command([*argv, f"--log-file={self._directory / 'log' / 'mount.log'}", str(self._mount)])
-        self._daemons.until("the mount to be usable", lambda: succeeds(["stat", "-f", str(self._mount)]), 60)
-        if not os.path.ismount(self._mount):
-            raise RuntimeError(f"{self._mount} is no mount\n{self._daemons.tails()}")
-        return self._mount
+        command([*argv, f"--log-file={self._directory / 'log' / name}.log", str(mount)])
+        self._daemons.until("the mount to be usable", lambda: succeeds(["stat", "-f", str(mount)]), 60)
+        if not os.path.ismount(mount):
+            raise RuntimeError(f"{mount} is no mount\n{self._daemons.tails()}")
+        return mount
 
     def _gluster(self, *arguments: str) -> list[str]:
         return [

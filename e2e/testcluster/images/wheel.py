@@ -124,9 +124,9 @@ def _compiler(places: ClusterPaths, directory: Path) -> dict[str, str]:
     }
 
 
-def unpack(places: ClusterPaths, target: Path) -> None:
+def unpack(places: ClusterPaths, target: Path, repository: Path = REPOSITORY) -> None:
     """Install the compiled wheel into `target`, for use on PYTHONPATH."""
-    (wheel,) = ensure(places).glob("*.whl")
+    (wheel,) = ensure(places, repository).glob("*.whl")
     shutil.rmtree(target, ignore_errors=True)
     command = [sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", "--no-deps", "--no-index"]
     run([*command, "--target", target, wheel])
