@@ -21,7 +21,7 @@ RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 CMD ["sleep", "infinity"]
 
-# PostgreSQL and Patroni, for the tests with a database. The user has the ID that CloudNativePG expects.
+# The image of the chart curve-postgres: PostgreSQL and Patroni. The user has the ID that CloudNativePG expects.
 FROM runtime AS postgres
 RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     groupadd --non-unique --gid 26 postgres \
@@ -35,6 +35,14 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,ta
     python3 -m venv /opt/patroni \
     && /opt/patroni/bin/pip install --no-cache-dir --require-hashes --no-deps -r /opt/patroni/requirements.patroni.lock
 ENV PATH=/opt/patroni/bin:/usr/lib/postgresql/15/bin:${PATH}
+
+# The image of the chart curve-mysql: MariaDB and its Prometheus exporter.
+FROM runtime AS mariadb
+RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
+    apt-get update \
+    && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
+       mariadb-server-core mariadb-client prometheus-mysqld-exporter \
+    && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 
 # Install the locked dependencies into a virtual environment. pip is removed afterwards. The generated classes of the
 # Kubernetes client are most of the code but are hardly used, so they get no bytecode.

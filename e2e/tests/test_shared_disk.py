@@ -1,7 +1,8 @@
-"""Shared block volumes with real pods, by the commands of the how-to guide."""
+"""Shared block volumes with real pods, by the commands of the how-to guides."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,10 +11,13 @@ import pytest
 from e2e.smoke.install import Installation
 from e2e.smoke.workload import Workload
 from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.images import catalog
+from e2e.testcluster.command import CommandFailed
+from e2e.testcluster.images import catalog, dockerfile
 from tests.support.guides import Guides
 from tests.unit.docs.documents import ROOT
 
+PODS = {f"shared-pg-{number}" for number in range(3)}
+COMMITS = 50
 pytestmark = [
     pytest.mark.box,
     pytest.mark.timeout(1500),
@@ -26,8 +30,11 @@ def workload(box: KubeCluster, installation: Installation) -> Iterator[Workload]
     made = Workload(box)
     made.remove_all()
     yield made
+    for pod in sorted(PODS):
+        print(made.logs(pod)[-2000:])
     made.remove_all()
     made.delete("-f", str(ROOT / "examples/shared-disk"))
+    made.delete("secret/shared-pg", "configmap/shared-pg")
 
 
 @pytest.fixture
@@ -39,6 +46,7 @@ def adapted_examples() -> dict[str, str]:
     """Return replacements for a guide's commands, with which the examples fit the test cluster's images and disks."""
     edits = {
         "shared-disk/storage-class.yaml": r"s|^parameters:|&\n  onDelete: purge|",
+        "shared-disk/postgresql.yaml": f"s|image: .*|image: {dockerfile.POSTGRES.reference}|; s|20Gi|1Gi|",
         "shared-block-pvc.yaml": f"s|image: .*|image: {catalog.references()['curve-workload']}|",
     }
     return {
@@ -50,3 +58,50 @@ def adapted_examples() -> dict[str, str]:
 def test_unprivileged_pod_fences_the_former_owner(workload: Workload, guides: Guides) -> None:
     assert guides.follow("share-a-block-volume", replace=adapted_examples()).count("acquired") == 2
     assert guides.follow("share-a-block-volume", "Verify").split() == ["refused", "first"]
+
+
+def test_postgresql_fails_over_from_a_running_writer_without_losing_a_commit(
+    box: KubeCluster, workload: Workload, guides: Guides
+) -> None:
+    def sql(pod: str, *statements: str) -> str:
+        """Return the output of the statements, each of which is a transaction, or the error message."""
+        try:
+            return workload.run(pod, "psql", "-qAt", *(f"--command={each}" for each in statements)).strip()
+        except CommandFailed as error:
+            return f"failed: {error.output}"
+
+    def writer() -> str:
+        return str(box.get("lease", "shared-pg")["spec"]["holderIdentity"])
+
+    def await_writer_after(former: str) -> str:
+        def is_serving() -> bool:
+            return (pod := writer()) != former and sql(pod, "select pg_is_in_recovery()") == "f"
+
+        began = time.monotonic()
+        box.wait("a new writer", is_serving, 180, every=1)
+        print(f"{writer()} took over from {former} after {time.monotonic() - began:.0f} s")
+        return writer()
+
+    box.provide_images(dockerfile.POSTGRES)
+    guides.follow("shared-disk-postgresql", replace=adapted_examples())
+    assert "(2 rows)" in guides.follow("shared-disk-postgresql", "Verify")
+    first = writer()
+    inserts = [f"insert into ledger values ({number})" for number in range(1, COMMITS + 1)]
+    assert sql(first, "create table ledger (id integer)", *inserts) == ""
+
+    # Only the renewal of the Lease stops. The server keeps running, with the disk mounted.
+    workload.run(first, "sh", "-c", "kill -STOP $(cat /run/member.pid)")
+    second = await_writer_after(first)
+    assert sql(first, "insert into ledger values (-1)").startswith("failed")
+    assert any(text in workload.logs(first) for text in ("Input/output error", "Read-only file system"))
+    workload.run(first, "sh", "-c", "kill -CONT $(cat /run/member.pid)")
+
+    (third,) = PODS - {first, second}
+    guides.follow("shared-disk-postgresql", "Switch over", replace={"shared-pg-1": third})
+    assert await_writer_after(second) == third
+    assert sql(third, "insert into ledger values (0)") == ""
+    query, expected = "select count(*), min(id) from ledger", f"{COMMITS + 1}|0"
+    assert sql(third, query) == expected
+    # The former writers can get the last row only through the write Service.
+    box.wait("readers up to date", lambda: sql(first, query) == sql(second, query) == expected, 240, every=2)
+    print(f"all {COMMITS + 1} acknowledged commits are on the writer and both readers, and the late one is not")

@@ -60,8 +60,9 @@ TARGETS = (
     Target("curve", PRODUCT, ("Dockerfile", "requirements.runtime.lock", *PRODUCT_SOURCES)),
     Target("workload", WORKLOAD, ("Dockerfile",)),
 )
-# Only the tests that need this image build it, so it does not delay the start of the cluster.
+# Only the tests that need these images build them, so they do not delay the start of the cluster.
 POSTGRES = Target("postgres", "localhost/curve-postgres:15", ("Dockerfile", "requirements.patroni.lock"))
+MARIADB = Target("mariadb", "localhost/curve-mariadb:10.11", ("Dockerfile",))
 
 
 def content_key(target: Target, repository: Path = REPOSITORY, *, compiled: bool = True) -> str:
