@@ -121,6 +121,10 @@ arm64-wheels: setup ## Check that every locked runtime package has a wheel for a
 lifecycle: setup ## Run administrative operations under load and report I/O stalls; EVENTS="upgrade drain-2" selects some
 	python -m e2e.lifecycle $(EVENTS)
 
+.PHONY: cloudnative-pg bench-databases
+cloudnative-pg: tools ## Compile CloudNativePG, and test its backup and recovery on the local Kubernetes cluster
+	pytest -q e2e/tests/cloudnative_pg.py
+
 chaos: tools ## Inject faults under verified load for MINUTES (default 60); SEED repeats a schedule
 	python -m e2e.chaos --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED))
 
@@ -129,6 +133,9 @@ bench: tools compiled ## Compare volumes with the raw disk using fio; RECORD=1 a
 
 bench-peers: tools compiled ## Compare Curve with Ceph and GlusterFS on the same disk (installs their Debian packages)
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.peers $(if $(SYSTEMS),--systems $(SYSTEMS))
+
+bench-databases: tools compiled ## Compare PostgreSQL and MariaDB on Curve, the local disk, Ceph RBD and GlusterFS
+	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block.databases $(if $(SYSTEMS),--systems $(SYSTEMS))
 
 bench-compare: tools ## Compare two commits: make bench-compare A=main~1 B=main JOBS=write_4k_qd32
 	@test -n "$(A)" -a -n "$(B)" || { echo "bench-compare: specify two commits: make bench-compare A=main~1 B=main"; exit 2; }

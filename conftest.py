@@ -16,7 +16,9 @@ pytest_plugins = ["tests.runner.retry", "tests.runner.sharding"]
 settings.register_profile("curve", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("curve")
 
-_FIGURE = re.compile(r"longest|ready after|bound after|seconds? after|\d s after|csi-sanity \w+:")
+_FIGURE = re.compile(
+    r"longest|ready after|bound after|seconds? after|\d s after|csi-sanity \w+:|^(MariaDB|PostgreSQL):"
+)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -21,13 +21,17 @@ _SETTINGS = (
 
 
 class MariaDb:
-    """A server with the database `test`. Its socket and its log are in the new local directory `scratch`."""
+    """A server with the database `test`. Its socket and its log are in the new local directory `scratch`.
 
-    def __init__(self, scratch: Path) -> None:
+    `options` are further options of mariadbd, which override the defaults.
+    """
+
+    def __init__(self, scratch: Path, *options: str) -> None:
         if not all(map(shutil.which, PROGRAMS)):
             raise RuntimeError("MariaDB is not installed. Run `make packages`.")
         scratch.mkdir(mode=0o700)
         self._scratch = scratch
+        self._settings = (*_SETTINGS, *options)
         self._socket = f"--socket={scratch / 'socket'}"
         self.log = scratch / "server.log"
         self.client = [
@@ -43,7 +47,7 @@ class MariaDb:
     def create(self, data: Path) -> None:
         """Create the data directory `data`. Initializing it on the local disk and copying it is much faster."""
         local = self._scratch / "data"
-        command = ["mariadb-install-db", "--no-defaults", f"--datadir={local}", "--skip-name-resolve", *_SETTINGS]
+        command = ["mariadb-install-db", "--no-defaults", f"--datadir={local}", "--skip-name-resolve", *self._settings]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=_TIMEOUT)
         # A server that is killed during its first run may not start again, on any file system.
         with self.running(local) as server:
@@ -56,7 +60,7 @@ class MariaDb:
     def running(self, data: Path) -> Iterator[subprocess.Popen[bytes]]:
         """Yield the server's process once it accepts queries, and kill it afterwards."""
         command = ["setpriv", "--pdeathsig=KILL", "mariadbd", "--no-defaults", f"--datadir={data}", self._socket]
-        command += ["--skip-networking", f"--pid-file={self._scratch / 'pid'}", *_SETTINGS]
+        command += ["--skip-networking", f"--pid-file={self._scratch / 'pid'}", *self._settings]
         with self.log.open("ab") as log, subprocess.Popen(command, stdout=log, stderr=log, cwd="/") as server:
             try:
                 deadline = time.monotonic() + _TIMEOUT

@@ -23,6 +23,7 @@ PACKAGES = {
     "fio": "load",
 }
 FILE_PACKAGES = {"ceph-mds": "the metadata server of CephFS", "ceph-fuse": "its mount"}
+DEVICE_PACKAGES = {"qemu-utils": "qemu-nbd", "qemu-block-extra": "its RBD driver", "libnbd-bin": "nbdfuse"}
 PROGRAMS = ("ceph-mon", "ceph-osd", "ceph", "rbd", "monmaptool")
 POOL = "rbd"
 IMAGE = "bench"
@@ -99,6 +100,18 @@ class Ceph:
     def snapshot(self) -> None:
         """Take a snapshot of the image."""
         command(["rbd", "-c", str(self._file), "snap", "create", f"{POOL}/{IMAGE}@{uuid.uuid4()}"])
+
+    def as_file(self) -> Path:
+        """Return the image as a FUSE file, which can back a loop device on kernels without RBD and NBD drivers.
+
+        Unlike rbd-fuse, whose libfuse 2 has no asynchronous direct I/O, this path serves requests concurrently.
+        """
+        file = self._directory / "fuse" / IMAGE
+        file.parent.mkdir()
+        server = ["qemu-nbd", "--format=raw", "--cache=none", f"rbd:{POOL}/{IMAGE}:conf={self._file}"]
+        self._daemons.start("nbdfuse", ["nbdfuse", str(file), "--socket-activation", *server])
+        self._daemons.until("the image to be exported", file.exists, 60)
+        return file
 
     def mounted(self) -> Path:
         """Start the cluster with CephFS, and return a ceph-fuse mount.

@@ -84,10 +84,11 @@ class Daemons:
             out += [f"--- {log.name}", *(line[:300] for line in text)]
         return "\n".join(out)
 
-    def stop(self) -> None:
+    def stop(self, timeout: float = 20.0) -> None:
+        """Terminate the daemons, and kill those that still run after `timeout` seconds."""
         for process in self._running.values():
             process.terminate()
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + timeout
         for process in self._running.values():
             try:
                 process.wait(max(0.1, deadline - time.monotonic()))

@@ -34,9 +34,9 @@ class Process:
     name: str
 
 
-def container_processes(box: KubeCluster, name: str, container: str = "") -> list[Process]:
+def container_processes(box: KubeCluster, name: str, container: str = "", namespace: str = NAMESPACE) -> list[Process]:
     """Return the processes in a pod's containers, found by cgroup and sorted by PID."""
-    status = box.get("pod", name, "-n", NAMESPACE)["status"]
+    status = box.get("pod", name, "-n", namespace)["status"]
     ids = [
         each["containerID"].rpartition("/")[2]
         for each in status["containerStatuses"]

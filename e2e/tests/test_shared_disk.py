@@ -21,7 +21,7 @@ COMMITS = 50
 pytestmark = [
     pytest.mark.box,
     pytest.mark.timeout(1500),
-    pytest.mark.shard(4, "examples/shared-disk", "csi/curve_csi/block/ownership_api.py"),
+    pytest.mark.shard(8, "examples/shared-disk", "csi/curve_csi/block/ownership_api.py"),
 ]
 
 

@@ -11,12 +11,13 @@ from tests.unit.docs.documents import ROOT, SHELL, blocks
 
 
 class Guides:
-    """Runs guides against one Kubernetes cluster, in a directory that contains the examples."""
+    """Runs guides against one Kubernetes cluster, in a directory that contains the examples and charts."""
 
     def __init__(self, kubectl: Path, kubeconfig: Path, directory: Path) -> None:
         self._directory = directory
         self._environment = {"KUBECONFIG": str(kubeconfig), "PATH": f"{kubectl.parent}:{os.environ['PATH']}"}
-        (directory / "examples").symlink_to(ROOT / "examples")
+        for name in ("examples", "charts"):
+            (directory / name).symlink_to(ROOT / name)
 
     def follow(self, name: str, section: str = "Steps", replace: Mapping[str, str] | None = None) -> str:
         """Run the shell blocks below a second-level heading, and return their output."""
@@ -34,7 +35,7 @@ class Guides:
             env={**os.environ, **self._environment},
             capture_output=True,
             text=True,
-            timeout=300,
+            timeout=600,
             check=False,
         )
         assert done.returncode == 0, done.stdout + done.stderr

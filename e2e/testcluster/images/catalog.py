@@ -45,12 +45,14 @@ class GoImage:
 
     def tagged(self) -> str:
         """Return the image reference, which by default is tagged with the version of the first program."""
+        if self.reference:
+            return self.reference
         program = self.files[0][1]
         if program in conda.PROGRAMS:
             version = f"v{conda.PROGRAMS[program].version}"
         else:
             version = gobuild.version_of(gobuild.PROGRAMS[program])
-        return self.reference or f"localhost/{self.name}:{version}"
+        return f"localhost/{self.name}:{version}"
 
 
 SIDECARS = ("csi-provisioner", "csi-attacher", "csi-resizer", "csi-snapshotter", "snapshot-controller")

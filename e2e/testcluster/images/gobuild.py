@@ -54,6 +54,7 @@ class Program:
 
 
 _CSI = "github.com/kubernetes-csi"
+_CLOUDNATIVE_PG = "github.com/cloudnative-pg/cloudnative-pg"
 PROGRAMS = {
     program.name: program
     for program in (
@@ -74,6 +75,8 @@ PROGRAMS = {
         Program("versitygw", "s3", "github.com/versity/versitygw/cmd/versitygw", "github.com/versity/versitygw"),
     )
 }
+CLOUDNATIVE_PG = Program("cloudnative-pg", "cloudnative-pg", f"{_CLOUDNATIVE_PG}/cmd/manager", _CLOUDNATIVE_PG)
+"""Only `make cloudnative-pg` builds this operator, because it takes minutes and no other test needs it."""
 
 
 def module_versions(go_mod: str) -> dict[str, str]:
@@ -137,6 +140,14 @@ class GoBuilder:
     def stale(self, programs: Sequence[Program]) -> list[Program]:
         """Return the programs that `ensure` would build."""
         return [program for program in programs if self._cache.key(program.name) != source_hash(program, self._sources)]
+
+    def source_directory(self, program: Program) -> Path:
+        """Return the directory with the source of a program's upstream module, and download it if necessary."""
+        lines: list[str] = []
+        with self._cache.workspace("go") as directory:
+            self._ensure_toolchain(directory)
+            self._go(["list", "-f", "{{.Module.Dir}}", program.package], program.module, lines.append)
+        return Path(lines[-1].strip())
 
     def _ensure_toolchain(self, directory: Path) -> None:
         if self._root.exists():

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.harness.postgresql import AS_POSTGRES, program
 from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.space import Claim, claim
 
@@ -35,14 +36,6 @@ create table item (batch int, number int, payload text, primary key (batch, numb
 create table total (batches int);
 insert into total values (0);
 """
-AS_POSTGRES = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--pdeathsig=KILL"]
-
-
-def program(name: str) -> Path:
-    """Returns the path of a program of the newest installed PostgreSQL version."""
-    found = list(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    assert found, "PostgreSQL is not installed. Run `make packages`."
-    return max(found, key=lambda path: float(path.parts[-3])).with_name(name)
 
 
 def insert(batch: int) -> str:

@@ -240,6 +240,7 @@ def chart_objects() -> dict[str, set[str]]:
     return found
 
 
+PROGRAMS_IN_PODS = {"curve", "curve-csi", "cat", "cp", "dd", "df", "mariadb", "patronictl", "psql", "python3", "sh"}
 VERBS = {
     "get", "describe", "logs", "wait", "exec", "annotate", "label", "create", "delete", "drain", "uncordon", "taint",
     "apply", "edit", "explain", "patch", "rollout",
@@ -284,7 +285,7 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         words, rest = words[: words.index("--")], words[words.index("--") + 1 :]
     options = kubectl_arguments(words[1:])
     if rest:
-        assert options.verb == "exec" and rest[0] in ("curve", "curve-csi", "cat", "cp", "df", "dd", "psql", "python3")
+        assert options.verb == "exec" and rest[0] in PROGRAMS_IN_PODS
         if rest[0] == "curve":
             check_curve(rest[1:])
     for file in filter(None, (options.f, options.patch_file)):
@@ -320,9 +321,9 @@ def deep(values: dict[str, Any], key: str) -> bool:
 
 
 def subcharts(chart: Path) -> dict[str, Path]:
-    """Return the directories of a chart's dependencies by alias."""
+    """Return the directories of a chart's dependencies by alias. Library charts have neither alias nor values."""
     dependencies = yaml.safe_load((chart / "Chart.yaml").read_text()).get("dependencies", [])
-    return {each["alias"]: chart.with_name(each["name"]) for each in dependencies}
+    return {each["alias"]: chart.with_name(each["name"]) for each in dependencies if "alias" in each}
 
 
 def chart_values(chart: Path) -> dict[str, Any]:
@@ -355,12 +356,15 @@ def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
         parser.add_argument(flag, action="store_true")
     options = parser.parse_args(words)
     if options.verb not in ("install", "upgrade"):
-        assert (ROOT / "charts" / options.release / "Chart.yaml").exists()
+        installed = {other.words[2] for other in of("helm") if other.words[1] == "install"}
+        assert options.release in installed or (ROOT / "charts" / options.release / "Chart.yaml").exists()
         return
     assert all((ROOT / file).is_file() for file in options.values if "/" in file)
     values = chart_values(ROOT / options.chart)
     for setting in options.set:
-        assert deep(values, setting.partition("=")[0]), f"{options.chart} has no value {setting}"
+        # The user chooses the keys of these maps.
+        key = re.sub(r"^(fromSnapshot|parameters)\..*", r"\1", setting.partition("=")[0])
+        assert deep(values, key), f"{options.chart} has no value {setting}"
 
 
 # Values that the text names, without the rest of their context.

@@ -1,0 +1,111 @@
+"""Measure the transactions per second of PostgreSQL and MariaDB in a directory. Both sync every commit."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+from bench.harness.cluster import LogFunction
+from bench.harness.mariadb import MariaDb
+from bench.harness.postgresql import AS_POSTGRES, program
+from bench.peers.sandbox import Daemons, command, succeeds
+
+CLIENTS = (1, 8)
+_TIMEOUT = 300.0
+# As in the chart curve-mysql, a commit syncs the binary log as well as the redo log.
+_MARIADB = ("--log-bin=binlog", "--binlog-format=ROW", "--sync-binlog=1")
+_MARIADB_SIZES = ("--innodb-log-file-size=96M", "--innodb-buffer-pool-size=128M")
+_COMMIT_LOOP = """
+SET @start = sysdate(6), @commits = 0;
+DELIMITER //
+WHILE sysdate(6) < @start + INTERVAL {seconds} SECOND DO
+    START TRANSACTION;
+    INSERT INTO item (payload) VALUES (repeat('x', 100));
+    COMMIT;
+    SET @commits = @commits + 1;
+END WHILE //
+SELECT @commits * 1e6 / timestampdiff(MICROSECOND, @start, sysdate(6)) //
+"""
+
+Job = Callable[[int, int], float]
+"""Runs a number of clients for a number of seconds, and returns the transactions per second."""
+
+
+def create_templates(templates: Path) -> None:
+    """Create both databases in a new directory, so that every system starts with a copy of the same files."""
+    data = templates / "pgbench"
+    data.mkdir(parents=True)
+    shutil.chown(data, "postgres")
+    initdb = [str(program("initdb")), "--no-sync", "--data-checksums", "--auth=trust", "--no-locale", str(data)]
+    command([*AS_POSTGRES, *initdb], timeout=_TIMEOUT)
+    with _postgres(data) as client:
+        # With fewer branches than clients, the clients would mostly wait for each other's locks.
+        client("pgbench", "--initialize", f"--scale={max(CLIENTS)}", "--quiet")
+        client("psql", "--command=CREATE EXTENSION pg_prewarm")
+    MariaDb(templates / "scratch", *_MARIADB, *_MARIADB_SIZES).create(templates / "MariaDB")
+
+
+def measure(templates: Path, place: Path, *, seconds: int, rounds: int, report: LogFunction) -> dict[str, list[float]]:
+    """Copy the databases to `place`, and return each job's transactions per second in every round."""
+    rates: dict[str, list[float]] = {}
+    for name, start in (("pgbench", _pgbench), ("MariaDB", _mariadb_commits)):
+        # Holes in a log would make each commit allocate space.
+        command(["cp", "-rp", "--sparse=never", "--reflink=never", str(templates / name), str(place)], timeout=_TIMEOUT)
+        # This also writes back what GlusterFS has left in the host's page cache.
+        command(["sync", "--file-system", str(place), str(templates)], timeout=_TIMEOUT)
+        with start(place / name) as job:
+            job(max(CLIENTS), 1)
+            for clients in CLIENTS * rounds:
+                key = f"{name}, {clients} client{'s' * (clients > 1)}"
+                rates.setdefault(key, []).append(job(clients, seconds))
+                report(f"{key}: {rates[key][-1]:,.0f} transactions/s")
+    return rates
+
+
+@contextmanager
+def _postgres(data: Path) -> Iterator[Callable[..., str]]:
+    """Run a server, and yield a function that runs a client program against it."""
+
+    def run_client(name: str, *arguments: str) -> str:
+        return command([str(program(name)), *connection, *arguments, "postgres"], timeout=_TIMEOUT)
+
+    with tempfile.TemporaryDirectory() as scratch:
+        shutil.chown(scratch, "postgres")
+        daemons, connection = Daemons(Path(scratch, "log")), (f"--host={scratch}", "--username=postgres")
+        options = ["-D", str(data), "-k", scratch, "--listen_addresses=", "--shared_buffers=256MB", "--autovacuum=off"]
+        daemons.start("postgres", [*AS_POSTGRES, str(program("postgres")), *options])
+        try:
+            daemons.until("PostgreSQL to start", lambda: succeeds([str(program("pg_isready")), *connection]), _TIMEOUT)
+            yield run_client
+        finally:
+            daemons.stop(_TIMEOUT)
+
+
+@contextmanager
+def _pgbench(data: Path) -> Iterator[Job]:
+    def run(clients: int, seconds: int) -> float:
+        printed = client("pgbench", "--no-vacuum", "--protocol=prepared", f"--client={clients}", f"--time={seconds}")
+        return float(re.findall(r"^tps = ([\d.]+)", printed, re.M)[0])
+
+    with _postgres(data) as client:
+        client("psql", "--command=SELECT pg_prewarm(oid) FROM pg_class WHERE relname LIKE 'pgbench%'")
+        yield run
+
+
+@contextmanager
+def _mariadb_commits(data: Path) -> Iterator[Job]:
+    def run(clients: int, seconds: int) -> float:
+        with ThreadPoolExecutor(clients) as pool:
+            results = pool.map(database.query, [_COMMIT_LOOP.format(seconds=seconds)] * clients)
+            return sum(float(rows[0][0]) for rows in results)
+
+    with tempfile.TemporaryDirectory() as scratch:
+        database = MariaDb(Path(scratch, "mariadb"), *_MARIADB, *_MARIADB_SIZES)
+        with database.running(data):
+            database.query("CREATE TABLE item (id BIGINT AUTO_INCREMENT PRIMARY KEY, payload TEXT)")
+            yield run

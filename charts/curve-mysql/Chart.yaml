@@ -1,0 +1,10 @@
+apiVersion: v2
+name: curve-mysql
+description: A MariaDB source with read replicas on Curve volumes
+type: application
+version: 0.2.0
+appVersion: "10.11"
+kubeVersion: ">=1.29.0-0"
+keywords: [database, mysql, curve]
+dependencies:
+- {name: curve-database, version: 0.2.0, repository: "file://../curve-database"}

@@ -1,0 +1,82 @@
+#!/bin/bash
+# Starts MariaDB in the role $ROLE. The volume may be empty, may have been used before, or may be a clone of the source.
+set -euo pipefail
+umask 077
+data=/data/mysql
+setup=/tmp/setup.sql
+
+quote() {
+  local escaped=${1//\\/\\\\}
+  printf "'%s'" "${escaped//\'/\'\'}"
+}
+
+# Prints the statements that give the account $1 the password $2 and the privileges $3.
+account() {
+  echo "CREATE USER IF NOT EXISTS $1;"
+  echo "ALTER USER $1 IDENTIFIED BY $(quote "$2");"
+  echo "GRANT $3 TO $1 ${4:-};"
+}
+
+# A source that crashes during a commit leaves a torn event at the end of its binary log. A replica that was behind
+# stops there with error 1236. If it reconnects after applying all complete transactions, it begins with the next log.
+resume_after_torn_log() {
+  local pattern='Last_IO_Errno: 1236.*Gtid_IO_Pos: ([0-9,-]*)'
+  while sleep 5; do
+    if [[ $(mariadb --vertical --execute 'SHOW SLAVE STATUS' 2> /dev/null) =~ $pattern ]]; then
+      mariadb --execute "DO MASTER_GTID_WAIT('${BASH_REMATCH[1]}'); STOP SLAVE; START SLAVE" || true
+    fi
+  done
+}
+
+: "${ROOT_PASSWORD:?must not be empty}" "${REPLICATION_PASSWORD:?must not be empty}" "${APP_PASSWORD:?must not be empty}"
+
+# The directory gets its final name only when it is complete, so an interrupted initialization starts again.
+if [ ! -e $data ]; then
+  rm -rf $data.new
+  mariadb-install-db --datadir=$data.new --skip-log-bin --skip-test-db --skip-name-resolve --auth-root-socket-user=root
+  sync --file-system /data
+  mv --no-target-directory $data.new $data
+  sync /data
+fi
+
+# These files are not crash-safe. The replication position is in an InnoDB table, so they are not needed either.
+rm -f $data/master.info $data/relay-log.info $data/relay.*
+
+# Every server runs these statements for itself before it accepts connections. Accounts at localhost can connect only
+# through the socket inside the pod.
+cat > $setup <<SQL
+SET sql_log_bin = 0, sql_mode = '';
+$(account root@localhost "" "ALL ON *.*")
+$(account exporter@localhost "" "PROCESS, BINLOG MONITOR, SLAVE MONITOR ON *.*")
+$(account root "$ROOT_PASSWORD" "ALL ON *.*" "WITH GRANT OPTION")
+$(account replication "$REPLICATION_PASSWORD" "REPLICATION SLAVE, BINLOG MONITOR ON *.*")
+$(account app "$APP_PASSWORD" "ALL ON app.*")
+CREATE DATABASE IF NOT EXISTS app;
+CREATE DATABASE IF NOT EXISTS heartbeat;
+CREATE TABLE IF NOT EXISTS heartbeat.heartbeat (server_id INT UNSIGNED PRIMARY KEY, ts DATETIME(6) NOT NULL);
+GRANT SELECT ON heartbeat.* TO exporter@localhost;
+SQL
+
+if [ "$ROLE" = source ]; then
+  options=(--server-id=1 --event-scheduler=ON)
+  cat >> $setup <<SQL
+CREATE DEFINER = root@localhost EVENT IF NOT EXISTS heartbeat.beat ON SCHEDULE EVERY 1 SECOND
+  DO REPLACE INTO heartbeat.heartbeat VALUES (@@server_id, NOW(6));
+SQL
+else
+  # A clone inherits the source's events, which must not run twice. It has no replication position yet, and continues
+  # from the end of the binary log that it has inherited.
+  options=(--server-id=$((${HOSTNAME##*-} + 2)) --event-scheduler=OFF --read-only)
+  cat >> $setup <<SQL
+EXECUTE IMMEDIATE IF(@@gtid_slave_pos = '', 'SET GLOBAL gtid_slave_pos = @@gtid_binlog_pos', 'DO 0');
+CHANGE MASTER TO MASTER_HOST = '$SOURCE', MASTER_USER = 'replication', MASTER_PASSWORD = $(quote "$REPLICATION_PASSWORD"),
+  MASTER_USE_GTID = slave_pos, MASTER_CONNECT_RETRY = 2;
+START SLAVE;
+SQL
+  resume_after_torn_log &
+fi
+
+# Closing the system tables spares them a repair after a crash.
+echo "FLUSH LOCAL TABLES;" >> $setup
+
+exec mariadbd --init-file=$setup "${options[@]}"

@@ -1,0 +1,12 @@
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "curve-database.labels" $ | nindent 4 }}
+data:
+  start.sh: | {{- .Files.Get "files/start.sh" | nindent 4 }}
+  my.cnf: | {{- .Files.Get "files/my.cnf" | nindent 4 }}
+    {{- /* Without toJson, Helm would print large numbers with an exponent. */}}
+    {{- range $option, $value := .Values.config }}
+    {{ $option }} = {{ kindIs "string" $value | ternary $value (toJson $value) }}
+    {{- end }}

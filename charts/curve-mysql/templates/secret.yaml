@@ -1,0 +1,1 @@
+{{- include "curve-database.secret" (list . "root-password" "replication-password" "app-password") }}

@@ -1,0 +1,10 @@
+apiVersion: v2
+name: curve-postgres
+description: PostgreSQL with synchronous standbys and automatic failover on Curve volumes
+type: application
+version: 0.2.0
+appVersion: "15"
+kubeVersion: ">=1.29.0-0"
+keywords: [database, postgres, curve]
+dependencies:
+- {name: curve-database, version: 0.2.0, repository: "file://../curve-database"}

@@ -1,0 +1,4 @@
+\set ON_ERROR_STOP on
+\getenv password APP_PASSWORD
+CREATE ROLE app LOGIN PASSWORD :'password';
+CREATE DATABASE app OWNER app;

@@ -1,0 +1,30 @@
+#!/bin/bash
+# Adds this member's own settings to the common configuration, and starts Patroni.
+set -euo pipefail
+
+# Patroni would leave its API open without a password.
+: "${PATRONI_RESTAPI_PASSWORD:?must not be empty}"
+
+host=$PATRONI_KUBERNETES_POD_IP
+listen=0.0.0.0
+if [[ $host == *:* ]]; then
+  host="[$host]"
+  listen="[::]"
+fi
+export PATRONI_POSTGRESQL_CONNECT_ADDRESS=$host:5432
+export PATRONI_RESTAPI_CONNECT_ADDRESS=$host:8008 PATRONI_RESTAPI_LISTEN=$listen:8008
+
+read -ra priorities <<< "$PRIORITIES"
+{
+  cat /etc/patroni/patroni.yaml
+  echo "tags: {failover_priority: ${priorities[${PATRONI_NAME##*-}]:-1}}"
+} > /tmp/patroni.yaml
+
+# The kubelet may make the directory group-writable when it applies fsGroup, which PostgreSQL refuses.
+mkdir -p /data/postgres
+chmod 700 /data/postgres
+
+# Kubernetes has the current settings. On a restored volume, this copy would bring in those of the original release.
+rm -f /data/postgres/patroni.dynamic.json
+
+exec patroni /tmp/patroni.yaml

@@ -1,0 +1,1 @@
+{{- include "curve-database.podMonitor" (list . "patroni") }}

@@ -1,0 +1,1 @@
+{{- include "curve-database.secret" (list . "superuser-password" "replication-password" "patroni-password" "app-password") }}

@@ -1,0 +1,329 @@
+"""The charts curve-mysql and curve-postgres with real servers, by the commands of their guides.
+
+The classes have the same number of shards as the other long end-to-end tests, so a shard contains only one of them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+from curve_storage.units import MiB
+from e2e.databases.load import Load
+from e2e.databases.servers import Database, MySql, Patroni
+from e2e.smoke.faults import container_processes
+from e2e.smoke.install import XFS_CLASS, Installation
+from e2e.smoke.workload import DEFAULT, Workload
+from e2e.testcluster.cluster import KubeCluster
+from tests.support.guides import Guides
+
+pytestmark = [pytest.mark.box, pytest.mark.timeout(1200)]
+
+REGISTRY = "registry.example.com"
+COMMON_VALUES = "localhost --set storage.size=2Gi,resources.requests.cpu=50m,resources.requests.memory=128Mi"
+MYSQL_VALUES = {REGISTRY: COMMON_VALUES}
+POSTGRES_VALUES = {
+    REGISTRY: f"{COMMON_VALUES},resources.limits.cpu=2 --set 'failover.priorities={{1,2,3}}'"
+    " --set 'failover.hook=echo $ROLE > /tmp/role'"
+}
+
+
+@pytest.fixture(scope="module")
+def guides(box: KubeCluster, installation: Installation, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guides]:
+    yield Guides(box.paths.bin / "kubectl", box.kubeconfig, tmp_path_factory.mktemp("guides"))
+    Workload(box).remove_all()
+    Workload(box).delete("volumesnapshots", "--all")
+
+
+@pytest.fixture(scope="module")
+def mysql(box: KubeCluster, guides: Guides) -> Iterator[MySql]:
+    box.provide_images(MySql.image)
+    database = MySql(box, "mysql")
+    try:
+        guides.follow("mysql", replace=MYSQL_VALUES)
+        database.create_ledger()
+        yield database
+    finally:
+        guides.follow("mysql", "Uninstall")
+
+
+@pytest.fixture(scope="module")
+def postgres(box: KubeCluster, guides: Guides) -> Iterator[Patroni]:
+    box.provide_images(Patroni.image)
+    database = Patroni(box, "pg")
+    try:
+        guides.follow("postgresql", replace=POSTGRES_VALUES)
+        database.await_quorum()
+        database.create_ledger()
+        yield database
+    finally:
+        guides.follow("postgresql", "Uninstall")
+
+
+def assert_own_node_and_volume(database: Database, count: int) -> None:
+    nodes = database.nodes()
+    claims = [database.box.get("pvc", f"data-{server}")["spec"] for server in nodes]
+    assert len(set(nodes.values())) == len({claim["volumeName"] for claim in claims}) == count
+    assert {claim["storageClassName"] for claim in claims} == {XFS_CLASS}
+
+
+def sample(metrics: dict[str, float], name: str) -> float:
+    """Return the only sample of a metric, whatever its labels are."""
+    (value,) = [value for key, value in metrics.items() if key.partition("{")[0] == name]
+    return value
+
+
+def switch_over(postgres: Patroni, guides: Guides, candidate: str) -> None:
+    printed = guides.follow("postgresql", "Switch over", {"--candidate pg-1": f"--candidate {candidate}"})
+    assert postgres.primary() == candidate, printed
+
+
+@pytest.mark.shard(8, "charts/curve-mysql")
+class TestMySql:
+    def test_replica_on_another_node_follows_the_source(self, mysql: MySql, guides: Guides) -> None:
+        assert_own_node_and_volume(mysql, 2)
+        mysql.await_replication(mysql.replica)
+        status = guides.follow("mysql", "Verify")
+        for line in ("Slave_IO_Running: Yes", "Slave_SQL_Running: Yes", "Using_Gtid: Slave_Pos"):
+            assert line in status
+        assert mysql.application_sql("mysql-replica", "SELECT @@read_only") in ("1", "ON")
+
+    def test_schema_changes_and_transactions_are_replicated_identically(self, mysql: MySql) -> None:
+        statements = """
+            CREATE TABLE account (id INT PRIMARY KEY, balance INT);
+            INSERT INTO account VALUES (1, 100), (2, 100), (3, 100);
+            ALTER TABLE account ADD COLUMN token CHAR(36);
+            BEGIN; UPDATE account SET balance = 200 WHERE id = 1; DELETE FROM account WHERE id = 3; COMMIT;
+            BEGIN; UPDATE account SET balance = 0; INSERT INTO account VALUES (4, 1, ''); ROLLBACK;
+            UPDATE account SET token = uuid();
+        """
+        mysql.application_sql(mysql.write_service, statements)
+        mysql.await_replication(mysql.replica)
+        assert mysql.sql(mysql.replica, "SELECT id, balance FROM account ORDER BY id") == "1\t200\n2\t100"
+        assert mysql.checksums(mysql.replica) == mysql.checksums(mysql.source)
+
+    def test_another_consumer_reads_row_events_through_the_dump_protocol(self, mysql: MySql, guides: Guides) -> None:
+        mysql.sql(mysql.source, mysql.insert(1).format(number=4711))
+        printed = guides.follow("mysql", "Read the binary log")
+        assert re.search(r"^binlog\.000001\t\d+", printed, re.M) and "binlog v 4" in printed
+        assert "### INSERT INTO `app`.`ledger`\n### SET\n###   @1=4711" in printed
+
+    def test_rows_per_second_and_lag_are_measured_and_exported(self, box: KubeCluster, mysql: MySql) -> None:
+        rows, written = 1000, 'mysql_global_status_handlers_total{handler="write"}'
+        probe = r"""
+            SELECT timestampdiff(MICROSECOND, written, sysdate(6)) AS age FROM ledger ORDER BY number DESC LIMIT 1\G
+            SHOW SLAVE STATUS\G DO sleep(0.25);
+        """
+        before = {server: mysql.metrics(server, 9104)[written] for server in mysql.servers()}
+        with Load(mysql, rows).running() as load:
+            samples = mysql.sql(mysql.replica, probe * 60, "--column-names")
+        mysql.await_replication(mysql.replica)
+        seconds = time.time() - load.commits()[0].started
+        total = load.verify() * rows
+        ages = [int(age) / 1e6 for age in re.findall(r"^age: (\d+)", samples, re.M)]
+        behind = max(map(int, re.findall(r"Seconds_Behind_Master: (\d+)", samples)))
+        print(
+            f"MariaDB: {total / seconds:,.0f} replicated rows/s; lag by timestamp {median(ages):.2f} s (at most "
+            f"{max(ages):.2f} s), Seconds_Behind_Master at most {behind}; the reference is 15,000 rows/s and 1 s"
+        )
+
+        for server, count in before.items():
+            assert mysql.metrics(server, 9104)[written] - count >= total
+        metrics = mysql.metrics(mysql.replica, 9104)
+        (dashboard,) = box.get("configmap", "mysql-dashboard")["data"].values()
+        shown = set(re.findall(r"mysql_\w+", dashboard))
+        assert shown and shown <= {key.partition("{")[0] for key in metrics}
+        assert sample(metrics, "mysql_slave_status_slave_sql_running") == 1
+        assert sample(metrics, "mysql_heartbeat_stored_timestamp_seconds") > load.commits()[0].started
+
+    def test_large_transaction_is_replicated_whole_or_not_at_all(self, box: KubeCluster, mysql: MySql) -> None:
+        size, rows = 64 * MiB, 16_384
+        insert = f"INSERT INTO bulk SELECT repeat(md5(seq), {size // rows // 32}) FROM seq_1_to_{rows}"
+        count = "SELECT count(*) FROM bulk"
+        mysql.sql(mysql.source, f"CREATE TABLE bulk (payload TEXT); {insert}")
+        mysql.await_replication(mysql.replica)
+        assert mysql.sql(mysql.replica, count) == str(rows)
+
+        # Only a replica that is behind reads the half-written transaction.
+        mysql.sql(mysql.replica, "STOP SLAVE")
+        mysql.sql(mysql.source, mysql.insert(1).format(number=1))
+        processes = container_processes(box, mysql.source, "mariadb", DEFAULT)
+        (server,) = [process for process in processes if process.name == "mariadbd"]
+        binlog = max(Path(f"/proc/{server.pid}/root/data/mysql").glob("binlog.0*"))
+        start = binlog.stat().st_size
+        with ThreadPoolExecutor(1) as pool:
+            transaction = pool.submit(mysql.sql, mysql.source, insert)
+            box.wait("commit begun", lambda: binlog.stat().st_size > start + size // 8, every=0.002)
+            os.kill(server.pid, signal.SIGKILL)
+            assert transaction.exception(), "the server was killed too late"
+        # A replica that receives a later transaction has passed the torn one.
+        box.wait("source restarted", lambda: mysql.sql(mysql.source, "DROP TABLE IF EXISTS absent; SELECT 1"), 300, 2)
+        mysql.sql(mysql.replica, "START SLAVE")
+        mysql.await_replication(mysql.replica)
+        found = int(mysql.sql(mysql.replica, count))
+        assert found in (rows, 2 * rows) and found == int(mysql.sql(mysql.source, count))
+        logs = dict(line.split() for line in mysql.sql(mysql.source, "SHOW BINARY LOGS").splitlines())
+        print(
+            f"MariaDB: a transaction of {size // MiB} MiB was replicated. Another was killed after writing "
+            f"{(int(logs[binlog.name]) - start) // MiB} MiB of binary log, and left {found - rows} of {rows} rows"
+        )
+        mysql.sql(mysql.source, "DROP TABLE bulk")
+
+    def test_new_replica_starts_from_a_snapshot_and_catches_up(self, mysql: MySql, guides: Guides) -> None:
+        def purge_first_log() -> bool:
+            current = mysql.sql(mysql.source, "SHOW MASTER STATUS").split()[0]
+            return "binlog.000001" not in mysql.sql(mysql.source, f"PURGE BINARY LOGS TO '{current}'; SHOW BINARY LOGS")
+
+        # Without the first log, a replica that started empty could never catch up.
+        mysql.sql(mysql.source, "FLUSH BINARY LOGS")
+        mysql.await_replication(mysql.replica)
+        mysql.box.wait("first binary log purged", purge_first_log, every=1)
+        with Load(mysql).running() as load:
+            started = time.monotonic()
+            guides.follow("mysql", "Add a replica")
+            mysql.await_replication("mysql-replica-1")
+            seconds = time.monotonic() - started
+        print(f"MariaDB: a cloned replica caught up {seconds:.0f} s after the snapshot, with {load.verify()} commits")
+        mysql.await_replication("mysql-replica-1")
+        assert mysql.checksums("mysql-replica-1") == mysql.checksums(mysql.source)
+
+
+@pytest.mark.shard(8, "charts/curve-postgres")
+class TestPostgres:
+    def test_one_command_and_the_metrics_show_roles_lag_and_lsn(self, postgres: Patroni, guides: Guides) -> None:
+        assert_own_node_and_volume(postgres, 3)
+        table = guides.follow("postgresql", "Verify")
+        print(table)
+        assert table.count("Leader") == 1 and table.count("Quorum Standby") == 2
+        assert "Replay LSN" in table and "Lag" in table
+        primary, standby = (postgres.metrics(name, 8008) for name in (postgres.primary(), postgres.standbys()[0]))
+        assert sample(primary, "patroni_primary") == sample(standby, "patroni_quorum_standby") == 1
+        assert sample(primary, "patroni_xlog_location") > 0 and sample(standby, "patroni_xlog_replayed_location") > 0
+
+    def test_services_lead_to_the_primary_and_spread_over_the_standbys(self, postgres: Patroni) -> None:
+        def count_connections(service: str) -> Counter[str]:
+            return Counter(postgres.application_sql(service, "SELECT inet_server_addr();\n\\connect\n" * 30).split())
+
+        assert count_connections("pg") == {postgres.address(postgres.primary()): 30}
+        reads = count_connections("pg-read")
+        assert set(reads) == set(map(postgres.address, postgres.standbys()))
+        print(f"PostgreSQL: the standbys received {' and '.join(map(str, reads.values()))} of 30 read connections")
+
+    def test_read_rate_is_measured_with_one_and_two_standbys(self, box: KubeCluster, postgres: Patroni) -> None:
+        standbys = postgres.standbys()
+
+        def limit_cpu(limit: str) -> None:
+            patch = json.dumps(
+                {"spec": {"containers": [{"name": "postgres", "resources": {"limits": {"cpu": limit}}}]}}
+            )
+            box.kubectl("patch", "pod", *standbys, "--subresource=resize", "--patch", patch)
+            applied = f"--for=jsonpath={{.status.containerStatuses[0].resources.limits.cpu}}={limit}"
+            box.kubectl("wait", "pod", *standbys, applied, "--timeout=100s")
+
+        def measure(host: str) -> float:
+            command = ["pgbench", "--no-vacuum", "--client=12", "--time=8", "--file=-", "-h", host, "-U", "app", "app"]
+            query = "SELECT max(md5(payload)) FROM ledger WHERE number = 0"
+            printed = box.kubectl("exec", "--stdin", postgres.client_pod(), "--", *command, stdin=query)
+            return float(re.findall(r"^tps = ([\d.]+)", printed, re.M)[0])
+
+        postgres.application_sql("pg", postgres.insert(3000).format(number=0))
+        # All nodes share this machine's cores. Only with a limit does a standby add capacity, as a real machine would.
+        limit_cpu("200m")
+        try:
+            one, two = measure(postgres.address(standbys[0])), measure("pg-read")
+        finally:
+            limit_cpu("2")
+        print(f"PostgreSQL: {one:.0f} reads/s on one standby and {two:.0f} on two, with 0.2 cores each")
+
+    def test_switchover_loses_nothing_and_runs_the_hook(self, postgres: Patroni, guides: Guides) -> None:
+        former, candidate = postgres.primary(), postgres.standbys()[0]
+        with Load(postgres).running() as load:
+            switch_over(postgres, guides, candidate)
+        postgres.await_quorum()
+        print(f"PostgreSQL: a switchover paused writes for {load.longest_pause():.1f} s; {load.verify()} commits kept")
+        roles = [Workload(postgres.box).run(name, "cat", "/tmp/role") for name in (former, candidate)]
+        assert roles == ["replica\n", "primary\n"]
+
+    def test_standby_with_the_highest_priority_replaces_a_deleted_primary(self, postgres: Patroni) -> None:
+        preferred = postgres.standbys()[-1]
+        with Load(postgres).running() as load:
+            Workload(postgres.box).delete(f"pod/{postgres.primary()}")
+        assert postgres.primary() == preferred
+        postgres.await_quorum()
+        print(f"PostgreSQL: a deleted pod paused writes for {load.longest_pause():.1f} s; {load.verify()} commits kept")
+
+    def test_upgrade_changes_the_settings_of_running_members(self, postgres: Patroni, guides: Guides) -> None:
+        passwords = postgres.box.get("secret", "pg")["data"]
+        guides.follow("postgresql", "Change settings")
+        assert postgres.settings()["loop_wait"] == 4
+        postgres.box.wait("parameter applied", lambda: postgres.sql("pg-0", "SHOW work_mem") == "16MB", every=2)
+        assert postgres.box.get("secret", "pg")["data"] == passwords
+
+    def test_new_release_is_restored_from_a_snapshot(self, postgres: Patroni, guides: Guides) -> None:
+        try:
+            with Load(postgres).running() as load:
+                started = time.time()
+                # The member pg-0 may be a standby, which must first receive these commits.
+                load.verify("pg-0", before=started)
+                guides.follow("postgresql", "Back up and restore", POSTGRES_VALUES)
+            load.verify("restored-0", before=started)
+            insert = postgres.insert(1).format(number=1) + " RETURNING line"
+            postgres.box.wait("restored database writable", lambda: postgres.sql("restored-0", insert), every=2)
+        finally:
+            guides.follow("postgresql", "Uninstall", {"pg": "restored"})
+
+
+@pytest.mark.shard(8, "charts/curve-database", "e2e/databases")
+class TestPowerCut:
+    def test_no_acknowledged_commit_is_lost_with_the_node_of_both_primaries(
+        self, box: KubeCluster, installation: Installation, guides: Guides, mysql: MySql, postgres: Patroni
+    ) -> None:
+        lost = box.node(mysql.nodes()[mysql.source])
+        survivor = next(node.name for node in box.nodes() if node.name != lost.name)
+        (former,) = [name for name, node in postgres.nodes().items() if node == lost.name]
+        if postgres.primary() != former:
+            switch_over(postgres, guides, former)
+        postgres.await_quorum()
+        box.wait("Curve healthy", installation.healthy, 180)
+
+        mysql_load, postgres_load = Load(mysql, interval=0.1), Load(postgres, interval=0.1)
+        try:
+            with mysql_load.running(survivor), postgres_load.running(survivor):
+                postgres_load.await_service(time.time(), count=200)
+                cut = time.time()
+                lost.stop()
+                off = time.time()
+                postgres_seconds = postgres_load.await_service(off) - cut
+                lock = postgres.annotations()
+                assert lock["leader"] != former
+                assert postgres.backends("pg") == {postgres.address(lock["leader"])}
+                mysql_seconds = mysql_load.await_service(off) - cut
+                (standby,) = set(postgres.standbys()) - {former}
+                assert postgres.backends("pg-read") == {postgres.address(standby)}
+            assert mysql.nodes()[mysql.source] != lost.name
+            # Check before the node returns, so that its disks cannot help.
+            mysql_commits, postgres_commits = mysql_load.verify(), postgres_load.verify(lock["leader"], standby)
+        finally:
+            lost.start()
+            box.wait("Curve healthy again", installation.healthy, 300, every=2, extend=True)
+            box.wait("driver ready again", installation.driver_ready, 300, every=2, extend=True)
+        postgres.await_quorum()
+        postgres_load.verify(former)
+
+        detected = datetime.fromisoformat(lock["acquireTime"]).timestamp() - cut
+        print(f"MariaDB: service {mysql_seconds:.1f} s after the power cut; all {mysql_commits} commits kept")
+        print(
+            f"PostgreSQL: failover {detected:.1f} s and service {postgres_seconds:.1f} s after the power cut (CLup's "
+            f"10/10/2/5 probes need up to 50 s to detect it); all {postgres_commits} commits kept"
+        )

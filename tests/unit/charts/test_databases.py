@@ -1,0 +1,168 @@
+"""The database charts render safe and consistent objects, and reject values that would not work."""
+
+from __future__ import annotations
+
+import functools
+import json
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.support.chart_objects import rendered
+
+MYSQL, POSTGRES = BOTH = ("curve-mysql", "curve-postgres")
+COMMON = {
+    "existingSecret": "own",
+    "imagePullSecrets": [{"name": "pull"}],
+    "nodeSelector": {"disk": "fast"},
+    "tolerations": [{"operator": "Exists"}],
+    "storage": {"className": "other", "size": "7Gi"},
+    "metrics": {"podMonitor": {"enabled": True, "labels": {"release": "prometheus"}}},
+}
+CHANGES = {
+    MYSQL: {
+        "replicas": 2,
+        "fromSnapshot": {"curve-mysql-replica-1": "seed"},
+        "config": {"innodb-buffer-pool-size": 2 << 30, "sql-mode": "ANSI"},
+    },
+    POSTGRES: {
+        "members": 5,
+        "failover": {"ttlSeconds": 40, "priorities": [2, 0], "rejoin": False, "hook": "first\nsecond"},
+        "readiness": {"maxLag": "1GB", "periodSeconds": 7},
+        "parameters": {"work_mem": "8MB"},
+    },
+}
+
+
+def render(chart: str, **values: Any) -> dict[str, Any]:
+    """Return the objects by kind and the suffix of their name, such as "Service-read"."""
+    objects = rendered(chart, "shop", {"image": {"registry": "example.com"}, **values})
+    return {each["kind"] + each["metadata"]["name"].partition(chart)[2]: each for each in objects}
+
+
+@functools.cache
+def default(chart: str) -> dict[str, Any]:
+    return render(chart)
+
+
+@functools.cache
+def changed(chart: str) -> dict[str, Any]:
+    return render(chart, **COMMON, **CHANGES[chart])
+
+
+def pod_templates(objects: dict[str, Any]) -> list[Any]:
+    found = [each["spec"]["template"] for each in objects.values() if each["kind"] in ("StatefulSet", "Job")]
+    assert len(found) == 2
+    return found
+
+
+def passwords(objects: dict[str, Any]) -> set[tuple[str, str]]:
+    containers = [container for pod in pod_templates(objects) for container in pod["spec"]["containers"]]
+    variables = [each for container in containers for each in container["env"] if "PASSWORD" in each["name"]]
+    references = [each["valueFrom"]["secretKeyRef"] for each in variables]
+    return {(each["name"], each["key"]) for each in references}
+
+
+def patroni_config(objects: dict[str, Any]) -> Any:
+    return yaml.safe_load(objects["ConfigMap"]["data"]["patroni.yaml"])
+
+
+@pytest.mark.parametrize("chart", BOTH)
+def test_passwords_come_from_a_generated_or_an_existing_secret(chart: str) -> None:
+    generated = default(chart)["Secret"]["data"]
+    assert len(set(generated.values())) == len(generated)
+    assert passwords(default(chart)) == {(chart, key) for key in generated}
+    assert passwords(changed(chart)) == {("own", key) for key in generated}
+    assert "Secret" not in changed(chart)
+
+
+@pytest.mark.parametrize("chart", BOTH)
+def test_pods_are_unprivileged_and_get_the_common_values(chart: str) -> None:
+    for pod in pod_templates(changed(chart)):
+        assert all(pod["spec"][key] == COMMON[key] for key in ("imagePullSecrets", "nodeSelector", "tolerations"))
+        assert pod["spec"]["securityContext"]["runAsNonRoot"]
+        for container in pod["spec"]["containers"]:
+            assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+            assert container["image"] in ("example.com/curve-mariadb:10.11", "example.com/curve-postgres:15")
+
+
+@pytest.mark.parametrize("chart", BOTH)
+def test_pod_monitor_selects_a_port_of_the_servers(chart: str) -> None:
+    monitor, pod = changed(chart)["PodMonitor"], pod_templates(changed(chart))[0]
+    assert monitor["metadata"]["labels"]["release"] == "prometheus"
+    assert monitor["spec"]["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    ports = [port["name"] for container in pod["spec"]["containers"] for port in container["ports"]]
+    assert monitor["spec"]["podMetricsEndpoints"][0]["port"] in ports
+    assert "PodMonitor" not in default(chart)
+
+
+def test_mysql_options_follow_the_durable_defaults_and_restart_the_servers() -> None:
+    lines = changed(MYSQL)["ConfigMap"]["data"]["my.cnf"].splitlines()
+    assert {"sync-binlog = 1", "innodb-flush-log-at-trx-commit = 1", "binlog-format = ROW"} <= set(lines)
+    assert lines[-2:] == ["innodb-buffer-pool-size = 2147483648", "sql-mode = ANSI"]
+    assert pod_templates(changed(MYSQL))[0]["metadata"] != pod_templates(default(MYSQL))[0]["metadata"]
+
+
+def test_cloned_claim_is_the_one_that_the_stateful_set_would_create() -> None:
+    claim = changed(MYSQL)["PersistentVolumeClaim-replica-1"]
+    (template,) = changed(MYSQL)["StatefulSet-replica"]["spec"]["volumeClaimTemplates"]
+    assert claim["metadata"]["name"] == f"{template['metadata']['name']}-curve-mysql-replica-1"
+    assert template["spec"].items() <= claim["spec"].items()
+    assert (claim["spec"]["dataSource"]["name"], claim["spec"]["storageClassName"]) == ("seed", "other")
+
+
+def test_uninstallation_keeps_everything_that_the_data_needs() -> None:
+    kept = [default(POSTGRES)[name] for name in ("Secret", "Service-config", "Service-sync")]
+    for each in (*kept, changed(MYSQL)["PersistentVolumeClaim-replica-1"]):
+        assert each["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
+
+
+def test_dashboard_shows_lag_rows_and_state_of_its_own_release() -> None:
+    (text,) = default(MYSQL)["ConfigMap-dashboard"]["data"].values()
+    panels = json.loads(text)["panels"]
+    assert {"Replication lag", "Changed rows per second", "Replication threads"} <= {each["title"] for each in panels}
+    for query in (target["expr"] for panel in panels for target in panel["targets"]):
+        assert query.count("mysql_") == query.count('{namespace="shop", pod=~"curve-mysql-') > 0
+
+
+def test_write_service_is_the_leader_lock_and_commits_always_wait_for_a_standby() -> None:
+    config, service = patroni_config(default(POSTGRES)), default(POSTGRES)["Service"]
+    assert config["kubernetes"]["use_endpoints"] and config["scope"] == service["metadata"]["name"]
+    assert service["spec"] == {"ports": config["kubernetes"]["ports"]}
+    settings = config["bootstrap"]["dcs"]
+    assert settings["synchronous_mode"] == "quorum" and settings["synchronous_mode_strict"]
+
+
+def test_failover_values_reach_new_and_upgraded_members() -> None:
+    objects = changed(POSTGRES)
+    member, job = (pod["spec"]["containers"][0] for pod in pod_templates(objects))
+    settings = patroni_config(objects)["bootstrap"]["dcs"]
+    assert settings == yaml.safe_load(job["env"][0]["value"])
+    assert settings["ttl"] == 40 and settings["postgresql"]["use_pg_rewind"] is False
+    assert settings["postgresql"]["parameters"]["work_mem"] == "8MB"
+    assert {"name": "PRIORITIES", "value": "2 0"} in member["env"]
+    assert objects["ConfigMap"]["data"]["hook.sh"].endswith("first\nsecond\n")
+    probe = member["readinessProbe"]
+    assert (probe["httpGet"]["path"], probe["periodSeconds"]) == ("/read-only?lag=1GB", 7)
+
+
+def test_members_may_change_only_their_own_objects() -> None:
+    rules = [rule for rule in changed(POSTGRES)["Role"]["rules"] if "patch" in rule["verbs"]]
+    names = {name.removeprefix(POSTGRES) for rule in rules for name in rule["resourceNames"]}
+    assert names == {"", "-config", "-sync", "-failover", "-0", "-1", "-2", "-3", "-4"}
+
+
+@pytest.mark.parametrize(
+    ("chart", "values", "message"),
+    [
+        (MYSQL, {"image": {}}, "set image.registry"),
+        (MYSQL, {"replcias": 2}, "replcias"),
+        (MYSQL, {"fromSnapshot": {"curve-mysql-replica-1": "seed"}}, "must name one of"),
+        (POSTGRES, {"fromSnapshot": {"curve-postgres-0": "seed"}}, "needs members=1"),
+        (POSTGRES, {"failover": {"retryTimeoutSeconds": 10}}, "which is 25"),
+    ],
+)
+def test_unusable_values_are_rejected(chart: str, values: dict[str, Any], message: str) -> None:
+    with pytest.raises(AssertionError, match=message):
+        render(chart, **values)
