@@ -72,8 +72,8 @@ def test_example_manifest_is_valid(path: Path) -> None:
         elif item["kind"] == "Pod":
             claims = {volume["persistentVolumeClaim"]["claimName"] for volume in item["spec"]["volumes"]}
             assert claims == names_of_kind("PersistentVolumeClaim", [path])
-        # e2e/tests/test_shared_disk.py applies this.
-        elif item["kind"] == "StatefulSet":
+        # e2e/tests/test_shared_disk.py applies these.
+        elif item["kind"] in ("Lease", "Role", "RoleBinding", "Service", "ServiceAccount", "StatefulSet"):
             continue
         # tests/integration/csi/test_snapshots.py applies these to an API server.
         elif item["kind"] not in ("VolumeSnapshot", "VolumeGroupSnapshot"):

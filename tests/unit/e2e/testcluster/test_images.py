@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from e2e.testcluster.images import catalog, dockerfile, oci
-from e2e.testcluster.images.dockerfile import POSTGRES, TARGETS, Target, content_key, pip_configuration
+from e2e.testcluster.images.dockerfile import MARIADB, POSTGRES, TARGETS, Target, content_key, pip_configuration
 from e2e.testcluster.images.wheel import source_files
 from e2e.testcluster.paths import REPOSITORY, ClusterPaths
 
@@ -132,7 +132,7 @@ def test_every_file_copied_by_dockerfile_is_part_of_cache_key() -> None:
     allowed = set(re.findall(r"^!(.*)$", (REPOSITORY / ".dockerignore").read_text(), re.MULTILINE))
     assert copied == allowed
     assert source_files(["storage_daemon"])
-    for target in TARGETS:
+    for target in (*TARGETS, POSTGRES, MARIADB):
         assert f" AS {target.stage}\n" in text
 
 
