@@ -272,9 +272,7 @@ class CopysetClient:
         pending.sent_at = self._monotonic()
         pending.future = outcome = ReplyCallback(landed)
         self._pending[pending] = None
-        channel = self._channel(pending.address)
-        channel.begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, outcome=outcome)
-        channel.flush()
+        self._channel(pending.address).begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, outcome=outcome)
 
     # ---- A request with retries
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import accumulate
+from typing import Final
 
 from prometheus_client.metrics_core import HistogramMetricFamily
 from prometheus_client.registry import Collector
 
 from curve_storage.telemetry import metrics
+
+_UPPER_BOUNDS: Final = [*map(float, metrics.LATENCY_BUCKETS), float("inf")]
 
 
 class Latencies:
@@ -18,12 +20,16 @@ class Latencies:
     __slots__ = ("counts", "seconds")
 
     def __init__(self) -> None:
-        self.counts = [0] * (len(metrics.LATENCY_BUCKETS) + 1)
+        self.counts = [0] * len(_UPPER_BOUNDS)
         self.seconds = 0.0
 
     def observe(self, seconds: float, count: int = 1) -> None:
         """Record `count` requests that took `seconds` each."""
-        self.counts[bisect_left(metrics.LATENCY_BUCKETS, seconds)] += count
+        # Most requests fall into the first buckets, so in compiled code a scan is cheaper than a call to `bisect`.
+        bucket = 0
+        while seconds > _UPPER_BOUNDS[bucket]:
+            bucket += 1
+        self.counts[bucket] += count
         self.seconds += seconds * count
 
 

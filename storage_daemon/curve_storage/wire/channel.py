@@ -155,7 +155,7 @@ class _Connector:
         return self._link is not None
 
     def call(
-        self, kind: int, meta: Buffer, payload: Buffer | Sequence[Buffer], timeout: float, future: Outcome
+        self, kind: int, meta: Buffer, payload: Buffer | Sequence[Buffer], timeout: float, future: Outcome, flush: bool
     ) -> None:
         loop = self._loop
         self._ids = request_id = self._ids + 1
@@ -170,7 +170,7 @@ class _Connector:
                 if token is not self._sent_token and token != self._sent_token:
                     self._hello(link, token)
             try:
-                link.send(kind, 0, 0, request_id, meta, payload)
+                link.send(kind, 0, 0, request_id, meta, payload, flush)
             except InvalidArgument as error:
                 future.set_exception(error)
                 return
@@ -200,7 +200,7 @@ class _Connector:
             if token is not self._sent_token and token != self._sent_token:
                 self._hello(link, token)
         self._ids += 1
-        link.send(kind, ONEWAY, 0, self._ids, meta, payload)
+        link.send(kind, ONEWAY, 0, self._ids, meta, payload, flush=True)
         return True
 
     def flush(self) -> None:
@@ -394,8 +394,7 @@ class Channel:
     """
 
     def __init__(self, connectors: Sequence[_Connector]) -> None:
-        self._connectors = connectors
-        self._only = connectors[0] if len(connectors) == 1 else None
+        self._connectors = list(connectors)
         self._next = 0
         self.address = connectors[0].address
 
@@ -413,20 +412,17 @@ class Channel:
         timeout or a cancellation, so requests must be idempotent.
         """
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        self.begin(type, meta, payload, timeout=timeout, outcome=future)
+        self._choose().call(type, meta, payload, timeout, future, flush=False)
         return future
 
     def begin(
         self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer], *, timeout: float, outcome: Outcome
     ) -> None:
-        """Send a request like `call`, but deliver the result to the given future or callback."""
-        connector = self._only
-        if connector is None:
-            connector = self._choose()
-        connector.call(type, meta, payload, timeout, outcome)
+        """Send a request like `call`, but write it to the socket now, and deliver the result to `outcome`."""
+        self._choose().call(type, meta, payload, timeout, outcome, flush=True)
 
     def post(self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"") -> bool:
-        """Send a one-way message. Returns False if it was dropped because the peer is disconnected or too slow.
+        """Send a one-way message now. Returns False if it was dropped because the peer is disconnected or too slow.
 
         All one-way messages use the channel's first connection, so they arrive in order. Raises InvalidArgument if the
         message exceeds the size limit of its type.

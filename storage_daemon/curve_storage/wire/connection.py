@@ -44,6 +44,9 @@ WRITE_HIGH: Final = 8 * MiB
 
 SHARED_POOL: Final = BufferPool()
 Header = tuple[int, int, int, int, int, int, int, int, int]
+_unpack_header: Final = HEADER.unpack_from
+_pack_prefix: Final = PREFIX.pack
+_pack_crc: Final = CRC.pack
 
 
 class FrameConnection(asyncio.BufferedProtocol):
@@ -126,7 +129,8 @@ class FrameConnection(asyncio.BufferedProtocol):
             return rest
         if self._start == self._end:
             self._start = self._end = 0
-        elif RECEIVE_BUFFER - self._end < _MIN_FREE_BYTES:
+            return self._view
+        if RECEIVE_BUFFER - self._end < _MIN_FREE_BYTES:
             held = self._end - self._start
             self._view[:held] = self._view[self._start : self._end]
             self._start, self._end = 0, held
@@ -150,14 +154,13 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._end += nbytes
         view, buffer = self._view, self._buffer
         start, end = self._start, self._end
-        unpack = HEADER.unpack_from
         limits = self.limits
         if self._discard:
             dropped = min(self._discard, end - start)
             self._discard -= dropped
             start += dropped
         while end - start >= HEADER_SIZE:
-            header = unpack(buffer, start)
+            header = _unpack_header(buffer, start)
             magic, version, flags, kind, status, request_id, meta_length, payload_length, crc = header
             allowed = limits.get(kind)
             if (
@@ -341,20 +344,18 @@ class FrameConnection(asyncio.BufferedProtocol):
         request_id: int,
         meta: Buffer,
         payload: Buffer | Sequence[Buffer],
+        flush: bool = False,
     ) -> int:
         """Queue one frame for sending and return its size in bytes.
 
-        The payload must not change until it has been sent.
+        The payload must not change until it has been sent. With `flush`, all queued frames are written to the socket
+        now, which saves a callback on the event loop.
 
         Raises InvalidArgument if the frame exceeds the size limits of its type.
         """
         out = self._out
-        if isinstance(payload, (bytes, bytearray, memoryview)):
-            length = len(payload)
-            pieces: Sequence[Buffer] = (payload,)
-        else:
-            length = sum([len(piece) for piece in payload])
-            pieces = payload
+        pieces = _as_list(payload)
+        length = sum(len(piece) for piece in pieces)
         allowed = KNOWN_LIMITS.get(kind) or limits(kind)
         if len(meta) > allowed[0] or length > allowed[1]:
             raise InvalidArgument(
@@ -363,18 +364,18 @@ class FrameConnection(asyncio.BufferedProtocol):
                 todo="Split the request",
             )
         # This inlines `frame.head`, because it is the client's hottest path.
-        prefix = PREFIX.pack(MAGIC, VERSION, flags, kind, status, request_id, len(meta), length)
-        if meta:
-            out += (prefix, CRC.pack(crc32c(meta, crc32c(prefix))), meta)
-        else:
-            out += (prefix, CRC.pack(crc32c(prefix)))
+        prefix = _pack_prefix(MAGIC, VERSION, flags, kind, status, request_id, len(meta), length)
+        out.append(prefix)
+        out.append(_pack_crc(crc32c(meta, crc32c(prefix)) if meta else crc32c(prefix)))
+        out.append(meta)
         if length:
-            out += pieces
+            out.extend(pieces)
             if length >= LARGE_PAYLOAD:
                 self._out_large = True
-        if not self._flush_due and self.transport is not None:
-            self._flush_due = True
-            self._loop.call_soon(self.flush)
+        if flush:
+            self.flush()
+        elif self.transport is not None:
+            self._schedule_flush()
         return HEADER_SIZE + len(meta) + length
 
     def _schedule_flush(self) -> None:
@@ -412,6 +413,13 @@ class FrameConnection(asyncio.BufferedProtocol):
 
 
 _EMPTY: Final = memoryview(b"")
+_BUFFER_TYPES: Final = (bytes, bytearray, memoryview)
+
+
+def _as_list(payload: Buffer | Sequence[Buffer]) -> list[Buffer]:
+    if isinstance(payload, list):
+        return payload
+    return [payload] if isinstance(payload, _BUFFER_TYPES) else list(payload)
 
 
 def _printable(peer: object) -> str:

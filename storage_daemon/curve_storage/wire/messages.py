@@ -140,15 +140,19 @@ def unpack_chunk(meta: bytes | bytearray | memoryview) -> ChunkMeta:
     return ChunkMeta._make(CHUNK.unpack(meta))
 
 
-class VectorMeta(NamedTuple):
+class VectorMeta:
     """The parameters that all reads or writes in one batched request share. See `ChunkMeta` for their meaning."""
 
-    group: int
-    volume: int
-    epoch: int
-    generation: int
-    sn: int
-    low: int
+    # This is not a NamedTuple, because compiled code would have to call the interpreter to create one.
+    __slots__ = ("epoch", "generation", "group", "low", "sn", "volume")
+
+    def __init__(self, group: int, volume: int, epoch: int, generation: int, sn: int, low: int) -> None:
+        self.group = group
+        self.volume = volume
+        self.epoch = epoch
+        self.generation = generation
+        self.sn = sn
+        self.low = low
 
 
 Extent = tuple[int, int, int, int]
@@ -157,6 +161,9 @@ Extent = tuple[int, int, int, int]
 VECTOR: Final = Struct("<QQQIIQ")
 EXTENT: Final = Struct("<QQII")
 MAX_EXTENTS: Final = 256
+_VECTOR_SIZE: Final = VECTOR.size
+_unpack_vector_head: Final = VECTOR.unpack_from
+_unpack_extents: Final = EXTENT.iter_unpack
 
 
 def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, list[Extent]]:
@@ -164,11 +171,11 @@ def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, lis
 
     Raises struct.error unless it has 1 to MAX_EXTENTS extents.
     """
-    head = VectorMeta._make(VECTOR.unpack_from(meta))
-    extents: list[Extent] = list(EXTENT.iter_unpack(memoryview(meta)[VECTOR.size :]))
+    group, volume, epoch, generation, sn, low = _unpack_vector_head(meta)
+    extents: list[Extent] = list(_unpack_extents(meta[_VECTOR_SIZE:]))
     if not 0 < len(extents) <= MAX_EXTENTS:
         raise StructError(f"a vectored request has an invalid number of extents: {len(extents)}")
-    return head, extents
+    return VectorMeta(group, volume, epoch, generation, sn, low), extents
 
 
 def group_id(pool_id: int, copyset_id: int) -> int:

@@ -88,7 +88,8 @@ class Request:
     def answered(self) -> bool:
         return self._answered
 
-    def reply(self, meta: Buffer = b"", payload: Buffer = b"") -> None:
+    def reply(self, meta: Buffer = b"", payload: Buffer = b"", *, flush: bool = False) -> None:
+        """Answer the request. With `flush`, the reply is written to the socket before this returns."""
         if self._answered:
             raise Internal(f"request {self._id} of type {self.type} answered twice")
         self._answered = True
@@ -100,7 +101,7 @@ class Request:
         server.inflight_bytes -= len(self.payload)
         if connection.transport is not None:
             try:
-                connection.send(self.type, REPLY, 0, self._id, meta, payload)
+                connection.send(self.type, REPLY, 0, self._id, meta, payload, flush)
             except InvalidArgument as error:
                 connection.refuse(self.type, self._id, Internal(f"the reply is too large: {error.what}"))
 

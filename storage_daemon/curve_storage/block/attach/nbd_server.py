@@ -42,6 +42,8 @@ _DISC: Final = int(nbd.Command.DISC)
 _FLUSH: Final = int(nbd.Command.FLUSH)
 _KNOWN_COMMANDS: Final = {int(command) for command in nbd.Command}
 _MUTATING_COMMANDS: Final = {_WRITE, int(nbd.Command.TRIM), int(nbd.Command.WRITE_ZEROES)}
+_REQUEST_SIZE: Final = nbd.REQUEST.size
+_unpack_request: Final = nbd.REQUEST.unpack_from
 
 
 class NbdServer:
@@ -220,7 +222,8 @@ class _Connection(asyncio.BufferedProtocol):
             return self._large
         if self._start == self._end:
             self._start = self._end = 0
-        elif _RECEIVE_BUFFER_SIZE - self._end < _MIN_RECEIVE_SPACE:
+            return self._receive_buffer
+        if _RECEIVE_BUFFER_SIZE - self._end < _MIN_RECEIVE_SPACE:
             rest = bytes(self._receive_buffer[self._start : self._end])
             self._receive_buffer[: len(rest)] = rest
             self._start, self._end = 0, len(rest)
@@ -277,12 +280,12 @@ class _Connection(asyncio.BufferedProtocol):
     def _parse_request(self) -> bool:
         """Start the next request in the receive buffer. Return False if it is incomplete or is a disconnect."""
         available = self._end - self._start
-        if available < nbd.REQUEST.size:
+        if available < _REQUEST_SIZE:
             return False
-        magic, flags, command, cookie, offset, length = nbd.REQUEST.unpack_from(self._receive_buffer, self._start)
+        magic, flags, command, cookie, offset, length = _unpack_request(self._receive_buffer, self._start)
         if magic != nbd.REQUEST_MAGIC:
             raise InvalidArgument("invalid magic number in the NBD request")
-        body = self._start + nbd.REQUEST.size
+        body = self._start + _REQUEST_SIZE
         if command == _WRITE:
             return self._parse_write(flags, cookie, offset, length, body)
         self._start = body
@@ -344,7 +347,7 @@ class _Connection(asyncio.BufferedProtocol):
             return int(nbd.ErrorNumber.EPERM)
         if command == _READ and length > nbd.MAX_PAYLOAD:
             return int(nbd.ErrorNumber.EOVERFLOW)
-        if command != nbd.Command.FLUSH and offset + length > self._size:
+        if command != _FLUSH and offset + length > self._size:
             return int(nbd.ErrorNumber.ENOSPC if command in _MUTATING_COMMANDS else nbd.ErrorNumber.EINVAL)
         return 0
 

@@ -383,10 +383,10 @@ class ChunkService:
             return
         error = error or refusal
         if error is None:
-            request.reply()
+            request.reply(flush=True)
         else:
             request.fail(error)
-        request.flush()
+            request.flush()
 
     def _check_mutation(self, request: Request, meta: ChunkMeta) -> Copyset:
         _check_extent(meta.offset, meta.length, CHUNK_SIZE)
@@ -523,7 +523,7 @@ class ChunkService:
                 request, self._read_remaining(request, copyset, meta, target, remaining, started, len(extents), leased)
             )
             return
-        request.reply(b"", target)
+        request.reply(b"", target, flush=True)
         self._statistics.record_read(total, perf_counter() - started, len(extents))
 
     def _read_into(self, copyset: Copyset, meta: VectorMeta, chunk: int, offset: int, target: memoryview) -> bool:
@@ -558,11 +558,15 @@ class ChunkService:
             except ChunkNotExist:
                 target[start : start + length] = bytes(length)
 
-        results = await asyncio.gather(*[fill(*each) for each in remaining], return_exceptions=True)
-        for result in results:
-            if isinstance(result, BaseException):
-                raise result
-        request.reply(b"", target)
+        if len(remaining) == 1:
+            # A single read needs no further task, which saves three iterations of the event loop.
+            await fill(*remaining[0])
+        else:
+            results = await asyncio.gather(*[fill(*each) for each in remaining], return_exceptions=True)
+            for result in results:
+                if isinstance(result, BaseException):
+                    raise result
+        request.reply(b"", target, flush=True)
         self._statistics.record_read(len(target), perf_counter() - started, count)
 
     def info(self, request: Request) -> None:

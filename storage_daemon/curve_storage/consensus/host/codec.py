@@ -33,6 +33,17 @@ _MAX_META: Final = 2 * MiB
 _LARGE_FRAME: Final = 32 * KiB
 _SMALL_ENTRY: Final = 16 * KiB
 
+# Compiled code would otherwise look these attributes up by name for every frame.
+_BATCH_SIZE: Final = _BATCH.size
+_pack_batch: Final = _BATCH.pack
+_unpack_batch: Final = _BATCH.unpack_from
+_MESSAGE_SIZE: Final = _MESSAGE.size
+_pack_message: Final = _MESSAGE.pack
+_unpack_message: Final = _MESSAGE.unpack_from
+_ENTRY_SIZE: Final = _ENTRY.size
+_pack_entry: Final = _ENTRY.pack
+_unpack_entry: Final = _ENTRY.unpack_from
+
 
 log: Final = logs.get("consensus.codec")
 _logged_groups: Final[set[int]] = set()
@@ -74,35 +85,34 @@ def encode(head: BatchHeader, messages: list[Message], max_payload: int) -> Iter
     parts: list[bytes] = []
     payload: list[Buffer] = []
     meta_size = payload_size = count = 0
-    pack, pack_entry = _MESSAGE.pack, _ENTRY.pack
     for message in messages:
-        entries = message.entries or ()
-        size = sum([entry.size for entry in entries]) if entries else 0
+        entries = message.entries or []
+        size = sum(entry.size for entry in entries)
         if count and (payload_size + size > max_payload or meta_size > _MAX_META):
             yield _pack_header(head, count) + b"".join(parts), payload
             parts, payload = [], []
             meta_size = payload_size = count = 0
         parts.append(
-            pack(
+            _pack_message(
                 message.kind, message.reject, 0, len(entries), message.group, message.term, message.index,
                 message.log_term, message.commit, message.stamp, message.hint,
             )
         )  # fmt: skip
         for entry in entries:
             body = entry.payload
-            parts.append(pack_entry(entry.term, len(body), entry.crc, len(entry.header), entry.kind))
+            parts.append(_pack_entry(entry.term, len(body), entry.crc, len(entry.header), entry.kind))
             parts.append(entry.header)
-            meta_size += _ENTRY.size + len(entry.header)
+            meta_size += _ENTRY_SIZE + len(entry.header)
             if body:
                 payload.append(body)
                 payload_size += len(body)
-        meta_size += _MESSAGE.size
+        meta_size += _MESSAGE_SIZE
         count += 1
     yield _pack_header(head, count) + b"".join(parts), payload
 
 
 def _pack_header(head: BatchHeader, count: int) -> bytes:
-    return _BATCH.pack(_VERSION, head.notice, count, head.source, head.destination, head.incarnation)
+    return _pack_batch(_VERSION, head.notice, count, head.source, head.destination, head.incarnation)
 
 
 def decode_header(meta: Buffer) -> BatchHeader:
@@ -112,7 +122,7 @@ def decode_header(meta: Buffer) -> BatchHeader:
         InvalidArgument: The header is malformed or has an unknown format version.
     """
     try:
-        version, notice, _, source, destination, incarnation = _BATCH.unpack_from(meta)
+        version, notice, _, source, destination, incarnation = _unpack_batch(meta)
     except StructError as error:
         raise InvalidArgument(f"malformed raft batch: {error}") from error
     if version != _VERSION:
@@ -135,15 +145,12 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
     messages: list[Message] = []
     length = len(payload)
     copy_below = max(_SMALL_ENTRY, length >> 3) if length > _LARGE_FRAME else 0
-    view = memoryview(meta)
     try:
-        _, _, count, source, destination, _ = _BATCH.unpack_from(view)
-        offset, taken = _BATCH.size, 0
+        _, _, count, source, destination, _ = _unpack_batch(meta)
+        offset, taken = _BATCH_SIZE, 0
         for _ in range(count):
-            kind, reject, _, entries, group, term, index, log_term, commit, stamp, hint = _MESSAGE.unpack_from(
-                view, offset
-            )
-            offset += _MESSAGE.size
+            kind, reject, _, entries, group, term, index, log_term, commit, stamp, hint = _unpack_message(meta, offset)
+            offset += _MESSAGE_SIZE
             message = Message(
                 kind, group, source, destination, term, index, log_term, commit, stamp, bool(reject), hint
             )
@@ -151,9 +158,9 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
                 decoded: list[LogEntry] = []
                 known = True
                 for entry_index in range(index + 1, index + entries + 1):
-                    entry_term, size, crc, header_size, entry_kind = _ENTRY.unpack_from(view, offset)
-                    offset += _ENTRY.size
-                    header = bytes(view[offset : offset + header_size])
+                    entry_term, size, crc, header_size, entry_kind = _unpack_entry(meta, offset)
+                    offset += _ENTRY_SIZE
+                    header = bytes(meta[offset : offset + header_size])
                     offset += header_size
                     body = payload[taken : taken + size]
                     taken += size
@@ -174,7 +181,7 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
             # Unknown message kinds come from a newer version, which must not depend on a reply.
             if kind in NAMES:
                 messages.append(message)
-        if offset != len(view) or taken != len(payload):
+        if offset != len(meta) or taken != len(payload):
             raise InvalidArgument("malformed Raft batch: unexpected bytes after the last message")
     except StructError as error:
         raise InvalidArgument(f"malformed raft batch: {error}") from error

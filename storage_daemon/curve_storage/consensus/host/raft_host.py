@@ -315,8 +315,6 @@ class RaftHost:
                     peer.sent = now
             else:
                 self.metrics.counted_unsent += 1
-        # Flush now, because the event loop may be about to block on the WAL write.
-        channel.flush()
 
     def _on_batch(self, request: Request) -> None:
         if not self._running:

@@ -52,9 +52,8 @@ class Group:
 
 def _each(vector: bytes | bytearray | memoryview) -> list[ChunkMeta]:
     head, extents = unpack_vector(vector)
-    group, volume, epoch, generation, sn, low = head
     return [
-        ChunkMeta(group, chunk, volume, epoch, generation, offset, length, sn, seq, low)
+        ChunkMeta(head.group, chunk, head.volume, head.epoch, head.generation, offset, length, head.sn, seq, head.low)
         for chunk, seq, offset, length in extents
     ]
 
