@@ -128,7 +128,7 @@ cloudnative-pg: tools ## Compile CloudNativePG, and test its backup and recovery
 chaos: tools ## Inject faults under verified load for MINUTES (default 60); SEED repeats a schedule
 	python -m e2e.chaos --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED))
 
-bench: tools compiled ## Compare volumes with the raw disk using fio; RECORD=1 appends to bench/history.jsonl
+bench: tools compiled ## Compare volumes with the raw disk and with minimal replication; RECORD=1 appends to bench/history.jsonl
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block $(if $(RECORD),--record)
 
 bench-peers: tools compiled ## Compare Curve with Ceph and GlusterFS on the same disk (installs their Debian packages)

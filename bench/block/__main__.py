@@ -8,7 +8,7 @@ The benchmark starts a playground with three replicas on the disk of --dir, and 
 
 It prints a table and writes `build/bench.json` as {job: {target: value}}, in IOPS, or in MiB/s for the 1 MiB jobs.
 `cpu_us` and `cpu_us_nbd` give each process's CPU time per request on the fuse and nbd targets. Only ratios within one
-run are comparable across machines.
+run are comparable across machines, so the goal of every job is a share of the `bare` target.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from bench.block import baseline
 from bench.harness import history, output
 from bench.harness.block_jobs import JOBS, KEYS, Job, Result, fill, run
 from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
-from bench.harness.goals import FUSE_OF_NBD, GOALS, format_compact, verdict
+from bench.harness.goals import FUSE_OF_NBD, OF_BASELINE, verdict
 from bench.harness.history import HISTORY, ratios
 from curve_storage.playground.processes import usage
 from curve_storage.units import GiB, MiB, format_size, parse_size
@@ -145,13 +145,13 @@ class Bench:
 def table(results: dict[str, dict[str, Any]], jobs: list[Job]) -> Table:
     """Format the results with their ratios, goals and CPU microseconds per request."""
     titles = [
-        "JOB", "RAW", "RAW SYNC", "BARE", "UNSYNCED", "NBD", "/RAW", "/BARE", "AT LEAST", "AIM", "",
-        "FUSE", "/RAW", "/NBD", "", "CPU µs/OP: VOLUME", "3 CHUNKSERVERS",
+        "JOB", "RAW", "RAW SYNC", "BARE", "UNSYNCED", "NBD", "/RAW", "/BARE", "GOAL", "",
+        "FUSE", "/RAW", "/BARE", "", "/NBD", "", "CPU µs/OP: VOLUME", "3 CHUNKSERVERS",
     ]  # fmt: skip
     out = output.columns(titles, left=("JOB", ""))
     for job in jobs:
         entry = results[job.key]
-        shares, goal = ratios(entry), GOALS.get(job.key)
+        shares = ratios(entry)
 
         def cell(key: str, entry: dict[str, Any] = entry) -> str:
             return f"{entry[key]:,.0f}" if key in entry else "-"
@@ -164,9 +164,9 @@ def table(results: dict[str, dict[str, Any]], jobs: list[Job]) -> Table:
         out.add_row(
             f"{job.key} ({job.unit})", cell("raw"), cell("raw_sync"),
             cell("bare"), cell("unsynced"), cell("nbd"), share("nbd/raw"), share("nbd/bare"),
-            format_compact(goal.acceptable) if goal else "", format_compact(goal.aim) if goal else "",
-            verdict(goal, entry.get("nbd")),
-            cell("fuse"), share("fuse/raw"), share("fuse/nbd"), verdict(FUSE_OF_NBD, shares.get("fuse/nbd")),
+            f"{100 * OF_BASELINE.acceptable:.0f} %", verdict(OF_BASELINE, shares.get("nbd/bare")),
+            cell("fuse"), share("fuse/raw"), share("fuse/bare"), verdict(OF_BASELINE, shares.get("fuse/bare")),
+            share("fuse/nbd"), verdict(FUSE_OF_NBD, shares.get("fuse/nbd")),
             f"{cpu['volume']:.0f}" if "volume" in cpu else "-", f"{servers:.0f}" if servers else "-",
         )  # fmt: skip
     return out

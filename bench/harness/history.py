@@ -51,13 +51,14 @@ def commit() -> dict[str, Any]:
 
 
 def ratios(found: Mapping[str, Any]) -> dict[str, float]:
-    """Return one job's ratios nbd/raw, fuse/raw, nbd/bare and fuse/nbd, using `raw_sync` for raw where available."""
+    """Return one job's ratios between targets, such as nbd/bare, using `raw_sync` for raw where available."""
     disk = found.get("raw_sync") or found.get("raw")
     shares = {}
     for key, above, below in (
         ("nbd/raw", found.get("nbd"), disk),
         ("fuse/raw", found.get("fuse"), disk),
         ("nbd/bare", found.get("nbd"), found.get("bare")),
+        ("fuse/bare", found.get("fuse"), found.get("bare")),
         ("fuse/nbd", found.get("fuse"), found.get("nbd")),
     ):
         if above and below:

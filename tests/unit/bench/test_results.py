@@ -34,9 +34,9 @@ RESULTS: dict[str, dict[str, Any]] = {
 SHOWN = [job for job in JOBS if job.key in RESULTS]
 
 
-@pytest.mark.parametrize(("value", "word"), [(1999, "missed"), (2000, "met"), (3000, "aim")])
+@pytest.mark.parametrize(("value", "word"), [(0.69, "missed"), (0.7, "met"), (0.9, "aim")])
 def test_lower_limit_goal_is_rated_missed_met_or_aim(value: float, word: str) -> None:
-    assert goals.verdict(goals.GOALS["write_4k_qd1"], value) == word
+    assert goals.verdict(goals.OF_BASELINE, value) == word
 
 
 @pytest.mark.parametrize(("value", "word"), [(3.01, "missed"), (3.0, "met"), (1.0, "aim")])
@@ -46,11 +46,6 @@ def test_upper_limit_goal_is_rated_missed_met_or_aim(value: float, word: str) ->
 
 def test_missing_goal_or_value_has_no_result() -> None:
     assert goals.verdict(None, 5) == "" and goals.verdict(goals.FUSE_OF_NBD, None) == ""
-    assert (goals.format_compact(2000), goals.format_compact(1500), goals.format_compact(500)) == ("2k", "1.5k", "500")
-
-
-def test_every_goal_refers_to_a_job() -> None:
-    assert set(goals.GOALS) <= {job.key for job in JOBS}
 
 
 def test_write_ratios_use_synchronous_raw_disk_as_baseline() -> None:
@@ -59,12 +54,18 @@ def test_write_ratios_use_synchronous_raw_disk_as_baseline() -> None:
     assert history.ratios({"nbd": 5.0}) == {}
 
 
-def test_table_shows_met_and_missed_goals() -> None:
+def test_table_shows_ratios_and_cpu_time() -> None:
     lines = text(block.table(RESULTS, SHOWN)).splitlines()
     write = next(line for line in lines if line.startswith("write_4k_qd32"))
     read = next(line for line in lines if line.startswith("read_4k_qd32"))
-    assert "200 %" in write and "80 %" in write and write.count("met") == 2 and "21" in write.split()
-    assert "missed" in read and "40 %" in read and "80 %" in read
+    assert "200 %" in write and "80 %" in write and write.count("met") == 1 and "21" in write.split()
+    assert "40 %" in read and "80 %" in read
+
+
+def test_table_rates_both_attachments_by_their_share_of_the_baseline() -> None:
+    job = JOBS[0]
+    shown = " ".join(text(block.table({job.key: {"bare": 100.0, "nbd": 75.0, "fuse": 60.0}}, [job])).split())
+    assert "75 75 % 70 % met 60 60 % missed" in shown
 
 
 def test_peer_comparison_table_shows_ratios() -> None:
