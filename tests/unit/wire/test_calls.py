@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -66,6 +67,28 @@ async def test_reply_callback_runs_once_and_its_exceptions_are_isolated() -> Non
         assert len(told) == 2 and told[1] == b"2"
     begin(channel, b"4", lambda _reply, error: told.append(error))
     assert isinstance(told[-1], Unavailable) and len(told) == 3, "a call on a closed channel must fail immediately"
+
+
+@pytest.mark.parametrize("is_one_way", [True, False])
+async def test_post_and_begin_send_without_waiting_for_the_event_loop(is_one_way: bool) -> None:
+    """The event loop may block on a WAL write next, during which the other replicas must already be writing."""
+    loop, pool = asyncio.get_running_loop(), ChannelPool(token=None, client="test")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        channel = pool.channel(f"127.0.0.1:{listener.getsockname()[1]}")
+        assert not channel.post(MessageType.RAFT_BATCH, b""), "the first message only opens the connection"
+        peer, _ = await loop.sock_accept(listener)
+    try:
+        assert await loop.sock_recv(peer, 4096), "a connection begins with HELLO"
+        if is_one_way:
+            channel.post(MessageType.RAFT_BATCH, b"urgent")
+        else:
+            channel.begin(MessageType.CHUNK_READ, b"urgent", b"", timeout=30, outcome=ReplyCallback(lambda *_: None))
+        peer.settimeout(30)
+        assert peer.recv(4096).endswith(b"urgent")
+    finally:
+        await pool.close()
+        peer.close()
 
 
 def test_completed_call_releases_its_callback() -> None:
