@@ -14,6 +14,7 @@ import signal
 import sys
 from collections.abc import Mapping
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -61,15 +62,16 @@ def start_ceph(directory: Path, cleanup: ExitStack, result: dict[str, Any]) -> P
     peer = ceph.Ceph(directory)
     cleanup.callback(peer.down)
     image, size = peer.up(VOLUME_SIZE), 16 * MiB
-    (job,) = [job for job in block_jobs.JOBS if job.key == "write_4k_qd1"]
     block_jobs.fill("rbd", image, size=size, report=directory / "fill.json")
-    native = block_jobs.run(job, "rbd", image, size=size, runtime=3, report=directory / "fio.json")
-    device = sandbox.command(["losetup", "--find", "--show", "--direct-io=on", str(peer.as_file())]).strip()
+    (job,) = [job for job in block_jobs.JOBS if job.key == "write_4k_qd1"]
+    run = partial(block_jobs.run, job, size=size, runtime=1, report=directory / "fio.json")
+    # These are the settings of Curve's loop devices. Smaller sectors would make BlueStore read before it writes.
+    losetup = ["losetup", "--find", "--show", "--direct-io=on", "--sector-size=4096"]
+    device = sandbox.command([*losetup, str(peer.as_file())]).strip()
     # Detaching an open device makes it disappear with its last user, even if the benchmark is killed.
     with open(device, "r+b", buffering=0) as opened:
         sandbox.command(["losetup", "--detach", device])
-        looped = block_jobs.run(job, "fuse", device, size=size, runtime=3, report=directory / "fio.json")
-        result["loop_of_librbd"] = looped.value / native.value
+        result["loop_of_librbd"] = median(run("fuse", device).value / run("rbd", image).value for _ in range(3))
         opened.write(bytes(size))
         os.fsync(opened)
         return mount_xfs(device, directory, cleanup)
@@ -107,10 +109,22 @@ def table(results: Mapping[str, Mapping[str, Any]]) -> Table:
     titles = ["TRANSACTIONS/S", *results, *(f"curve/{peer} (goal {GOALS[peer]:g})" for peer in peers)]
     out = output.columns([title.upper() for title in titles], left=titles[:1])
     for job in dict.fromkeys(job for result in results.values() for job in result["jobs"]):
-        rates = {system: median(result["jobs"][job]) for system, result in results.items()}
+        rates = {system: median(each["rate"] for each in result["jobs"][job]) for system, result in results.items()}
         ratios = {peer: rates["curve"] / rates[peer] for peer in peers}
         verdicts = [f"{ratio:.2f} {'met' if ratio >= GOALS[peer] else 'missed'}" for peer, ratio in ratios.items()]
         out.add_row(job, *(f"{rate:,.0f}" for rate in rates.values()), *verdicts)
+    return out
+
+
+def requests_table(results: Mapping[str, Mapping[str, Any]]) -> Table:
+    """Return the median requests per transaction. The disk's flushes show whether a system syncs its commits."""
+    counters = ("device writes", "device KiB", "device flushes", "disk KiB", "disk flushes")
+    titles = ["PER TRANSACTION", "SYSTEM", *(counter.upper() for counter in counters)]
+    out = output.columns(titles, left=titles[:2])
+    for system, result in results.items():
+        for job, rounds in result["jobs"].items():
+            cells = [f"{median(each[key] for each in rounds):.1f}" if key in rounds[0] else "-" for key in counters]
+            out.add_row(job, system, *cells)
     return out
 
 
@@ -156,6 +170,7 @@ def main() -> None:
     output.write(options.output, results)
     out = output.console(200)
     out.print(table(results))
+    out.print(requests_table(results))
     out.print(DURABILITY)
     if "ceph" in results:
         out.print(

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+from bench.harness import disk_stats
 from bench.harness.cluster import LogFunction
 from bench.harness.mariadb import MariaDb
 from bench.harness.postgresql import AS_POSTGRES, program
@@ -34,6 +35,11 @@ SELECT @commits * 1e6 / timestampdiff(MICROSECOND, @start, sysdate(6)) //
 
 Job = Callable[[int, int], float]
 """Runs a number of clients for a number of seconds, and returns the transactions per second."""
+Round = dict[str, float]
+"""The transactions per second ("rate") of one run of a job, and its requests per transaction, such as "disk flushes".
+
+"device" is the block device below the database's file system, and "disk" is the one that holds all replicas.
+"""
 
 
 def create_templates(templates: Path) -> None:
@@ -50,9 +56,9 @@ def create_templates(templates: Path) -> None:
     MariaDb(templates / "scratch", *_MARIADB, *_MARIADB_SIZES).create(templates / "MariaDB")
 
 
-def measure(templates: Path, place: Path, *, seconds: int, rounds: int, report: LogFunction) -> dict[str, list[float]]:
-    """Copy the databases to `place`, and return each job's transactions per second in every round."""
-    rates: dict[str, list[float]] = {}
+def measure(templates: Path, place: Path, *, seconds: int, rounds: int, report: LogFunction) -> dict[str, list[Round]]:
+    """Copy the databases to `place`, and return the rounds of each job."""
+    results: dict[str, list[Round]] = {}
     for name, start in (("pgbench", _pgbench), ("MariaDB", _mariadb_commits)):
         # Holes in a log would make each commit allocate space.
         command(["cp", "-rp", "--sparse=never", "--reflink=never", str(templates / name), str(place)], timeout=_TIMEOUT)
@@ -62,9 +68,20 @@ def measure(templates: Path, place: Path, *, seconds: int, rounds: int, report: 
             job(max(CLIENTS), 1)
             for clients in CLIENTS * rounds:
                 key = f"{name}, {clients} client{'s' * (clients > 1)}"
-                rates.setdefault(key, []).append(job(clients, seconds))
-                report(f"{key}: {rates[key][-1]:,.0f} transactions/s")
-    return rates
+                result = _run_round(job, clients, seconds, {"device": place, "disk": templates})
+                results.setdefault(key, []).append(result)
+                report(f"{key}: {result['rate']:,.0f} transactions/s")
+    return results
+
+
+def _run_round(job: Job, clients: int, seconds: int, places: dict[str, Path]) -> Round:
+    before = {name: disk_stats.read(place) for name, place in places.items()}
+    rate = job(clients, seconds)
+    return {"rate": rate} | {
+        f"{name} {counter}": (value - before[name][counter]) / (rate * seconds)
+        for name, place in places.items()
+        for counter, value in disk_stats.read(place).items()
+    }
 
 
 @contextmanager
