@@ -14,7 +14,6 @@ import signal
 import sys
 from collections.abc import Mapping
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -64,14 +63,15 @@ def start_ceph(directory: Path, cleanup: ExitStack, result: dict[str, Any]) -> P
     image, size = peer.up(VOLUME_SIZE), 16 * MiB
     block_jobs.fill("rbd", image, size=size, report=directory / "fill.json")
     (job,) = [job for job in block_jobs.JOBS if job.key == "write_4k_qd1"]
-    run = partial(block_jobs.run, job, size=size, runtime=1, report=directory / "fio.json")
+    native = block_jobs.run(job, "rbd", image, size=size, runtime=3, report=directory / "fio.json")
     # These are the settings of Curve's loop devices. Smaller sectors would make BlueStore read before it writes.
     losetup = ["losetup", "--find", "--show", "--direct-io=on", "--sector-size=4096"]
     device = sandbox.command([*losetup, str(peer.as_file())]).strip()
     # Detaching an open device makes it disappear with its last user, even if the benchmark is killed.
     with open(device, "r+b", buffering=0) as opened:
         sandbox.command(["losetup", "--detach", device])
-        result["loop_of_librbd"] = median(run("fuse", device).value / run("rbd", image).value for _ in range(3))
+        looped = block_jobs.run(job, "fuse", device, size=size, runtime=3, report=directory / "fio.json")
+        result["loop_of_librbd"] = looped.value / native.value
         opened.write(bytes(size))
         os.fsync(opened)
         return mount_xfs(device, directory, cleanup)
