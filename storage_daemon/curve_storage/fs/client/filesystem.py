@@ -207,7 +207,7 @@ class Filesystem:
     async def open(
         self, request_id: int, ino: int, flags: int, kernel_size: int | None = None,
         *, check: Callable[[Inode], Awaitable[None]] | None = None,
-        kernel_has: Callable[[Inode], bool] | None = None,
+        kernel_has: Callable[[Inode], bool] | None = None, just_resolved: bool = False,
     ) -> tuple[int, bool]:  # fmt: skip
         """Open a file, and return its handle and whether the kernel may keep its cached pages.
 
@@ -216,6 +216,8 @@ class Filesystem:
                 that the kernel refreshes the size and retries.
             check: Called with the current inode. It can refuse the open by raising OSError.
             kernel_has: Returns whether the attributes that the kernel has cached are those of the given inode.
+            just_resolved: Whether the name was looked up during this system call. The open then succeeds even if the
+                file has been unlinked since, as on a local file system.
         """
         slices: r.SlicesReply | None = None
         is_small = kernel_size is not None and 0 < kernel_size <= _MAX_PRELOADED_SIZE
@@ -224,7 +226,9 @@ class Filesystem:
         inode = await self.query_inode(ino, r.GetInode(ino)) if slices is None else self.local_view(slices.inode)
         if check is not None:
             await check(inode)
-        self.check_not_replaced(inode)
+        # A negative time means that garbage collection has begun to remove the file.
+        if not just_resolved or inode.last_open_time < 0:
+            self.check_not_replaced(inode)
         if kernel_size is not None and kernel_size < inode.size:
             self.kernel.invalidate_attributes(ino)
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))

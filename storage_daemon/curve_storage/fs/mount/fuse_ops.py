@@ -98,9 +98,12 @@ class FilesystemOperations(Operations):
         self._files = filesystem
         self._metadata = filesystem.metadata
         self._locks = LockManager(filesystem)
-        self._sizes = KernelSizeCache(filesystem.clock, RetryTracker(filesystem.directory / "retries"))
+        self._retries = RetryTracker(filesystem.directory / "retries")
+        self._sizes = KernelSizeCache(filesystem.clock, self._retries)
         self._stale_lookups: deque[tuple[int, int]] = deque(maxlen=_MAX_STALE_LOOKUPS)
         """The (thread, directory) pairs whose lookup in a removed directory has already failed with ESTALE."""
+        self._missing_in_retry: dict[int, tuple[int, bytes]] = {}
+        """The (directory, name) of each thread's last failed lookup, if it was part of a retry."""
         self._xattr_cache = NegativeXattrCache(filesystem.clock, self._cache.timeouts.attributes)
 
     def _on_attributes_sent(self, inode: Inode) -> Inode:
@@ -141,8 +144,13 @@ class FilesystemOperations(Operations):
         /proc/PID/fd succeeds on the retry, which is not checked.
         """
         names = self._cache.doubtful_names(inode)
-        if not inode.links or (names is None and request.pid) or await self._is_stale(inode.ino, names or []):
+        is_unknown = names is None or self._cache.has_inherited_names()
+        if not inode.links or (is_unknown and request.pid) or await self._is_stale(inode.ino, names or []):
             raise _error(errno.ESTALE)
+
+    async def _expire_stale_names(self, inode: Inode) -> None:
+        """Expire the stale names of a file whose open is retried. They would fail the SETATTR request of O_TRUNC."""
+        await self._is_stale(inode.ino, self._cache.doubtful_names(inode) or [])
 
     async def _check_path(self, request: Request, ino: int) -> None:
         """Raise ESTALE if the kernel has reached the inode that it wants to change through a name that is now stale.
@@ -166,15 +174,21 @@ class FilesystemOperations(Operations):
         """
         name, since = _names(body)[0], self._cache.epoch
         reply = await self._metadata.query(ino, r.Lookup(ino, name), expected=_MISSING)
+        if reply.errno:
+            self._cache.forget((ino, name))
         if reply.errno == errno.ESTALE and (request.pid, ino) not in self._stale_lookups:
             self._stale_lookups.append((request.pid, ino))
             return errno.ESTALE
         if reply.errno:
-            self._cache.forget((ino, name))
-            # A retry ends with this ENOENT, so the thread's next request is a new system call.
-            self._sizes.consume_retry(request, ino)
+            # A retry ends with this ENOENT, unless it goes on to create this name.
+            self._missing_in_retry.pop(request.pid, None)
+            if self._sizes.consume_retry(request, ino):
+                self._missing_in_retry[request.pid] = ino, name
+                if len(self._missing_in_retry) > _MAX_STALE_LOOKUPS:
+                    del self._missing_in_retry[next(iter(self._missing_in_retry))]
             return errno.ENOENT
         inode = self._files.local_view(reply.inode)
+        self._retries.on_resolved(request.pid, inode.ino)
         await self._files.invalidate_before_growth(inode)
         return self._entry(ino, name, self._on_attributes_sent(inode), since)
 
@@ -240,7 +254,8 @@ class FilesystemOperations(Operations):
 
     async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:
         linked, name, since = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0], self._cache.epoch
-        await self._check_path(request, linked)
+        if self._missing_in_retry.pop(request.pid, (0, b"")) != (ino, name):
+            await self._check_path(request, linked)
         inode = await self._files.change_inode(
             ino, r.Link(linked, ino, name, self._files.now()), request.fuse_request_id
         )
@@ -381,11 +396,14 @@ class FilesystemOperations(Operations):
         self._xattr_cache.forget(ino)
         is_retry = self._sizes.consume_retry(request, ino)
         kernel_size = None if is_retry else self._sizes.cached_size(ino)
-        check = None if is_retry else partial(self._check_opened, request)
+        check: Callable[[Inode], Awaitable[None]] = partial(self._check_opened, request)
+        if is_retry:
+            check = self._expire_stale_names
         try:
             handle, keep = await self._files.open(
-                request.fuse_request_id, ino, flags, kernel_size, check=check, kernel_has=self._sizes.is_current
-            )
+                request.fuse_request_id, ino, flags, kernel_size, check=check, kernel_has=self._sizes.is_current,
+                just_resolved=is_retry and self._retries.has_resolved(request.pid, ino),
+            )  # fmt: skip
         except OSError as error:
             if error.errno == errno.ESTALE and not is_retry:
                 self._sizes.on_refused(request, ino)

@@ -62,6 +62,7 @@ class KernelCache:
         self._names_of: dict[int, set[tuple[int, bytes]]] = {}
         self._attributes: OrderedDict[int, float] = OrderedDict()
         self._wait_until = self._now() + MAX_CACHE_SECONDS + _MARGIN if inherited else float("-inf")
+        self._inherited_until = self._wait_until
         self._uncached_until = float("-inf")
         self._expiring: dict[asyncio.Task[None], float] = {}
         """The running requests to expire names, each with a time by which its names have timed out anyway."""
@@ -128,6 +129,10 @@ class KernelCache:
         """Return the (parent inode, name) entries through which the kernel's cache currently leads to an inode."""
         now = self._now()
         return [key for key in sorted(self._names_of.get(ino, ())) if self._cached_until.get(key, now) > now]
+
+    def has_inherited_names(self) -> bool:
+        """Return whether the kernel may still use names from the previous data process, which are not tracked."""
+        return self._now() < self._inherited_until
 
     def doubtful_names(self, current: Inode) -> list[tuple[int, bytes]] | None:
         """Return the names by which an open may have reached an inode, and since whose lookup the inode has changed.

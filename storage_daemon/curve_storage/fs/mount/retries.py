@@ -27,10 +27,22 @@ class RetryTracker:
         data = path.read_bytes()
         slots = _SLOT.iter_unpack(data[: len(data) - len(data) % _SLOT.size])
         self._threads = {thread: (refused, retry) for thread, refused, retry in slots if thread}
+        self._resolved: dict[int, int] = {}
+        """The inode that each thread has last looked up between its refusal and its retry."""
 
     def on_refused(self, request: Request) -> None:
         """Record that a request is about to be failed with ESTALE."""
+        self._resolved.pop(request.pid, None)
         self._record(request.pid, request.fuse_request_id, 0)
+
+    def on_resolved(self, thread: int, ino: int) -> None:
+        """Record that a thread's lookup has found this inode."""
+        if thread in self._threads and not self._threads[thread][1]:
+            self._resolved[thread] = ino
+
+    def has_resolved(self, thread: int, ino: int) -> bool:
+        """Return whether the thread's last retry has reached this inode by a lookup in this data process."""
+        return self._resolved.get(thread) == ino
 
     def is_retry(self, request: Request) -> bool:
         """Return whether this is the first request to be checked since its thread was refused.
@@ -49,7 +61,9 @@ class RetryTracker:
         self._threads.pop(thread, None)
         self._threads[thread] = refused, retry
         if len(self._threads) > _SLOTS:
-            del self._threads[next(iter(self._threads))]
+            oldest = next(iter(self._threads))
+            del self._threads[oldest]
+            self._resolved.pop(oldest, None)
         # A full disk must not fail an open. At worst, the next data process refuses the retry too.
         with suppress(OSError):
             os.pwrite(self._file, _SLOT.pack(thread, refused, retry), thread % _SLOTS * _SLOT.size)
