@@ -60,6 +60,8 @@ REFUSAL_GRACE_SECONDS = 15.0
 _MAX_TRACKED_REFUSALS = 4096
 _MIN_CRC_BYTES = MiB
 """The size in bytes from which an upload is protected by a CRC, if possible, instead of the much slower SHA-256."""
+_MAX_FAILED_PROBES = 3
+"""How often an upload with a wrong CRC may fail with an unexpected error, which the CRC itself may have caused."""
 _WRONG_CRC = {"x-amz-checksum-crc64nvme": "AAAAAAAAAAE="}
 _CHECKSUM_MISMATCH_CODES = frozenset({"BadDigest", "XAmzContentChecksumMismatch"})
 
@@ -114,6 +116,7 @@ class S3Store:
         self._opened_with = dict(options)
         self._bulk_delete = True
         self._large_uploads: _Purpose = "upload_with_wrong_crc"
+        self._failed_probes = 0
         self._uploads, self._downloads = TransferWindow(), TransferWindow()
         self._monitor = UploadMonitor()
         self._refused_since: dict[str, float] = {}
@@ -209,7 +212,10 @@ class S3Store:
                 # The server may not know this CRC, or a bucket policy may require signed payloads.
                 self._large_uploads = "upload"
             else:
-                self._large_uploads = purpose
+                if purpose == "upload_with_wrong_crc":
+                    self._failed_probes += 1
+                    if self._failed_probes < _MAX_FAILED_PROBES:
+                        self._large_uploads = purpose
                 raise
             return False
         return True

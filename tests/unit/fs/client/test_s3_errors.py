@@ -208,3 +208,12 @@ async def test_large_uploads_omit_the_sha256_only_if_the_server_verifies_a_crc(
     for name in "abc":
         await store.put(name, bytes(1 << 20))
     assert ["crc" if each == "UNSIGNED-PAYLOAD" else "sha" for each in server.payload_hashes] == expected.split()
+
+
+async def test_large_upload_succeeds_if_the_server_answers_a_wrong_crc_with_an_unknown_error(server: Server) -> None:
+    server.reply_to_wrong_crc = 422, "ChecksumFailed"
+    store = store_at(server.server_port)
+    for _ in range(3):
+        with pytest.raises(Unavailable):
+            await store.put("a", bytes(1 << 20))
+    await store.put("a", bytes(1 << 20))
