@@ -58,6 +58,8 @@ FOR_LONG_TESTS = {
 }
 PACKAGES = {**FOR_CLUSTER, **FOR_TESTS, **FOR_LONG_TESTS}
 CONTAINERD_PROGRAMS = ("containerd", "containerd-shim-runc-v2", "ctr")
+UNPACKED = {"containerd": CONTAINERD_PROGRAMS, "prometheus": ("prometheus", "promtool")}
+"""The packages that are unpacked instead of installed, with their programs."""
 ATTEMPTS = 5
 LOCK_WAIT = "120"
 POSTGRESQL_SETTINGS = Path("/etc/postgresql-common/createcluster.d/curve-tests.conf")
@@ -112,21 +114,28 @@ def ensure(progress: Progress, packages: Iterable[str] = PACKAGES) -> list[str]:
     return wanted
 
 
-def ensure_containerd(places: ClusterPaths, progress: Progress) -> None:
-    """Unpack the programs of the distribution's containerd package into the cache, unless they are there.
+def ensure_unpacked(places: ClusterPaths, progress: Progress, package: str) -> None:
+    """Unpack the programs of a package in `UNPACKED` into the cache, unless they are there.
 
-    Installing the package would start a system service, and would conflict with the containerd that Docker ships.
+    Installing the package would start a system service, and containerd would conflict with the one that Docker ships.
     """
     cache = ProgramCache(places, progress)
-    with cache.workspace("containerd") as directory:
-        if all((cache.key(name) or "").endswith(".deb") for name in CONTAINERD_PROGRAMS):
+    with cache.workspace(package) as directory:
+        if all((cache.key(name) or "").endswith(".deb") for name in UNPACKED[package]):
             return
-        with progress.step("downloading containerd"):
-            _apt_get("download", "containerd", cwd=directory)
-            (package,) = directory.glob("*.deb")
-            run(["dpkg-deb", "--extract", package, directory / "content"])
-        for name in CONTAINERD_PROGRAMS:
-            cache.install(name, directory / "content/usr/bin" / name, package.name)
+
+        def unpack(name: str) -> str:
+            with progress.step(f"downloading {name}"):
+                _apt_get("download", name, cwd=directory)
+                (file,) = directory.glob(f"{name}_*.deb")
+                run(["dpkg-deb", "--extract", file, directory / "content"])
+            return file.name
+
+        key = unpack(package)
+        for name in UNPACKED[package]:
+            program = directory / "content/usr/bin" / name
+            # Newer distributions ship promtool in a package of its own.
+            cache.install(name, program, key if program.exists() else unpack(name))
 
 
 @contextmanager

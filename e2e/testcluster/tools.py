@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from itertools import chain
 from queue import SimpleQueue
 from threading import Thread
 from typing import Any
@@ -13,8 +14,8 @@ from e2e.testcluster.images import conda, gobuild
 from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
-ALL = (*conda.PROGRAMS, *packages.CONTAINERD_PROGRAMS, *gobuild.PROGRAMS)
-ONLY_FOR_TESTS = ("csi-sanity", "versitygw")
+ALL = (*conda.PROGRAMS, *chain(*packages.UNPACKED.values()), *gobuild.PROGRAMS)
+ONLY_FOR_TESTS = ("csi-sanity", "prometheus", "promtool", "versitygw")
 FOR_CLUSTER = tuple(name for name in ALL if name not in ONLY_FOR_TESTS)
 
 
@@ -24,8 +25,9 @@ def ensure(places: ClusterPaths, progress: Progress, names: Collection[str] = AL
         raise InvalidArgument("no such program", where=", ".join(unknown), todo=f"Known are: {', '.join(sorted(ALL))}.")
 
     def download() -> None:
-        if any(name in packages.CONTAINERD_PROGRAMS for name in names):
-            packages.ensure_containerd(places, progress)
+        for package, programs in packages.UNPACKED.items():
+            if any(name in programs for name in names):
+                packages.ensure_unpacked(places, progress, package)
         conda.ensure(places, progress, [conda.PROGRAMS[name] for name in names if name in conda.PROGRAMS])
 
     built = [gobuild.PROGRAMS[name] for name in names if name in gobuild.PROGRAMS]

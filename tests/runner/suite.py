@@ -81,7 +81,9 @@ COMPILED_PATHS = (
 SERVICES = tuple(
     f"tests/integration/{part}" for part in ("block", "consensus", "coordination", "csi", "fuse", "mds", "operator")
 )
-PLAYGROUNDS = tuple(f"tests/integration/{part}" for part in ("chaos", "docs", "playground", "versions", "volumehost"))
+PLAYGROUNDS = tuple(
+    f"tests/integration/{part}" for part in ("chaos", "docs", "observability", "playground", "versions", "volumehost")
+)
 MAIN_PATHS = (
     "tests/integration/csi/test_devices.py",
     "tests/integration/operator/test_api_server.py::test_operator_process_reconciles_every_kind_with_chart_rbac",

@@ -13,10 +13,10 @@ from tests.integration.fs.cluster import KEYS, until
 
 
 @contextmanager
-def s3_server(directory: Path) -> Iterator[str]:
+def s3_server(directory: Path, port: int = 0) -> Iterator[str]:
     """Yield the endpoint of a server that accepts `KEYS`. The bucket `bucket` is stored in `directory / "bucket"`."""
-    (directory / "bucket").mkdir()
-    with socket.create_server(("127.0.0.1", 0)) as free:
+    (directory / "bucket").mkdir(parents=True, exist_ok=True)
+    with socket.create_server(("127.0.0.1", port)) as free:
         port = free.getsockname()[1]
     command = [ClusterPaths.default().bin / "versitygw", "--port", f"127.0.0.1:{port}", "--quiet"]
     command += ["--access", KEYS["AWS_ACCESS_KEY_ID"], "--secret", KEYS["AWS_SECRET_ACCESS_KEY"], "posix", directory]
