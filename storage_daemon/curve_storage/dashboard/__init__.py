@@ -1,0 +1,1 @@
+"""The web dashboard, which presents the results of `curve_storage.diagnosis` with live charts."""

@@ -1,0 +1,106 @@
+"""What the dashboard needs from its environment, which is a playground or Kubernetes.
+
+All methods report expected failures as CurveError, which the dashboard shows to the user.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Protocol
+
+from curve_storage.diagnosis.model import ClusterState
+
+
+@dataclass(frozen=True)
+class User:
+    """An authenticated user, with the attributes that authorization needs."""
+
+    name: str
+    uid: str = ""
+    groups: tuple[str, ...] = ()
+    extra: tuple[tuple[str, tuple[str, ...]], ...] = ()
+
+
+@dataclass(frozen=True)
+class Scope:
+    """What a user may see: the whole cluster, or else only the claims in some namespaces."""
+
+    cluster: bool = False
+    namespaces: frozenset[str] = frozenset()
+
+
+class Access(Protocol):
+    """Authenticates and authorizes users. The dashboard reuses the answers for up to 30 seconds."""
+
+    sign_in_command: str
+    """The command with which a user obtains access. The sign-in page shows it."""
+
+    async def authenticate(self, token: str) -> User:
+        """Return the owner of a bearer token, or raise Unauthenticated."""
+
+    async def find_scope(self, user: User, namespaces: Collection[str]) -> Scope:
+        """Return what the user may see. `namespaces` are all those that contain something to show."""
+
+
+class ActionKind(StrEnum):
+    """The changes that the dashboard can make. None of them deletes data."""
+
+    EXPAND = "expand"
+    """Grow a claim to `numbers["size"]` bytes."""
+    LIMIT = "limit"
+    """Limit a claim to `numbers["iops"]` and `numbers["bandwidth"]` bytes per second. Zero means no limit."""
+    SNAPSHOT = "snapshot"
+    """Take a snapshot of a claim, and call it `name`."""
+    DRAIN = "drain"
+    CANCEL_DRAIN = "cancel-drain"
+    BACK_UP = "back-up"
+    """Back up the cluster's metadata."""
+    RECOVER = "recover"
+    """Recover a volume from the recycle bin."""
+
+
+@dataclass(frozen=True)
+class Action:
+    """A validated request for a change to an object that the user can see.
+
+    Attributes:
+        target: For a claim, "NAMESPACE/NAME", or the path of a volume that has no claim. For a drain, the ID of the
+            disk. For a recovery, the ID of the volume. For a backup, "".
+    """
+
+    kind: ActionKind
+    target: str
+    name: str = ""
+    numbers: dict[str, int] = field(default_factory=dict)
+
+
+class Actions(Protocol):
+    """Carries out actions. The dashboard offers only those in `kinds`."""
+
+    kinds: frozenset[ActionKind]
+
+    def format_command(self, action: Action, state: ClusterState) -> str:
+        """Return the equivalent shell command, which the confirmation shows."""
+
+    async def run(self, user: User, action: Action, state: ClusterState) -> None:
+        """Carry out the action, or raise PermissionDenied if the user lacks the right to it."""
+
+
+@dataclass(frozen=True)
+class Backend:
+    """The environment of one dashboard.
+
+    Attributes:
+        name: The name of the cluster.
+        collect: Returns the current state, within a few seconds even if parts of the cluster do not answer.
+        actions: None makes the dashboard read-only.
+        secure_cookie: Whether the session cookie is restricted to HTTPS and to localhost.
+    """
+
+    name: str
+    collect: Callable[[], Awaitable[ClusterState]]
+    access: Access
+    actions: Actions | None = None
+    secure_cookie: bool = True
