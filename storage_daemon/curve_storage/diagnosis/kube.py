@@ -1,0 +1,166 @@
+"""Plain records of the Kubernetes objects that a diagnosis uses. Times are in seconds since 1970."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class Claim(Struct, kw_only=True):
+    """A PersistentVolumeClaim with the facts of its PersistentVolume.
+
+    Attributes:
+        driver: The CSI driver of the PersistentVolume, or "" while there is none.
+        path: The `Volume.path` behind the PersistentVolume, or "" if that is not known.
+        selected_node: The node that the scheduler chose for a class that waits for the first consumer.
+    """
+
+    namespace: str
+    name: str
+    phase: str = "Pending"
+    storage_class: str = ""
+    size: int = 0
+    access_modes: list[str] = []
+    persistent_volume: str = ""
+    driver: str = ""
+    path: str = ""
+    selected_node: str = ""
+    created: float = 0.0
+    deleting: bool = False
+
+    @property
+    def key(self) -> str:
+        return f"{self.namespace}/{self.name}"
+
+
+class StorageClass(Struct, kw_only=True):
+    """A StorageClass."""
+
+    name: str
+    provisioner: str
+    waits_for_consumer: bool = False
+    parameters: dict[str, str] = {}
+
+
+class Driver(Struct, kw_only=True):
+    """An installed CSI driver. `nodes` are those with a ready node plugin. None means that a fact is not known."""
+
+    name: str
+    ready_controllers: int | None = None
+    nodes: list[str] | None = None
+
+
+class Attachment(Struct, kw_only=True):
+    """A VolumeAttachment."""
+
+    persistent_volume: str
+    node: str
+    attached: bool = False
+    error: str = ""
+
+
+class Pod(Struct, kw_only=True):
+    """An unfinished pod that uses claims or belongs to Curve.
+
+    Attributes:
+        claims: The names of its claims, without the namespace.
+        component: The part of Curve that it runs, or "" for a user's pod.
+        problem: Why it is not scheduled, or why a container is waiting.
+    """
+
+    namespace: str
+    name: str
+    node: str = ""
+    phase: str = "Pending"
+    ready: bool = False
+    claims: list[str] = []
+    component: str = ""
+    problem: str = ""
+    restarts: int = 0
+    created: float = 0.0
+
+
+class Node(Struct, kw_only=True):
+    """A Node."""
+
+    name: str
+    ready: bool = True
+    unschedulable: bool = False
+    kernel: str = ""
+
+
+class Event(Struct, kw_only=True):
+    """The latest occurrence of an Event about the object with this `kind`, `namespace` and `name`."""
+
+    kind: str
+    namespace: str
+    name: str
+    reason: str
+    message: str
+    warning: bool = False
+    time: float = 0.0
+
+
+class Condition(Struct, kw_only=True):
+    """A condition of one of Curve's custom resources. `status` is "True", "False" or "Unknown"."""
+
+    kind: str
+    namespace: str
+    name: str
+    type: str
+    status: str
+    reason: str = ""
+    message: str = ""
+
+
+class VolumeSnapshot(Struct, kw_only=True):
+    """A VolumeSnapshot of the claim with the name `claim` in the same namespace."""
+
+    namespace: str
+    name: str
+    claim: str = ""
+    ready: bool = False
+    size: int = 0
+    created: float = 0.0
+    error: str = ""
+
+
+class DatabaseMember(Struct, kw_only=True):
+    """One server of a database. `role` is "primary", "replica" or "unknown"."""
+
+    pod: str
+    role: str = "unknown"
+    ready: bool = False
+    node: str = ""
+    claims: list[str] = []
+    lag_bytes: int | None = None
+    lag_seconds: float | None = None
+
+
+class Database(Struct, kw_only=True):
+    """A database that one of Curve's charts has installed."""
+
+    namespace: str
+    name: str
+    engine: str
+    members: list[DatabaseMember] = []
+
+
+class Kubernetes(Struct, kw_only=True):
+    """The Kubernetes objects of a cluster.
+
+    Attributes:
+        claims: The claims of this Curve cluster, and unbound ones that may be meant for it.
+        unknown: The names of the other fields that could not be read, each with the reason.
+    """
+
+    claims: list[Claim] = []
+    classes: list[StorageClass] = []
+    drivers: list[Driver] = []
+    attachments: list[Attachment] = []
+    pods: list[Pod] = []
+    nodes: list[Node] = []
+    events: list[Event] = []
+    conditions: list[Condition] = []
+    snapshots: list[VolumeSnapshot] = []
+    databases: list[Database] = []
+    unknown: dict[str, str] = {}

@@ -1,0 +1,237 @@
+"""The state of a cluster at one moment. Sizes are in bytes, and times are in seconds since 1970.
+
+`msgspec.json` encodes and decodes all of these records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import Struct
+
+from curve_storage.diagnosis.kube import Kubernetes
+from curve_storage.diagnosis.samples import Scrape, Series
+
+BLOCK: Final = "block"
+FILE: Final = "file"
+
+
+class Reason(Struct, kw_only=True):
+    """A health reason or a notice of the MDS, with the ID of the disk or pool that it is about, if any."""
+
+    code: str
+    message: str
+    critical: bool = False
+    disk: int = 0
+    pool: int = 0
+
+
+class Status(Struct, kw_only=True):
+    """The summary of the leading MDS. `capacity` and `used` are usable space, after replication."""
+
+    cluster_id: str = ""
+    health: str = "healthy"
+    reasons: list[Reason] = []
+    notices: list[Reason] = []
+    leader: str = ""
+    members: list[str] = []
+    capacity: int = 0
+    used: int = 0
+    provisioned: int = 0
+    copysets: int = 0
+    copysets_healthy: int = 0
+    copysets_available: int = 0
+    versions: list[str] = []
+    feature_level: int = 0
+    feature_level_note: str = ""
+
+
+class Pool(Struct, kw_only=True):
+    """A pool of the `kind` "block" or "meta". Its sizes are usable space, after replication."""
+
+    id: int
+    name: str
+    kind: str = BLOCK
+    poolset: str = "default"
+    replicas: int = 3
+    capacity: int = 0
+    allocated: int = 0
+    used: int = 0
+
+
+class Disk(Struct, kw_only=True):
+    """A chunkserver (`kind` "block") or a metaserver ("meta") that has not been retired.
+
+    Attributes:
+        state: "online", "formatting", "full", "unstable", "offline" or "error".
+    """
+
+    id: int
+    node: str
+    zone: str = ""
+    kind: str = BLOCK
+    physical_pool: str = ""
+    address: str = ""
+    path: str = ""
+    state: str = "online"
+    draining: bool = False
+    capacity: int = 0
+    used: int = 0
+    copysets: int = 0
+    leaders: int = 0
+    version: str = ""
+
+    def __str__(self) -> str:
+        return f"disk {self.id} on node {self.node}"
+
+
+class ReplicaSet(Struct, kw_only=True, gc=False):
+    """The copysets of a pool that have the same `disks` and the same state. `healthy` are the up-to-date disks."""
+
+    pool: int
+    disks: tuple[int, ...]
+    healthy: tuple[int, ...]
+    available: bool = True
+    copysets: int = 1
+
+
+class Volume(Struct, kw_only=True):
+    """A block volume, a file system or one of its quota directories, or a claim that has no volume yet.
+
+    Attributes:
+        path: The absolute path of a block volume, FILESYSTEM/DIRECTORY, or FILESYSTEM/ for a whole file system. It is
+            empty for an unbound claim.
+        id: The ID of a block volume, or 0 if the MDS has not listed one.
+        used: The allocated segments of a block volume, or the size of a directory's files. None means unknown.
+        nodes: The nodes on which it is attached or mounted.
+        healthy_replicas: The fewest healthy replicas of any of its data, or None if it has none or that is unknown.
+        placement: A little-endian bitmap of the `ClusterState.replica_sets` on which it depends.
+        store: If an object server keeps its objects in this volume, the name of that store.
+    """
+
+    path: str
+    kind: str = BLOCK
+    id: int = 0
+    namespace: str = ""
+    claim: str = ""
+    persistent_volume: str = ""
+    poolset: str = ""
+    size: int = 0
+    used: int | None = None
+    nodes: list[str] = []
+    pods: list[str] = []
+    shared: bool = False
+    iops_limit: int = 0
+    bandwidth_limit: int = 0
+    replicas: int = 0
+    healthy_replicas: int | None = None
+    placement: bytes = b""
+    store: str = ""
+    created: float = 0.0
+    deleted: float = 0.0
+
+    @property
+    def name(self) -> str:
+        """NAMESPACE/CLAIM, or the path if it has no claim. Rates, findings and explanations use this name."""
+        return f"{self.namespace}/{self.claim}" if self.claim else self.path
+
+    @property
+    def filesystem(self) -> str:
+        """The name of its file system, or "" for a block volume."""
+        return self.path.partition("/")[0]
+
+
+class Mount(Struct, kw_only=True):
+    """A mount of a file system."""
+
+    node: str
+    path: str
+    read_only: bool = False
+
+
+class Filesystem(Struct, kw_only=True):
+    """A file system. `stores` are the locations of its object stores, and `placement` is as in `Volume`."""
+
+    id: int
+    name: str
+    status: str = "ready"
+    stores: list[str] = []
+    partitions: int = 1
+    mounts: list[Mount] = []
+    placement: bytes = b""
+
+
+class Snapshot(Struct, kw_only=True):
+    """A snapshot of the block volume at `path`."""
+
+    path: str
+    name: str
+    size: int = 0
+    created: float = 0.0
+
+
+class Backup(Struct, kw_only=True):
+    """A backup of the volume at `path`. `state` is "running", "done", "failed" or "deleting"."""
+
+    id: str
+    path: str
+    name: str
+    state: str = "done"
+    percent: int = 0
+    stored_bytes: int = 0
+    created: float = 0.0
+    error: str = ""
+
+
+class Move(Struct, kw_only=True):
+    """A change of a copyset's replicas or leader that is in progress."""
+
+    copyset: str
+    scheduler: str
+    step: str
+    started: float = 0.0
+
+
+class ClusterState(Struct, kw_only=True):
+    """Everything that was found out about a cluster.
+
+    Attributes:
+        status: None if no MDS answered.
+        largest_volume: The size of the largest volume that can be created, by poolset.
+        kubernetes: None outside Kubernetes.
+        unknown: The names of the other fields that could not be read, each with the reason.
+    """
+
+    time: float
+    status: Status | None = None
+    pools: list[Pool] = []
+    largest_volume: dict[str, int] = {}
+    disks: list[Disk] = []
+    replica_sets: list[ReplicaSet] = []
+    volumes: list[Volume] = []
+    recycle_bin: list[Volume] = []
+    filesystems: list[Filesystem] = []
+    snapshots: list[Snapshot] = []
+    backups: list[Backup] = []
+    moves: list[Move] = []
+    scrapes: list[Scrape] = []
+    kubernetes: Kubernetes | None = None
+    unknown: dict[str, str] = {}
+
+    def select(self, metric: str) -> Iterator[tuple[Scrape, Series, float]]:
+        """Yield every value of a metric, with its origin and its labels."""
+        for scrape in self.scrapes:
+            for series in scrape.series:
+                if metric in series.values:
+                    yield scrape, series, series.values[metric]
+
+    def values(self, metric: str, **labels: str) -> list[float]:
+        """Return the values of a metric that have the given labels."""
+        return [value for _, series, value in self.select(metric) if labels.items() <= series.labels.items()]
+
+    def disks_of(self, volume: Volume) -> list[Disk]:
+        """Return the disks that hold a volume's data or metadata."""
+        bits = int.from_bytes(volume.placement, "little")
+        ids = {disk for index, each in enumerate(self.replica_sets) if bits >> index & 1 for disk in each.disks}
+        return [disk for disk in self.disks if disk.id in ids]
