@@ -1,0 +1,107 @@
+"""Run kubectl with the user's connection options, and find Curve's namespace and pods."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+from curve_operator import inventory, names
+from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, Unavailable
+
+DEFAULT_NAMESPACE = "curve-system"
+
+_ERRORS: dict[str, type[CurveError]] = {
+    "(Forbidden)": PermissionDenied,
+    "must be logged in": PermissionDenied,
+    "(NotFound)": NotFound,
+    "doesn't have a resource type": NotFound,
+    "Unable to connect": Unavailable,
+    "was refused": Unavailable,
+}
+"""The exception for each phrase in kubectl's error output. Its exit status does not tell errors apart."""
+
+
+class Kubectl:
+    """kubectl, bound to one Kubernetes cluster and one namespace."""
+
+    def __init__(self, options: Sequence[str] = (), namespace: str = "") -> None:
+        """Pass `options`, such as --context, to every call. Without `namespace`, use that of the only Curve cluster."""
+        self.options = options
+        self._namespace = namespace
+
+    @cached_property
+    def namespace(self) -> str:
+        """The namespace of all calls. Raises InvalidArgument if none was given and several have a Curve cluster."""
+        if self._namespace:
+            return self._namespace
+        try:
+            clusters = Kubectl(self.options, DEFAULT_NAMESPACE).get(f"{names.PLURAL}.{names.GROUP}", "--all-namespaces")
+        except (NotFound, PermissionDenied):
+            return DEFAULT_NAMESPACE
+        found: list[str] = sorted({each["metadata"]["namespace"] for each in clusters})
+        if len(found) > 1:
+            raise InvalidArgument(
+                f"there are Curve clusters in the namespaces {names.abbreviate(found)}",
+                todo="Choose one with --curve-namespace",
+            )
+        return found[0] if found else DEFAULT_NAMESPACE
+
+    def read_context_namespace(self) -> str:
+        """Return the namespace that plain kubectl would use."""
+        return self.run("config", "view", "--minify", "--output=jsonpath={..namespace}") or "default"
+
+    def command(self, *arguments: str) -> list[str]:
+        """Return the complete command line for a call."""
+        return ["kubectl", *self.options, f"--namespace={self.namespace}", *arguments]
+
+    def run(self, *arguments: str, stdin: str = "", timeout: float = 60.0) -> str:
+        """Return the output of a call. Raises a CurveError if it fails or takes more than `timeout` seconds."""
+        where, command = f"kubectl {arguments[0]}", self.command(*arguments)
+        try:
+            done = subprocess.run(command, input=stdin, capture_output=True, errors="replace", timeout=timeout)
+        except subprocess.TimeoutExpired:
+            raise DeadlineExceeded(f"no result within {timeout:g} seconds", where=where) from None
+        if done.returncode:
+            kind = next((kind for phrase, kind in _ERRORS.items() if phrase in done.stderr), CurveError)
+            # The cause is at the end, after kubectl's retries or a traceback.
+            raise kind(" ".join(done.stderr.strip().splitlines()[-2:]), where=where)
+        return done.stdout
+
+    def get(self, *arguments: str) -> list[dict[str, Any]]:
+        """Return the objects that `kubectl get` finds."""
+        found = json.loads(self.run("get", *arguments, "--output=json"))
+        return list(found.get("items", [found]))
+
+    def list_driver_pods(self) -> list[dict[str, Any]]:
+        """Return the pods of the chart curve-csi."""
+        return self.get("pods", f"--selector={names.LABEL_NAME}=curve-csi")
+
+    def choose_container(self, pods: Sequence[dict[str, Any]], node: str = "") -> tuple[str, str]:
+        """Return the arguments of `kubectl exec` for a running CSI controller, or for the volume host of `node`.
+
+        Raises:
+            Unavailable: `pods` contains no such pod.
+        """
+        component, container = ("volumehost", "volumehost") if node else ("controller", "driver")
+        running = [
+            pod
+            for pod in pods
+            if inventory.component_of(pod, self.namespace) == component
+            and node in ("", pod["spec"].get("nodeName"))
+            and any(
+                each["name"] == container and "running" in each["state"]
+                for each in pod["status"].get("containerStatuses", [])
+            )
+        ]
+        if not running:
+            wanted = f"volume host on the node {node}" if node else "CSI controller"
+            raise Unavailable(
+                f"the namespace {self.namespace} has no running {wanted}",
+                todo="Check the namespace, and that the chart curve-csi is installed and its pods can start",
+            )
+        # A pod on a failed node still counts as running, but is not ready.
+        best = max(running, key=lambda pod: (inventory.is_ready(pod), "deletionTimestamp" not in pod["metadata"]))
+        return best["metadata"]["name"], f"--container={container}"

@@ -1,0 +1,180 @@
+"""Check whether the nodes can run Curve, and suggest Helm values for them."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from curve_operator import inventory
+from curve_operator.kubectl import probe, probe_pod
+from curve_operator.kubectl.client import Kubectl
+from curve_storage.errors import CurveError, NotFound, PermissionDenied
+from curve_storage.system.kernel import supports_fuse_resend
+from curve_storage.units import format_size
+
+DATA_DIRECTORY = "/var/lib/curve"
+_MIN_NODES = 3
+_MIN_FREE_BYTES = 20 << 30
+_MAX_SYNC_SECONDS = 0.01
+_MAX_SKEW_SECONDS = 2.0
+
+Result = Literal["passed", "warning", "failed"]
+
+
+@dataclass(frozen=True)
+class NodeFacts:
+    """What a probe pod has found on its node.
+
+    Attributes:
+        clock_offset: The seconds by which the node's clock is ahead of this computer's, give or take `clock_error`.
+        is_shared: Whether mounts below the kubelet's directory propagate.
+    """
+
+    addresses: list[str]
+    clock_offset: float
+    clock_error: float
+    kernel: str
+    fuse_error: str
+    loop_error: str
+    kubelet_directory: str
+    is_shared: bool
+    is_selinux_enforcing: bool
+    free_bytes: int
+    sync_seconds: float = 0.0
+    write_error: str = ""
+
+
+@dataclass(frozen=True)
+class Check:
+    """The result of one check. `node` is empty if it concerns the whole cluster."""
+
+    node: str
+    name: str
+    result: Result
+    detail: str
+    remedy: str = ""
+
+
+Survey = Mapping[str, NodeFacts | CurveError]
+"""The facts of each node, or the reason why they are unknown."""
+
+
+def survey_nodes(kubectl: Kubectl, base: dict[str, Any], selector: str, directory: str, timeout: float) -> Survey:
+    """Inspect the selected Linux nodes from privileged pods, which must start within `timeout` seconds."""
+    nodes = kubectl.get("nodes", "--selector=" + ",".join(filter(None, ["kubernetes.io/os!=windows", selector])))
+    ready = [node["metadata"]["name"] for node in nodes if inventory.is_ready(node)]
+    if not ready:
+        raise NotFound("no ready Linux node was found", todo="Check `kubectl get nodes` and --selector")
+    unready = CurveError("the node is not ready", todo="Repair the node, or exclude it with --selector")
+    deadline = time.monotonic() + timeout
+    try:
+        # The pods are deleted first, which ends the threads after an interrupt.
+        with (
+            ThreadPoolExecutor(8) as pool,
+            probe_pod.create(kubectl, "preflight", [_pod_spec(base, node) for node in ready]) as pods,
+        ):
+            results = pool.map(lambda pod: _inspect(kubectl, pod, directory, deadline), pods)
+            found = dict(zip(ready, results, strict=True))
+    except (NotFound, PermissionDenied) as error:
+        error.todo = (
+            f"Curve needs privileged pods. Make sure that the namespace {kubectl.namespace} exists, that it has the "
+            "label pod-security.kubernetes.io/enforce=privileged, and that you may create pods in it"
+        )
+        raise
+    return {node["metadata"]["name"]: found.get(node["metadata"]["name"], unready) for node in nodes}
+
+
+def _pod_spec(base: dict[str, Any], node: str) -> dict[str, Any]:
+    container = {
+        **base["containers"][0],
+        "securityContext": {"privileged": True, "runAsUser": 0},
+        "volumeMounts": [{"name": probe.MARKER_VOLUME, "mountPath": "/marker"}],
+    }
+    return {
+        **base,
+        "nodeName": node,
+        "hostPID": True,
+        "tolerations": [{"operator": "Exists"}],
+        "containers": [container],
+        "volumes": [{"name": probe.MARKER_VOLUME, "emptyDir": {"medium": "Memory"}}],
+    }
+
+
+def _inspect(kubectl: Kubectl, name: str, directory: str, deadline: float) -> NodeFacts | CurveError:
+    try:
+        pod = probe_pod.wait_until_running(kubectl, name, deadline)
+        facts = probe_pod.call(kubectl, name, probe.inspect_node, 60, directory=directory)
+        before = time.time()
+        clock = float(kubectl.run("exec", name, "--", "date", "+%s.%N"))
+        after = time.time()
+    except CurveError as error:
+        return error
+    addresses = [each["ip"] for each in pod["status"].get("podIPs", [])]
+    return NodeFacts(addresses, clock - (before + after) / 2, (after - before) / 2, **facts)
+
+
+def evaluate(survey: Survey) -> list[Check]:
+    """Return the results of all checks."""
+    checks = [Check("", "pod security", "passed", "privileged pods are allowed")]
+    if len(survey) < _MIN_NODES:
+        remedy = "Add nodes, or use charts/curve/values-single-node.yaml for a trial"
+        checks.append(
+            Check("", "nodes", "warning", f"{len(survey)} of the {_MIN_NODES} that replication needs", remedy)
+        )
+    clocks = [(each.clock_offset, each.clock_error) for each in survey.values() if isinstance(each, NodeFacts)]
+    for node, facts in survey.items():
+        if isinstance(facts, CurveError):
+            checks.append(Check(node, "probe pod", "failed", facts.what, facts.todo))
+        else:
+            # The reference is the median node, because this computer's clock may be the wrong one.
+            checks += _check_node(node, facts, *sorted(clocks)[len(clocks) // 2])
+    return checks
+
+
+def _check_node(node: str, facts: NodeFacts, reference_offset: float, reference_error: float) -> Iterator[Check]:
+    def check(name: str, passed: bool, otherwise: Result, detail: str, remedy: str) -> Check:
+        return Check(node, name, "passed", detail) if passed else Check(node, name, otherwise, detail, remedy)
+
+    yield Check(node, "probe pod", "passed", "the image runs")
+    yield Check(node, "IP family", "passed", ", ".join("IPv6" if ":" in each else "IPv4" for each in facts.addresses))
+    for module, error in (("fuse", facts.fuse_error), ("loop", facts.loop_error)):
+        yield check(f"{module} device", not error, "failed", error or "available", f"Load the kernel module {module}")
+    remedy = "Upgrade to Linux 6.9, so that requests in flight survive the crash of a data process"
+    yield check("kernel", bool(supports_fuse_resend(facts.kernel)), "warning", facts.kernel, remedy)
+    directory = facts.kubelet_directory
+    remedy = "Set csi.kubeletDir to the kubelet's --root-dir, which must be on a shared mount"
+    yield check("kubelet directory", bool(directory), "warning", directory or "unknown", remedy)
+    if directory:
+        remedy = f"Run `mount --make-rshared` for the mount that contains {directory} at every boot"
+        yield check("mount propagation", facts.is_shared, "failed", "shared" if facts.is_shared else "private", remedy)
+    enforcing = facts.is_selinux_enforcing
+    remedy = "Make sure that the container runtime does not confine containers with SELinux"
+    yield check("SELinux", not enforcing, "warning", "enforcing" if enforcing else "not enforcing", remedy)
+    remedy = "Give Curve a blank disk, or a directory with more space"
+    yield check("free space", facts.free_bytes >= _MIN_FREE_BYTES, "warning", format_size(facts.free_bytes), remedy)
+    if facts.write_error:
+        yield Check(node, "sync latency", "failed", facts.write_error, "Choose a writable directory with --directory")
+    else:
+        detail, remedy = (
+            f"{facts.sync_seconds * 1000:.2f} ms",
+            "Use a faster disk, because every write waits for a sync",
+        )
+        yield check("sync latency", facts.sync_seconds <= _MAX_SYNC_SECONDS, "warning", detail, remedy)
+    skew, margin = facts.clock_offset - reference_offset, facts.clock_error + reference_error
+    detail = f"{skew:+.1f} s (±{margin:.1f} s) from the median node"
+    yield check("clock", abs(skew) - margin <= _MAX_SKEW_SECONDS, "warning", detail, "Synchronize the clock with NTP")
+
+
+def suggest_values(survey: Survey, directory: str) -> dict[str, Any]:
+    """Return values of the chart curve that match the nodes."""
+    values: dict[str, Any] = {}
+    found = Counter(each.kubelet_directory for each in survey.values() if isinstance(each, NodeFacts))
+    if kubelet := [path for path, _ in found.most_common() if path]:
+        values["csi"] = {"kubeletDir": kubelet[0], "otherKubeletDirs": kubelet[1:]}
+    if directory != DATA_DIRECTORY:
+        values["cluster"] = {"spec": {"dataDir": directory}}
+    return values

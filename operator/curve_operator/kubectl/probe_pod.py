@@ -1,0 +1,84 @@
+"""Temporary pods that run the functions of `probe`."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from curve_operator import inventory, names
+from curve_operator.kubectl import probe
+from curve_operator.kubectl.client import Kubectl
+from curve_storage.errors import DeadlineExceeded, InvalidArgument
+
+_LIFETIME_SECONDS = 3600
+"""The time after which a pod stops if the plugin could not delete it."""
+
+
+def base_spec(kubectl: Kubectl, image: str, pull_secrets: Sequence[str]) -> dict[str, Any]:
+    """Return the spec of an idle pod. Without `image`, use the installed CSI controller's image and pull secrets."""
+    references = [{"name": name} for name in pull_secrets]
+    if not image:
+        pods = [
+            each
+            for each in kubectl.list_driver_pods()
+            if inventory.component_of(each, kubectl.namespace) == "controller"
+        ]
+        if not pods:
+            raise InvalidArgument(
+                f"Curve is not installed in the namespace {kubectl.namespace}, so its image is unknown",
+                todo="Name the Curve image with --image",
+            )
+        image = next(each["image"] for each in pods[0]["spec"]["containers"] if each["name"] == "driver")
+        references = references or pods[0]["spec"].get("imagePullSecrets", [])
+    return {
+        "restartPolicy": "Never",
+        "automountServiceAccountToken": False,
+        "terminationGracePeriodSeconds": 1,
+        "imagePullSecrets": references,
+        "containers": [{"name": "probe", "image": image, "command": ["sleep", str(_LIFETIME_SECONDS)]}],
+    }
+
+
+@contextmanager
+def create(kubectl: Kubectl, purpose: str, specs: Sequence[dict[str, Any]]) -> Iterator[list[str]]:
+    """Create a pod for each spec and yield their names. Delete them afterwards, also after an error or interrupt."""
+    run = f"curve-{purpose}-{secrets.token_hex(3)}"
+    labels = {names.LABEL_NAME: f"curve-{purpose}", names.LABEL_INSTANCE: run}
+    pods = {f"{run}-{index}": spec for index, spec in enumerate(specs)}
+    documents = [
+        json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": labels}, "spec": spec})
+        for name, spec in pods.items()
+    ]
+    try:
+        kubectl.run("create", "--filename=-", "--validate=false", stdin="\n".join(documents))
+        yield list(pods)
+    finally:
+        kubectl.run("delete", "pods", f"--selector={names.LABEL_INSTANCE}={run}", "--wait=false")
+
+
+def wait_until_running(kubectl: Kubectl, name: str, deadline: float) -> dict[str, Any]:
+    """Return the running pod. Raises DeadlineExceeded with the cause at the monotonic time `deadline`."""
+    while True:
+        (pod,) = kubectl.get("pod", name)
+        if pod["status"]["phase"] == "Running":
+            return pod
+        if pod["status"]["phase"] == "Failed" or time.monotonic() >= deadline:
+            warnings = kubectl.get("events", f"--field-selector=type=Warning,involvedObject.name={name}")
+            cause = "; ".join(each["message"] for each in warnings) or inventory.find_problem(pod)
+            raise DeadlineExceeded(
+                f"the pod {name} did not start: {cause}", todo="Check the image and the node, or raise --timeout"
+            )
+        time.sleep(1)
+
+
+def call(kubectl: Kubectl, name: str, function: Callable[..., Any], timeout: float, **arguments: Any) -> Any:
+    """Run a function of `probe` in a pod, and return its result."""
+    command = ("python3", "-", function.__name__, json.dumps(arguments))
+    return json.loads(
+        kubectl.run("exec", "--stdin", name, "--", *command, stdin=inspect.getsource(probe), timeout=timeout)
+    )
