@@ -10,6 +10,7 @@ A package imports only from the packages listed before it. The import contracts 
 - `replica_server`: the code that the chunkserver and the metaserver share.
 - `client`: the cluster connection, routing and retries that the block and file clients share.
 - `block`, `fs`: the servers and clients for block volumes and for file systems.
+- `diagnosis`: the findings, explanations and rates that the command line and the dashboard present.
 - `mds`: the metadata service (MDS), which manages topology, placement, volumes and file systems.
 - `volumehost`: the daemon that attaches volumes and mounts file systems on a node.
 - `playground`, `cli`: a local cluster, and the `curve` command.

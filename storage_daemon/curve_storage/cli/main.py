@@ -10,7 +10,7 @@ Exit statuses:
 - 5: not possible in the current state (in use, fenced, already exists).
 - 6: permission denied.
 - 7: out of space.
-- 8: a check found damage.
+- 8: a check found damage or a critical problem.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from curve_storage.cli.commands import (
     backup,
     chunk,
     clone,
+    diagnose,
     feature_level,
     filesystem,
     filesystem_partitions,
@@ -80,6 +81,7 @@ app.add_typer(feature_level.app, name="feature-level")
 app.add_typer(metadata.app, name="metadata")
 app.add_typer(playground.app, name="playground")
 app.command("status")(status.status)
+diagnose.register(app)
 app.command("version")(version.version)
 
 

@@ -164,3 +164,11 @@ class Kubernetes(Struct, kw_only=True):
     snapshots: list[VolumeSnapshot] = []
     databases: list[Database] = []
     unknown: dict[str, str] = {}
+
+    def pods_by_claim(self) -> dict[str, list[Pod]]:
+        """Return the pods that use each claim, by `Claim.key`."""
+        found: dict[str, list[Pod]] = {}
+        for pod in self.pods:
+            for name in pod.claims:
+                found.setdefault(f"{pod.namespace}/{name}", []).append(pod)
+        return found

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from msgspec import Struct
@@ -15,6 +15,8 @@ from curve_storage.diagnosis.samples import Scrape, Series
 
 BLOCK: Final = "block"
 FILE: Final = "file"
+NO_BACKUP_SERVICE: Final = "the snapshotclone service is not running"
+"""Why the backups are unknown in a cluster that may simply not use them."""
 
 
 class Reason(Struct, kw_only=True):
@@ -87,13 +89,19 @@ class Disk(Struct, kw_only=True):
 
 
 class ReplicaSet(Struct, kw_only=True, gc=False):
-    """The copysets of a pool that have the same `disks` and the same state. `healthy` are the up-to-date disks."""
+    """The copysets of a pool that have the same `disks` and the same state.
+
+    Attributes:
+        healthy: The disks whose replicas are online, intact and up to date.
+        zones: The number of zones that the disks must span.
+    """
 
     pool: int
     disks: tuple[int, ...]
     healthy: tuple[int, ...]
     available: bool = True
     copysets: int = 1
+    zones: int = 3
 
 
 class Volume(Struct, kw_only=True):
@@ -140,6 +148,10 @@ class Volume(Struct, kw_only=True):
     def filesystem(self) -> str:
         """The name of its file system, or "" for a block volume."""
         return self.path.partition("/")[0]
+
+    def belongs_to(self, namespaces: Collection[str]) -> bool:
+        """Return whether it has a claim in one of these namespaces."""
+        return bool(self.claim) and self.namespace in namespaces
 
 
 class Mount(Struct, kw_only=True):
@@ -199,6 +211,7 @@ class ClusterState(Struct, kw_only=True):
     Attributes:
         status: None if no MDS answered.
         largest_volume: The size of the largest volume that can be created, by poolset.
+        backups_time: When the backups were listed, which happens less often than the rest.
         kubernetes: None outside Kubernetes.
         unknown: The names of the other fields that could not be read, each with the reason.
     """
@@ -214,6 +227,7 @@ class ClusterState(Struct, kw_only=True):
     filesystems: list[Filesystem] = []
     snapshots: list[Snapshot] = []
     backups: list[Backup] = []
+    backups_time: float = 0.0
     moves: list[Move] = []
     scrapes: list[Scrape] = []
     kubernetes: Kubernetes | None = None
@@ -230,8 +244,21 @@ class ClusterState(Struct, kw_only=True):
         """Return the values of a metric that have the given labels."""
         return [value for _, series, value in self.select(metric) if labels.items() <= series.labels.items()]
 
+    def names_by_id(self) -> dict[str, str]:
+        """Return the name of each block volume by the value of the metrics' label `volume`."""
+        return {str(volume.id): volume.name for volume in self.volumes if volume.id}
+
     def disks_of(self, volume: Volume) -> list[Disk]:
         """Return the disks that hold a volume's data or metadata."""
         bits = int.from_bytes(volume.placement, "little")
         ids = {disk for index, each in enumerate(self.replica_sets) if bits >> index & 1 for disk in each.disks}
         return [disk for disk in self.disks if disk.id in ids]
+
+    def volumes_on(self, matches: Callable[[ReplicaSet], bool]) -> list[str]:
+        """Return the names of the volumes that depend on a matching replica set."""
+        bits = sum(1 << index for index, each in enumerate(self.replica_sets) if matches(each))
+        return [volume.name for volume in self.volumes if int.from_bytes(volume.placement, "little") & bits]
+
+    def volumes_on_disk(self, disk: int) -> list[str]:
+        """Return the names of the volumes that have a replica on the disk with this ID."""
+        return self.volumes_on(lambda each: disk in each.disks)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct, field
@@ -10,6 +11,7 @@ CRITICAL: Final = "critical"
 WARNING: Final = "warning"
 INFO: Final = "info"
 SEVERITIES: Final = (CRITICAL, WARNING, INFO)
+_MAX_LISTED: Final = 8
 
 
 class Finding(Struct, kw_only=True):
@@ -38,8 +40,9 @@ class Load(Struct, kw_only=True, gc=False):
     Attributes:
         iops: All operations, including those that are neither reads nor writes.
         queue_depth: The average number of requests in progress.
+        throttled: How many of those are waiting for an I/O limit.
         operations: The rate of each type of operation.
-        sync_latency: For a disk, the mean duration of a sync of its write-ahead log.
+        syncs: For a disk, the rate of syncs of its write-ahead log. `sync_latency` is their mean duration.
         cache_hit_ratio: For a mount, the fraction of reads that did not need the object store.
     """
 
@@ -50,10 +53,12 @@ class Load(Struct, kw_only=True, gc=False):
     write_bytes: float = 0.0
     errors: float = 0.0
     queue_depth: float = 0.0
+    throttled: float = 0.0
     latency: float | None = None
     p50: float | None = None
     p99: float | None = None
     operations: dict[str, float] = {}
+    syncs: float = 0.0
     sync_latency: float | None = None
     cache_hit_ratio: float | None = None
 
@@ -120,3 +125,16 @@ class Impact(Struct, kw_only=True):
     bytes_to_copy: int
     fits: bool
     obstacle: str = ""
+
+
+def format_latency(seconds: float | None) -> str:
+    """Format a duration in milliseconds or seconds, and None as a dash."""
+    if seconds is None:
+        return "-"
+    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.1f} ms"
+
+
+def format_names(names: Sequence[str]) -> str:
+    """Join the first few names with commas, and say how many were omitted."""
+    omitted = len(names) - _MAX_LISTED
+    return ", ".join(names[:_MAX_LISTED]) + (f" and {omitted} more" if omitted > 0 else "")

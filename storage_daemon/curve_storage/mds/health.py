@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import copyset_balance, recover, replica_count
@@ -34,6 +34,8 @@ class HealthReason:
     code: str
     message: str
     critical: bool = False
+    chunkserver_id: int = 0
+    pool_id: int = 0
 
 
 @dataclass(slots=True)
@@ -114,7 +116,7 @@ def evaluate(context: MdsContext) -> list[HealthReason]:
         ]
     reasons = [
         *_check_pools(context),
-        *_check_chunkservers(context, in_use, now),
+        *(replace(reason, chunkserver_id=r.id) for r in in_use for reason in _check_chunkserver(context, r, now)),
         *_check_copysets(context, now),
         *_check_space(context),
         *_check_clocks(context),
@@ -160,63 +162,62 @@ def _check_pools(context: MdsContext) -> Iterable[HealthReason]:
             )
 
 
-def _check_chunkservers(context: MdsContext, in_use: list[ChunkServerRecord], now: float) -> Iterable[HealthReason]:
+def _check_chunkserver(context: MdsContext, record: ChunkServerRecord, now: float) -> Iterable[HealthReason]:
     moves = context.scheduler_enabled(recover.NAME)
-    for record in in_use:
-        online = context.monitor.online(record.id, now)
-        state = context.monitor.servers.get(record.id)
-        silent = now - (state.last_seen if state else context.monitor.started)
-        holds = len(context.tables.copysets_of.get(record.id, ()))
-        what = f"its {holds} copysets are {'' if moves else 'not '}being moved" if holds else "it holds no copysets"
-        if state is not None and state.beat.disk is DiskState.ERROR:
-            yield HealthReason(
-                "disk_error",
-                f"the disk of {describe_server(record)} has failed: {state.beat.disk_message or 'I/O errors'}. "
-                f"Replace it; {what}",
-            )
-        elif failing_disks.is_exempt_from_drain(record, context.now_ms()):
-            yield HealthReason(
-                "disk_error",
-                f"{_describe_failures(record)}. Other disks failed at the same time, so it stays in use; look for a "
-                f"common cause. Then run `curve chunkserver activate {record.id}`, or if the disk is faulty, `curve "
-                f"chunkserver drain {record.id}`",
-            )
-        elif failing_disks.is_failing(record) and record.admin != READWRITE:
-            yield HealthReason(
-                "disk_error",
-                f"{_describe_failures(record)}. Replace it; {what}. If the disk is healthy, run: "
-                f"curve chunkserver activate {record.id}",
-            )
-        elif online is not OnlineState.ONLINE and record.admin == PENDING and holds:
-            yield HealthReason(
-                "chunkserver_offline" if online is OnlineState.OFFLINE else "chunkserver_unstable",
-                f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is being drained; "
-                f"{holds} copysets still lack its replica. Restart it if its disk is healthy",
-            )
-        elif online is OnlineState.OFFLINE:
-            if record.admin == PENDING and not holds:
-                continue
-            yield HealthReason(
-                "chunkserver_offline",
-                f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is considered offline; "
-                f"{what}. Restart it, or drain it: curve chunkserver drain {record.id}",
-            )
-        elif online is OnlineState.UNSTABLE:
-            left = max(0.0, context.config.heartbeat.offline_after - silent)
-            yield HealthReason(
-                "chunkserver_unstable",
-                f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s. Restart it"
-                + (f"; otherwise its replicas are rebuilt elsewhere in {left:.0f} s" if moves else ""),
-            )
-        elif state is not None and state.beat.disk is DiskState.FULL:
-            todo = (
-                "Delete volumes or add chunkservers"
-                if record.kind == BLOCK
-                else "Free up space on the disk, or delete files"
-            )
-            yield HealthReason("disk_full", f"the disk of {describe_server(record)} is full and rejects writes. {todo}")
-        if state is not None and state.halted:
-            yield _halted_reason(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
+    online = context.monitor.online(record.id, now)
+    state = context.monitor.servers.get(record.id)
+    silent = now - (state.last_seen if state else context.monitor.started)
+    holds = len(context.tables.copysets_of.get(record.id, ()))
+    what = f"its {holds} copysets are {'' if moves else 'not '}being moved" if holds else "it holds no copysets"
+    if state is not None and state.beat.disk is DiskState.ERROR:
+        yield HealthReason(
+            "disk_error",
+            f"the disk of {describe_server(record)} has failed: {state.beat.disk_message or 'I/O errors'}. "
+            f"Replace it; {what}",
+        )
+    elif failing_disks.is_exempt_from_drain(record, context.now_ms()):
+        yield HealthReason(
+            "disk_error",
+            f"{_describe_failures(record)}. Other disks failed at the same time, so it stays in use; look for a "
+            f"common cause. Then run `curve chunkserver activate {record.id}`, or if the disk is faulty, `curve "
+            f"chunkserver drain {record.id}`",
+        )
+    elif failing_disks.is_failing(record) and record.admin != READWRITE:
+        yield HealthReason(
+            "disk_error",
+            f"{_describe_failures(record)}. Replace it; {what}. If the disk is healthy, run: "
+            f"curve chunkserver activate {record.id}",
+        )
+    elif online is not OnlineState.ONLINE and record.admin == PENDING and holds:
+        yield HealthReason(
+            "chunkserver_offline" if online is OnlineState.OFFLINE else "chunkserver_unstable",
+            f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is being drained; "
+            f"{holds} copysets still lack its replica. Restart it if its disk is healthy",
+        )
+    elif online is OnlineState.OFFLINE:
+        if record.admin == PENDING and not holds:
+            return
+        yield HealthReason(
+            "chunkserver_offline",
+            f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is considered offline; "
+            f"{what}. Restart it, or drain it: curve chunkserver drain {record.id}",
+        )
+    elif online is OnlineState.UNSTABLE:
+        left = max(0.0, context.config.heartbeat.offline_after - silent)
+        yield HealthReason(
+            "chunkserver_unstable",
+            f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s. Restart it"
+            + (f"; otherwise its replicas are rebuilt elsewhere in {left:.0f} s" if moves else ""),
+        )
+    elif state is not None and state.beat.disk is DiskState.FULL:
+        todo = (
+            "Delete volumes or add chunkservers"
+            if record.kind == BLOCK
+            else "Free up space on the disk, or delete files"
+        )
+        yield HealthReason("disk_full", f"the disk of {describe_server(record)} is full and rejects writes. {todo}")
+    if state is not None and state.halted:
+        yield _halted_reason(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
 
 
 def _describe_failures(record: ChunkServerRecord) -> str:
@@ -307,6 +308,7 @@ def _check_lagging_replicas(context: MdsContext, cluster_view: ClusterView) -> I
             f"{describe_server(context.tables.chunkservers[chunkserver_id])} is running, but lacks the latest writes "
             f"of {len(groups)} copysets: {_names(groups)}. Do not stop any other chunkserver. Unless it is catching "
             f"up after an outage, check its disk and network, or drain it: curve chunkserver drain {chunkserver_id}",
+            chunkserver_id=chunkserver_id,
         )
 
 
@@ -317,6 +319,7 @@ def _check_drains(context: MdsContext, cluster_view: ClusterView) -> Iterable[He
             f"{describe_server(context.tables.chunkservers[chunkserver_id])} cannot be drained: no chunkserver in an "
             f"unused zone can take {len(groups)} of its copysets: {_names(groups)}. Add a chunkserver, or cancel the "
             f"drain: curve chunkserver activate {chunkserver_id}",
+            chunkserver_id=chunkserver_id,
         )
 
 
@@ -349,6 +352,7 @@ def _check_space(context: MdsContext) -> Iterable[HealthReason]:
                 "pool_nearly_full",
                 f"pool {pool.name} is {100 * used / total:.0f} % full ({format_size(total - used)} of "
                 f"{format_size(total)} raw capacity is left). Add chunkservers or delete volumes",
+                pool_id=pool.id,
             )
 
 

@@ -1990,6 +1990,119 @@ class ListCopysetsRequest(_message.Message):
 Global___ListCopysetsRequest: _TypeAlias = ListCopysetsRequest  # noqa: Y015
 
 @_typing.final
+class ReplicaSet(_message.Message):
+    """The copysets of a pool that have the same members and the same state."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_ID_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    HEALTHY_FIELD_NUMBER: _builtins.int
+    AVAILABLE_FIELD_NUMBER: _builtins.int
+    COPYSETS_FIELD_NUMBER: _builtins.int
+    ZONES_FIELD_NUMBER: _builtins.int
+    pool_id: _builtins.int
+    available: _builtins.bool
+    copysets: _builtins.int
+    zones: _builtins.int
+    """The number of zones that the members must span."""
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def healthy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The members that are online, intact and up to date."""
+
+    def __init__(
+        self,
+        *,
+        pool_id: _builtins.int = ...,
+        members: _abc.Iterable[_builtins.int] | None = ...,
+        healthy: _abc.Iterable[_builtins.int] | None = ...,
+        available: _builtins.bool = ...,
+        copysets: _builtins.int = ...,
+        zones: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available", b"available", "copysets", b"copysets", "healthy", b"healthy", "members", b"members", "pool_id", b"pool_id", "zones", b"zones"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicaSet: _TypeAlias = ReplicaSet  # noqa: Y015
+
+@_typing.final
+class PlacementReply(_message.Message):
+    """Each value of the maps is a little-endian bitmap of the entries of `replica_sets` that are used. The keys are IDs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class VolumesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class FilesystemsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REPLICA_SETS_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    FILESYSTEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def replica_sets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaSet]: ...
+    @_builtins.property
+    def volumes(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]: ...
+    @_builtins.property
+    def filesystems(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
+        """Only their metadata."""
+
+    def __init__(
+        self,
+        *,
+        replica_sets: _abc.Iterable[Global___ReplicaSet] | None = ...,
+        volumes: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+        filesystems: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystems", b"filesystems", "replica_sets", b"replica_sets", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlacementReply: _TypeAlias = PlacementReply  # noqa: Y015
+
+@_typing.final
 class CopysetReport(_message.Message):
     """---- Heartbeat: periodic reports from chunkservers, with changed copysets and occasionally all of them"""
 
@@ -2473,21 +2586,29 @@ class Reason(_message.Message):
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     CRITICAL_FIELD_NUMBER: _builtins.int
+    CHUNKSERVER_ID_FIELD_NUMBER: _builtins.int
+    POOL_ID_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """A stable code, such as chunkserver_offline."""
     message: _builtins.str
     """Names the affected objects and the remedy."""
     critical: _builtins.bool
+    chunkserver_id: _builtins.int
+    """Set if the reason is about one chunkserver or metaserver."""
+    pool_id: _builtins.int
+    """Set if the reason is about the space of one pool."""
     def __init__(
         self,
         *,
         code: _builtins.str = ...,
         message: _builtins.str = ...,
         critical: _builtins.bool = ...,
+        chunkserver_id: _builtins.int = ...,
+        pool_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "critical", b"critical", "message", b"message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkserver_id", b"chunkserver_id", "code", b"code", "critical", b"critical", "message", b"message", "pool_id", b"pool_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

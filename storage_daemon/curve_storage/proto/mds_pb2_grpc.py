@@ -968,6 +968,11 @@ class TopologyStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.ListCopysetsRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.GetCopysetsReply.FromString,
                 _registered_method=True)
+        self.GetPlacement = channel.unary_unary(
+                '/curve.mds.v1.Topology/GetPlacement',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.PlacementReply.FromString,
+                _registered_method=True)
 
 
 class TopologyServicer:
@@ -1027,6 +1032,12 @@ class TopologyServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetPlacement(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TopologyServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -1074,6 +1085,11 @@ def add_TopologyServicer_to_server(servicer, server):
                     servicer.ListCopysets,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.ListCopysetsRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.GetCopysetsReply.SerializeToString,
+            ),
+            'GetPlacement': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPlacement,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.PlacementReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1319,6 +1335,33 @@ class Topology:
             '/curve.mds.v1.Topology/ListCopysets',
             curve__storage_dot_proto_dot_mds__pb2.ListCopysetsRequest.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.GetCopysetsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPlacement(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Topology/GetPlacement',
+            curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.PlacementReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -237,6 +237,7 @@ class TopologyStub:
     SetChunkServerState: _grpc.UnaryUnaryMultiCallable[_mds_pb2.SetChunkServerStateRequest, _mds_pb2.Empty]
     GetCopysets: _grpc.UnaryUnaryMultiCallable[_mds_pb2.GetCopysetsRequest, _mds_pb2.GetCopysetsReply]
     ListCopysets: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ListCopysetsRequest, _mds_pb2.GetCopysetsReply]
+    GetPlacement: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.PlacementReply]
 
 @_typing.type_check_only
 class TopologyAsyncStub(TopologyStub):
@@ -250,6 +251,7 @@ class TopologyAsyncStub(TopologyStub):
     SetChunkServerState: _aio.UnaryUnaryMultiCallable[_mds_pb2.SetChunkServerStateRequest, _mds_pb2.Empty]  # type: ignore[assignment]
     GetCopysets: _aio.UnaryUnaryMultiCallable[_mds_pb2.GetCopysetsRequest, _mds_pb2.GetCopysetsReply]  # type: ignore[assignment]
     ListCopysets: _aio.UnaryUnaryMultiCallable[_mds_pb2.ListCopysetsRequest, _mds_pb2.GetCopysetsReply]  # type: ignore[assignment]
+    GetPlacement: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.PlacementReply]  # type: ignore[assignment]
 
 class TopologyServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -314,6 +316,13 @@ class TopologyServicer(metaclass=_abc_1.ABCMeta):
         request: _mds_pb2.ListCopysetsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.GetCopysetsReply, _abc.Awaitable[_mds_pb2.GetCopysetsReply]]: ...
+
+    @_abc_1.abstractmethod
+    def GetPlacement(
+        self,
+        request: _mds_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.PlacementReply, _abc.Awaitable[_mds_pb2.PlacementReply]]: ...
 
 def add_TopologyServicer_to_server(servicer: TopologyServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -1,7 +1,7 @@
 """Identify a gRPC caller by the subject alternative names of its verified TLS certificate.
 
-The role is given by a URI name: `curve:administrator` or `curve:node:NAME`. A certificate without a role that carries
-the common server name belongs to a server.
+The role is given by a URI name: `curve:administrator`, `curve:viewer` or `curve:node:NAME`. A certificate without a
+role that carries the common server name belongs to a server.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ class CallerRole(Enum):
     ADMINISTRATOR = "administrator"
     SERVER = "server"
     NODE = "node"
+    VIEWER = "viewer"
 
 
 class Caller(NamedTuple):
@@ -40,19 +41,21 @@ class Caller(NamedTuple):
 
 ADMINISTRATOR: Final = Caller(CallerRole.ADMINISTRATOR)
 SERVER: Final = Caller(CallerRole.SERVER)
+VIEWER: Final = Caller(CallerRole.VIEWER)
 current: Final[ContextVar[Caller]] = ContextVar("caller", default=ADMINISTRATOR)
 """The caller of the request that is being served."""
 
 
 def parse(uri: str) -> Caller:
     """Parse a role URI. Raises Unauthenticated if it names no known role."""
-    for known in (ADMINISTRATOR, SERVER):
+    for known in (ADMINISTRATOR, SERVER, VIEWER):
         if uri == known.uri:
             return known
     node = uri.removeprefix(f"{SCHEME}node:")
     if node in ("", uri):
         raise Unauthenticated(
-            f"the certificate's role {uri[:100]!r} is not known", todo="Use curve:administrator or curve:node:NAME"
+            f"the certificate's role {uri[:100]!r} is not known",
+            todo="Use curve:administrator, curve:viewer or curve:node:NAME",
         )
     return Caller(CallerRole.NODE, node)
 

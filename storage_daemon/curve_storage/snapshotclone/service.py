@@ -26,11 +26,11 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         self._get_manager = get_manager
         self._tls = tls
 
-    def _authorize(self, context: Any) -> Manager:
+    def _authorize(self, context: Any, *also_allowed: caller_identity.Caller) -> Manager:
         if self._tls:
             names = context.auth_context().get("x509_subject_alternative_name", ())
             caller = caller_identity.identify([name.decode(errors="replace") for name in names], require_role=True)
-            if caller != caller_identity.ADMINISTRATOR:
+            if caller not in (caller_identity.ADMINISTRATOR, *also_allowed):
                 raise PermissionDenied(
                     f"the certificate of a {caller.role.value} does not allow access to backups",
                     todo=f"Use a certificate with the URI {caller_identity.ADMINISTRATOR.uri}",
@@ -45,7 +45,8 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
 
     async def List(self, request: pb.ListBackupsRequest, context: Any) -> pb.ListBackupsReply:
         reply, size = pb.ListBackupsReply(), 0
-        for backup in await self._authorize(context).catalog.list_backups(lambda key: key > request.start_after):
+        catalog = self._authorize(context, caller_identity.VIEWER).catalog
+        for backup in await catalog.list_backups(lambda key: key > request.start_after):
             if (
                 request.volume_path in ("", backup.volume_path)
                 and request.name in ("", backup.name)

@@ -10,7 +10,7 @@ import pytest
 from curve_storage import proto
 from curve_storage.errors import PermissionDenied, Unauthenticated
 from curve_storage.mds.api.authorization import RULES, authorize
-from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, CallerRole, identify
+from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, VIEWER, Caller, CallerRole, identify
 
 NODE = Caller(CallerRole.NODE, "n1.example.com")
 
@@ -25,7 +25,7 @@ def test_every_mds_rpc_has_an_authorization_rule() -> None:
     assert methods == RULES.keys(), "say in curve_storage/mds/api/authorization.py who may call it"
 
 
-@pytest.mark.parametrize("caller", [NODE, SERVER])
+@pytest.mark.parametrize("caller", [NODE, SERVER, VIEWER])
 def test_method_without_rule_requires_administrator(caller: Caller) -> None:
     assert authorize(ADMINISTRATOR, "/curve.mds.v1.Admin/New", None) == ADMINISTRATOR
     for peer, on_behalf in ((caller, None), (ADMINISTRATOR, caller.uri)):
@@ -41,6 +41,7 @@ def test_method_without_rule_requires_administrator(caller: Caller) -> None:
         (["curve:node:n1.example.com"], NODE, NODE),
         (["curve-server", "curve:node:n1.example.com"], NODE, NODE),
         (["curve-server", "localhost"], ADMINISTRATOR, SERVER),
+        (["curve:viewer"], VIEWER, VIEWER),
         (["curve-client"], ADMINISTRATOR, None),
         ([], ADMINISTRATOR, None),
         (["curve:node:"], None, None),
@@ -57,3 +58,9 @@ def test_role_is_derived_from_certificate_names(
                 identify(names, require_role=require_role)
         else:
             assert identify(names, require_role=require_role) == expected
+
+
+def test_viewer_may_only_list_and_read_the_status() -> None:
+    allowed = {method.rpartition("/")[2] for method, roles in RULES.items() if CallerRole.VIEWER in roles}
+    others = {name for name in allowed if not name.startswith("List")}
+    assert others == {"Call", "GetLeader", "GetPlacement", "GetStatus", "Locate"}

@@ -24,7 +24,8 @@ from curve_storage.rpc.caller_identity import Caller, CallerRole
 _ADMIN_ONLY: Final[frozenset[CallerRole]] = frozenset()
 _NODES: Final = frozenset({CallerRole.NODE})
 _SERVERS: Final = frozenset({CallerRole.SERVER})
-_ALL: Final = _NODES | _SERVERS
+_DAEMONS: Final = _NODES | _SERVERS
+_VIEWERS: Final = frozenset({CallerRole.VIEWER})
 
 
 def _rules(service: str, roles: frozenset[CallerRole], methods: str) -> dict[str, frozenset[CallerRole]]:
@@ -32,34 +33,38 @@ def _rules(service: str, roles: frozenset[CallerRole], methods: str) -> dict[str
 
 
 RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
-    **_rules("mds.v1.Namespace", _ALL, "GetVolume OpenVolume RefreshSession CloseVolume"),
-    **_rules("mds.v1.Namespace", _ALL, "GetSegment ClaimVolume"),
+    **_rules("mds.v1.Namespace", _DAEMONS, "GetVolume OpenVolume RefreshSession CloseVolume"),
+    **_rules("mds.v1.Namespace", _DAEMONS, "GetSegment ClaimVolume"),
     **_rules("mds.v1.Namespace", _NODES, "DeallocateSegment AcquireVolume"),
-    **_rules("mds.v1.Namespace", _ADMIN_ONLY, "CreateVolume CreateDirectory ListDirectory DeleteVolume RecoverVolume"),
-    **_rules("mds.v1.Namespace", _ADMIN_ONLY, "RenameVolume UpdateVolume ListRecycleBin PurgeRecycleBin"),
+    **_rules("mds.v1.Namespace", _ADMIN_ONLY, "CreateVolume CreateDirectory DeleteVolume RecoverVolume"),
+    **_rules("mds.v1.Namespace", _ADMIN_ONLY, "RenameVolume UpdateVolume PurgeRecycleBin"),
+    **_rules("mds.v1.Namespace", _VIEWERS, "ListDirectory ListRecycleBin"),
     **_rules("mds.v1.Namespace", _SERVERS, "AttachVolume ReleaseVolume"),
     # An object server extends its own volume, as far as the pools have space.
     **_rules("mds.v1.Namespace", _SERVERS, "ExtendVolume"),
-    **_rules("mds.v1.Topology", _SERVERS, "ListPools"),
-    **_rules("mds.v1.Topology", _ALL, "GetCopysets"),
+    **_rules("mds.v1.Topology", _SERVERS | _VIEWERS, "ListPools"),
+    **_rules("mds.v1.Topology", _DAEMONS, "GetCopysets"),
     **_rules("mds.v1.Topology", _SERVERS, "RegisterChunkServer"),
-    **_rules("mds.v1.Topology", _ADMIN_ONLY, "CreatePool ListServers ListChunkServers ListCopysets"),
-    **_rules("mds.v1.Topology", _ADMIN_ONLY, "SetChunkServerState DeletePool"),
+    **_rules("mds.v1.Topology", _VIEWERS, "ListServers ListChunkServers ListCopysets GetPlacement"),
+    **_rules("mds.v1.Topology", _ADMIN_ONLY, "SetChunkServerState CreatePool DeletePool"),
     **_rules("mds.v1.Heartbeat", _SERVERS, "Report"),
-    **_rules("mds.v1.Schedule", _ADMIN_ONLY, "GetStatus SetScheduler RapidLeader"),
-    **_rules("mds.v1.Admin", _ALL, "GetLeader"),
+    **_rules("mds.v1.Schedule", _VIEWERS, "GetStatus"),
+    **_rules("mds.v1.Schedule", _ADMIN_ONLY, "SetScheduler RapidLeader"),
+    **_rules("mds.v1.Admin", _DAEMONS | _VIEWERS, "GetLeader"),
     # A metaserver polls the status until the cluster reaches the feature level that it needs.
-    **_rules("mds.v1.Admin", _SERVERS, "GetStatus"),
+    **_rules("mds.v1.Admin", _SERVERS | _VIEWERS, "GetStatus"),
     **_rules("mds.v1.Admin", _ADMIN_ONLY, "RaiseFeatureLevel ListNodes FenceNode"),
     # The leader authorizes the relayed call itself.
-    **_rules("mds.v1.Relay", _ALL, "Call"),
+    **_rules("mds.v1.Relay", _DAEMONS | _VIEWERS, "Call"),
     **_rules("filesystems.v1.Filesystems", _NODES, "Get OpenMount ReleaseMount"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "ReservePartitions ActivatePartitions SetStoreTable"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "Create FinishCreation CancelCreation Delete FinishDeletion"),
-    **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "SetStoreOptions List Administer Publish"),
-    **_rules("backups.v1.BackupLocator", _ADMIN_ONLY, "Locate"),
+    **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "SetStoreOptions Administer Publish"),
+    **_rules("filesystems.v1.Filesystems", _VIEWERS, "List"),
+    **_rules("backups.v1.BackupLocator", _VIEWERS, "Locate"),
+    **_rules("snapshots.v1.Snapshots", _VIEWERS, "List"),
     **_rules("snapshots.v1.Snapshots", _NODES, "PollFlushes FinishFlush"),
-    **_rules("snapshots.v1.Snapshots", _ADMIN_ONLY, "Create Get List Delete Open Clone Flatten Rollback"),
+    **_rules("snapshots.v1.Snapshots", _ADMIN_ONLY, "Create Get Delete Open Clone Flatten Rollback"),
     **_rules("metadata.v1.Metadata", _ADMIN_ONLY, "Backup Stage Restore GetState Accept AdoptFilesystem"),
 }
 """The roles that may call each gRPC method, in addition to administrators."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Any
 
 import grpc.aio
@@ -10,6 +11,7 @@ from curve_storage import __version__
 from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Leadership, Service, time_left
+from curve_storage.mds.api.placement import describe_placement
 from curve_storage.mds.api.volume_service import NamespaceService
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.scheduler_loop import NAMES
@@ -139,6 +141,9 @@ class TopologyService(Service, rpc.TopologyServicer):
                 found.append(message)
         return pb.GetCopysetsReply(copysets=found)
 
+    async def GetPlacement(self, request: pb.Empty, context: Context[Any, Any]) -> pb.PlacementReply:
+        return await describe_placement(self._leadership.term().context)
+
 
 async def handle_heartbeat(term: LeaderTerm, request: pb.HeartbeatRequest) -> pb.HeartbeatReply:
     """Process a heartbeat request and return its protobuf reply."""
@@ -220,7 +225,7 @@ class AdminService(Service, rpc.AdminServicer):
         return pb.StatusReply(
             cluster_id=mds_context.tables.cluster.cluster_id if mds_context.tables.cluster else "",
             health=health.overall_health(reasons),
-            reasons=[pb.Reason(code=r.code, message=r.message, critical=r.critical) for r in reasons],
+            reasons=[pb.Reason(**asdict(r)) for r in reasons],
             mds=[pb.MdsMember(name=n, address=a, leader=a == leader) for n, a in sorted(members)],
             pools=pools,
             chunkservers=len(block),

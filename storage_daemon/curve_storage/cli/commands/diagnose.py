@@ -1,0 +1,179 @@
+"""The commands that diagnose a cluster: `doctor`, `explain`, `top`, `impact` and `support-bundle`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from curve_storage.cli import diagnosis
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.diagnosis import BundleOption, SecondsOption
+from curve_storage.cli.output import Format
+from curve_storage.client.config import find_config_file, load_client_config
+from curve_storage.diagnosis import bundle, render
+from curve_storage.diagnosis.explain import explain as explain_claim
+from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.impact import assess_impact
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.samples import Target
+from curve_storage.errors import InvalidArgument
+from curve_storage.playground import state as playground_state
+from curve_storage.playground.layout import NODE, PlaygroundLayout, kind_of
+from curve_storage.units import MiB
+
+_LOG_BYTES = 4 * MiB
+
+MetricsOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--metrics",
+        envvar="CURVE_METRICS_TARGETS",
+        help="A daemon's metrics address as NODE=HOST:PORT. Repeatable. Default: the daemons of the playground.",
+        show_default=False,
+    ),
+]
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands to the main program."""
+    for command in (doctor, explain, top, impact, support_bundle):
+        app.command()(command)
+    app.command("state", hidden=True)(print_state)
+
+
+def _find_playground(config: Path | None) -> PlaygroundLayout | None:
+    """Return the playground to which the client configuration belongs, if any."""
+    directory = find_config_file(config).parent
+    state = playground_state.load(directory)
+    return PlaygroundLayout(directory, state) if state else None
+
+
+def _find_targets(config: Path | None, metrics: Sequence[str] | None) -> Iterator[Target]:
+    for text in metrics or ():
+        node, _, address = text.partition("=")
+        if not node or not address.rpartition(":")[2].isdecimal():
+            raise InvalidArgument(f"{text!r} is not a metrics address", todo="Use --metrics NODE=HOST:PORT")
+        yield Target(name=text, node=node, address=address)
+    if not metrics and (layout := _find_playground(config)):
+        for port in layout.state.ports:
+            name, _, purpose = port.partition(".")
+            if purpose == "http":
+                yield Target(name=name, component=kind_of(name), node=NODE, address=layout.address(port))
+
+
+@asynccontextmanager
+async def open_collector(
+    config: Path | None, metrics: Sequence[str] | None = None
+) -> AsyncIterator[Callable[[], Awaitable[ClusterState]]]:
+    """Yield a function that collects the state of the configured cluster. `metrics` are the values of `--metrics`."""
+    # The HTTP client takes long to import, and other commands do not need it.
+    from curve_storage.diagnosis.collect import collect_state
+
+    tls = load_client_config(config).tls
+    latest = None
+
+    async def collect() -> ClusterState:
+        nonlocal latest
+        latest = await collect_state(mds, tls, list(_find_targets(config, metrics)), previous=latest)
+        return latest
+
+    async with connect_mds(config) as mds:
+        yield collect
+
+
+def _sample(config: Path | None, metrics: Sequence[str] | None, seconds: float = 0.0) -> list[ClusterState]:
+    """Collect two states that are `seconds` apart, or only one if that is 0."""
+
+    async def work() -> list[ClusterState]:
+        async with open_collector(config, metrics) as collect:
+            states = [await collect()]
+            if seconds:
+                await asyncio.sleep(seconds)
+                states.append(await collect())
+            return states
+
+    return run(work())
+
+
+def doctor(
+    source: BundleOption = None,
+    seconds: SecondsOption = 3.0,
+    metrics: MetricsOption = None,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """List the cluster's problems with their remedies, worst first. Exit with 8 if one is critical."""
+    states = bundle.read_bundle(source) if source else _sample(config, metrics, seconds)
+    diagnosis.show_findings(derive_findings(states[-1], states[0]), output)
+
+
+def explain(
+    name: Annotated[str, typer.Argument(help="/VOLUME, FILESYSTEM/, FILESYSTEM/DIRECTORY or NAMESPACE/CLAIM.")],
+    source: BundleOption = None,
+    seconds: SecondsOption = 10.0,
+    metrics: MetricsOption = None,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Explain why a volume or file system is stuck or slow, with the most likely cause first."""
+    states = bundle.read_bundle(source) if source else _sample(config, metrics, seconds)
+    diagnosis.show_result(explain_claim(states[-1], name, states[0]), render.render_explanation, output)
+
+
+def top(
+    view: Annotated[render.View, typer.Argument(help="What to list.")] = render.View.CLAIMS,
+    seconds: SecondsOption = 3.0,
+    metrics: MetricsOption = None,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Show IOPS, throughput, latency and queue depth. In a terminal, the table refreshes until interrupted."""
+    diagnosis.show_top(lambda: _sample(config, metrics)[0], view, seconds, output)
+
+
+def impact(
+    target: Annotated[str, typer.Argument(help="node/NAME or disk/ID.")],
+    source: BundleOption = None,
+    metrics: MetricsOption = None,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Show which volumes the loss of a node or disk would affect, and whether its data fits elsewhere."""
+    states = bundle.read_bundle(source) if source else _sample(config, metrics)
+    diagnosis.show_result(assess_impact(states[-1], target), render.render_impact, output)
+
+
+def support_bundle(
+    file: Annotated[Path, typer.Argument(help="The archive to write.")] = Path("curve-support.tar.gz"),
+    seconds: SecondsOption = 3.0,
+    metrics: MetricsOption = None,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Save the cluster's state, metrics and findings, and a playground's logs, for `curve doctor --from`."""
+    layout = _find_playground(config)
+    diagnosis.save_bundle(file, _sample(config, metrics, seconds), _read_logs(layout) if layout else (), output)
+
+
+def _read_logs(layout: PlaygroundLayout) -> Iterator[tuple[str, bytes]]:
+    """Yield the name and the end of each log, or the reason why it cannot be read."""
+    for path in (*layout.logs.glob("*.log"), *layout.host_root.glob("*/*/process.log")):
+        try:
+            with path.open("rb") as log:
+                log.seek(max(0, log.seek(0, os.SEEK_END) - _LOG_BYTES))
+                data = log.read(_LOG_BYTES)
+        except OSError as error:
+            data = f"cannot read this log: {error}\n".encode()
+        yield str(path.relative_to(layout.directory)), data
+
+
+def print_state(metrics: MetricsOption = None, config: ConfigOption = None) -> None:
+    """Print the cluster's state as JSON, for `kubectl curve`."""
+    print(msgspec.json.encode(_sample(config, metrics)[0]).decode())

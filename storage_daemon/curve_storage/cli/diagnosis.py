@@ -1,0 +1,76 @@
+"""The options and the output that the diagnostic commands of `curve` and `kubectl curve` share."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Annotated, TypeVar
+
+import msgspec
+import typer
+from rich.console import RenderableType
+from rich.live import Live
+
+from curve_storage.cli.output import Format, console, show, show_fields
+from curve_storage.diagnosis import bundle, render
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.rates import measure
+from curve_storage.diagnosis.report import CRITICAL, Finding, Rates
+from curve_storage.errors import InvalidArgument, Unavailable
+
+T = TypeVar("T")
+
+BundleOption = Annotated[
+    Path | None, typer.Option("--from", help="Analyze this support bundle instead of the cluster.", show_default=False)
+]
+SecondsOption = Annotated[float, typer.Option("--seconds", min=1, help="Seconds for which to measure the I/O.")]
+
+
+def show_result(result: T, renderer: Callable[[T], RenderableType], output: Format) -> None:
+    """Print a result of `curve_storage.diagnosis` in the chosen format."""
+    show(msgspec.to_builtins(result), output, lambda out: out.print(renderer(result), soft_wrap=False))
+
+
+def show_findings(findings: Sequence[Finding], output: Format) -> None:
+    """Print findings, and exit with status 8 if one is critical."""
+    show_result(findings, render.render_findings, output)
+    if any(finding.severity == CRITICAL for finding in findings):
+        raise typer.Exit(8)
+
+
+def show_top(collect: Callable[[], ClusterState], view: str, seconds: float, output: Format) -> None:
+    """Print the load once, or keep refreshing a table in a terminal. Raise Unavailable if there are no metrics."""
+    measurements = _measure_repeatedly(collect, seconds)
+    if output is Format.TABLE and sys.stdout.isatty():
+        with Live("measuring …", console=console(), auto_refresh=False) as live:
+            for rates in measurements:
+                live.update(render.render_top(rates, view), refresh=True)
+    else:
+        rates = next(measurements)
+        show_result(getattr(rates, view), lambda _: render.render_top(rates, view), output)
+
+
+def _measure_repeatedly(collect: Callable[[], ClusterState], seconds: float) -> Iterator[Rates]:
+    state = collect()
+    if all(scrape.error for scrape in state.scrapes):
+        reason = state.scrapes[0].error if state.scrapes else state.unknown["scrapes"]
+        raise Unavailable(f"cannot read the metrics of any daemon: {reason}")
+    while True:
+        time.sleep(seconds)
+        before, state = state, collect()
+        yield measure(before, state)
+
+
+def save_bundle(path: Path, states: Sequence[ClusterState], files: Iterable[tuple[str, bytes]], output: Format) -> None:
+    """Write a support bundle that only its owner can read, and print its name."""
+    try:
+        with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            bundle.write_bundle(file, states, files)
+    except OSError as error:
+        raise InvalidArgument(
+            f"cannot write the support bundle: {error.strerror}", where=str(path), todo="Choose another file"
+        ) from None
+    show_fields({"file": str(path)}, [("support bundle", str(path))], output)

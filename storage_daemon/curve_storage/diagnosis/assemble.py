@@ -1,0 +1,138 @@
+"""Join what the MDS, the metrics and Kubernetes say about the volumes into one state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from curve_storage.diagnosis.kube import Kubernetes
+from curve_storage.diagnosis.model import BLOCK, FILE, ClusterState, Volume
+from curve_storage.diagnosis.rates import directory_path
+from curve_storage.diagnosis.samples import Scrape
+
+_MDS_PARTS: Final = (
+    "status", "pools", "disks", "replica_sets", "volumes", "recycle_bin", "filesystems", "snapshots", "backups", "moves"
+)  # fmt: skip
+
+
+def without_mds(time: float, reason: str) -> ClusterState:
+    """Return the state of a cluster whose MDS could not be asked."""
+    return ClusterState(time=time, unknown=dict.fromkeys(_MDS_PARTS, reason))
+
+
+def assemble(state: ClusterState, scrapes: Sequence[Scrape], kubernetes: Kubernetes | None = None) -> ClusterState:
+    """Return a copy of the MDS's state with these metrics and objects, and with a complete list of volumes."""
+    unknown = {part: reason for part, reason in state.unknown.items() if part != "scrapes"}
+    if not scrapes:
+        unknown["scrapes"] = "no metrics addresses are known. Outside Kubernetes, give them with --metrics"
+    state = replace(state, scrapes=list(scrapes), kubernetes=kubernetes, unknown=unknown)
+    volumes = [*_list_block_volumes(state), *_list_file_volumes(state)]
+    if kubernetes and "claims" not in kubernetes.unknown:
+        # Labels outlive their claim, and its name may belong to someone else by now.
+        volumes = [replace(volume, namespace="", claim="") for volume in volumes]
+    if kubernetes:
+        volumes = list(_join_claims(volumes, kubernetes))
+    state.volumes = _with_unique_names(volumes)
+    _set_redundancy(state)
+    return state
+
+
+def _with_claim(volume: Volume, labels: Mapping[str, str]) -> Volume:
+    return replace(
+        volume,
+        namespace=labels.get("namespace", ""),
+        claim=labels.get("persistentvolumeclaim", ""),
+        persistent_volume=labels.get("persistentvolume", ""),
+    )
+
+
+def _list_block_volumes(state: ClusterState) -> Iterable[Volume]:
+    """Return the MDS's block volumes, or else those that the volume hosts report as attached."""
+    if "volumes" not in state.unknown:
+        return [replace(volume) for volume in state.volumes if volume.id]
+    found: dict[int, Volume] = {}
+    for scrape, series, _ in state.select("curve_volume_inflight_requests"):
+        volume = _with_claim(Volume(path=series.labels["path"], id=int(series.labels["volume"])), series.labels)
+        found.setdefault(volume.id, volume).nodes.append(scrape.target.node)
+    return found.values()
+
+
+def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
+    """Return the file systems, and the quota directories that appear in the metrics."""
+    found: dict[str, Volume] = {}
+    stores = [volume for volume in state.volumes if volume.store]
+    locations = {each.name: set(each.stores) for each in state.filesystems}
+    for each in state.filesystems:
+        bits = int.from_bytes(each.placement, "little")
+        # A store's volume is labeled FILESYSTEM[.NUMBER], and other file systems may use the same store.
+        for store in stores:
+            if not locations[each.name].isdisjoint(locations.get(store.store.partition(".")[0], ())):
+                bits |= int.from_bytes(store.placement, "little")
+        placement = bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+        nodes = sorted({mount.node for mount in each.mounts})
+        found[f"{each.name}/"] = Volume(path=f"{each.name}/", kind=FILE, shared=True, nodes=nodes, placement=placement)
+    for scrape, series, _ in state.select("curve_fs_inflight_requests"):
+        path = f"{series.labels['filesystem']}/"
+        root = found.setdefault(path, Volume(path=path, kind=FILE, shared=True))
+        root.nodes = sorted({*root.nodes, scrape.target.node})
+    for metric in ("curve_fs_claim_bytes_total", "curve_fs_claim_used_bytes"):
+        for _, series, value in state.select(metric):
+            if parent := found.get(f"{series.labels['filesystem']}/"):
+                path = directory_path(series.labels)
+                volume = found[path] = _with_claim(replace(parent, path=path), series.labels)
+                if metric == "curve_fs_claim_used_bytes":
+                    volume.used, volume.size = int(value), int(series.values.get("curve_fs_claim_quota_bytes", 0))
+    return found.values()
+
+
+def _join_claims(volumes: list[Volume], kubernetes: Kubernetes) -> Iterator[Volume]:
+    """Yield a volume for each claim, and then the volumes that have none."""
+    by_path = {volume.path: volume for volume in volumes}
+    by_label = {volume.persistent_volume: volume for volume in volumes if volume.persistent_volume}
+    file_classes = {each.name for each in kubernetes.classes if "filesystem" in each.parameters}
+    pods_by_claim = kubernetes.pods_by_claim()
+    claimed = set()
+    for claim in kubernetes.claims:
+        pods = pods_by_claim.get(claim.key, [])
+        volume = by_path.get(claim.path) or by_label.get(claim.persistent_volume)
+        if volume is None:
+            volume = Volume(path=claim.path)
+            volume.kind = FILE if volume.filesystem or claim.storage_class in file_classes else BLOCK
+            volume.placement = by_path.get(f"{volume.filesystem}/", volume).placement
+        claimed.add(volume.path)
+        is_mounted_by_pods = volume.kind == FILE and "pods" not in kubernetes.unknown
+        yield replace(
+            volume,
+            namespace=claim.namespace,
+            claim=claim.name,
+            persistent_volume=claim.persistent_volume,
+            size=volume.size or claim.size,
+            created=claim.created,
+            pods=[pod.name for pod in pods],
+            nodes=sorted({pod.node for pod in pods if pod.node}) if is_mounted_by_pods else volume.nodes,
+        )
+    yield from (volume for volume in volumes if volume.path not in claimed)
+
+
+def _with_unique_names(volumes: list[Volume]) -> list[Volume]:
+    """Sort volumes by name. If several have the labels of the same claim, only the newest keeps them."""
+    found: dict[str, Volume] = {}
+    for volume in sorted(volumes, key=lambda volume: -volume.created):
+        if volume.name in found:
+            volume.namespace = volume.claim = ""
+        found[volume.name] = volume
+    return [found[name] for name in sorted(found)]
+
+
+def _set_redundancy(state: ClusterState) -> None:
+    wanted = {pool.id: pool.replicas for pool in state.pools}
+    masks: dict[tuple[int, int], int] = {}
+    for index, each in enumerate(state.replica_sets):
+        key = (len(each.healthy), wanted.get(each.pool, len(each.disks)))
+        masks[key] = masks.get(key, 0) | 1 << index
+    for volume in state.volumes:
+        bits = int.from_bytes(volume.placement, "little")
+        if used := [key for key, mask in masks.items() if mask & bits]:
+            volume.healthy_replicas, volume.replicas = min(used)

@@ -1,0 +1,352 @@
+# The kinds of findings, by code. `catalog.Entry` describes the fields.
+#
+# The order matters: among the causes that have the same effect on a claim, `explain` names the earlier one first. Root
+# causes therefore come before their symptoms. Tenants see these texts, so they must not contain names.
+
+class_missing:
+  <<: &pending
+    effect: stuck
+    own: true
+    runbook: troubleshooting/pvcs-and-pods.md#a-pvc-stays-pending
+  link: class
+  summary: The claim's StorageClass does not exist.
+  remedy: Create the class, or recreate the claim with a class that `kubectl get storageclass` lists.
+driver_missing:
+  <<: *pending
+  link: driver
+  summary: The CSI driver is not installed.
+  remedy: Install the driver with the chart curve-csi, or correct the provisioner of the StorageClass.
+controller_down:
+  <<: *pending
+  link: driver
+  summary: No CSI controller is ready.
+  remedy: Check the events and logs of the CSI controller's pods.
+waiting_for_consumer:
+  <<: *pending
+  severity: info
+  link: claim
+  summary: The claim is waiting for its first pod.
+  remedy: Create a pod that uses the claim.
+claim_in_use:
+  <<: *pending
+  severity: info
+  link: claim
+  summary: The claim cannot be deleted while pods use it.
+  remedy: Delete those pods.
+
+mds_unreachable:
+  severity: critical
+  effect: may_block
+  link: metadata service
+  summary: No MDS leader answers, so volumes cannot be created or attached.
+  remedy: Check that the MDS and a majority of the etcd members are running and reachable.
+  runbook: CurveNoMdsLeader
+metadata_lost: &metadata
+  effect: may_block
+  link: metadata service
+  summary: The cluster's metadata is missing or outdated.
+  remedy: Leave the disks unchanged, and follow the runbook.
+  runbook: CurveMetadataOutdated
+metadata_outdated: *metadata
+metadata_restoring:
+  <<: *metadata
+  summary: The cluster's metadata is being restored.
+  remedy: Follow the restore with `curve metadata status`.
+
+poolset_missing:
+  <<: *pending
+  link: volume
+  summary: The poolset of the StorageClass has no pool.
+  remedy: Correct the parameter `poolset`, or add disks to that poolset.
+filesystem_missing:
+  <<: *pending
+  link: volume
+  summary: The claim's file system does not exist or is not ready.
+  remedy: Create the CurveFilesystem, or correct the parameter `filesystem` of the StorageClass.
+capacity_exhausted:
+  <<: *pending
+  link: volume
+  summary: The pool has no room for a volume of this size.
+  remedy: Request less space, delete volumes or add disks.
+volume_missing:
+  <<: *pending
+  severity: critical
+  link: volume
+  summary: The claim's volume does not exist.
+  remedy: If it was deleted, recover it from the recycle bin or restore a backup.
+  runbook: how-to/recover-a-volume.md
+pod_unschedulable:
+  <<: &starting
+    effect: stuck
+    own: true
+    link: attachment
+    runbook: troubleshooting/pvcs-and-pods.md#a-pod-stays-in-containercreating
+  summary: The claim's pod cannot be scheduled.
+  remedy: Remove the obstacle that the scheduler reports.
+node_not_ready:
+  <<: *starting
+  link: node plugin
+  summary: The claim's node is not ready.
+  remedy: Restart the node, or move its pods to other nodes.
+  runbook: how-to/recover-from-node-failure.md
+node_plugin_down:
+  <<: *starting
+  link: node plugin
+  summary: No CSI node plugin is ready on the pod's node.
+  remedy: Check the node plugin's pod on that node, and the tolerations and node selector of its DaemonSet.
+attached_elsewhere:
+  <<: *starting
+  summary: The volume is still attached to another node.
+  remedy: Stop the pod that uses it there.
+
+volume_fenced: &failing
+  severity: critical
+  effect: stuck
+  own: true
+  link: data process
+  summary: A node has lost its access, so all of its I/O fails.
+  remedy: Delete the pod on that node. Without Kubernetes, unmount and detach the volume there.
+  runbook: CurveVolumeIOErrors
+volume_failed:
+  <<: *failing
+  summary: The data process has failed.
+  remedy: Read the log of the volume host on that node, and then restart the pod.
+network_partition:
+  severity: critical
+  effect: stuck
+  link: network
+  summary: Running storage servers appear to be cut off by the network.
+  remedy: Check the links, firewalls and NetworkPolicies between the nodes, especially for the data ports.
+  runbook: troubleshooting/volumes.md#io-waits
+copyset_unavailable:
+  effect: stuck
+  link: replicas
+  summary: Some data has no quorum, so its I/O waits.
+  remedy: Start the chunkservers or metaservers that are down.
+  runbook: CurveDataUnavailable
+disk_full:
+  severity: critical
+  effect: may_block
+  link: space
+  summary: A disk of the pool is full, so writes that need space wait.
+  remedy: Delete volumes or snapshots, purge the recycle bin, or add disks.
+  runbook: CurvePoolFull
+quota_exceeded:
+  effect: stuck
+  own: true
+  link: space
+  summary: The claim has used up its quota, or nearly all of it.
+  remedy: Expand the claim, or delete files.
+  runbook: how-to/set-quotas.md
+file_store_full:
+  effect: may_block
+  link: space
+  summary: The object store of a file system is nearly full.
+  remedy: Delete files, empty the trash, or add a store.
+  runbook: CurveFileStoreFillingUp
+object_store_unavailable:
+  severity: critical
+  effect: stuck
+  link: object store
+  summary: Requests to an object store fail.
+  remedy: Check that the store is running and reachable, and that its credentials are valid.
+  runbook: CurveObjectStoreUnavailable
+
+volume_io_errors:
+  <<: *failing
+  summary: Requests fail with I/O errors.
+  remedy: Read the log of the volume host on that node.
+volume_stalled:
+  <<: *failing
+  effect: symptom
+  summary: I/O is waiting.
+  remedy: Resolve the other findings. The log of the volume host says what the requests are waiting for.
+  runbook: CurveVolumeStalled
+provisioning_failed:
+  <<: *pending
+  effect: symptom
+  link: volume
+  summary: The volume could not be created.
+  remedy: Follow the advice in the driver's message. Kubernetes retries automatically.
+claim_pending:
+  <<: *pending
+  severity: info
+  effect: symptom
+  link: volume
+  summary: The volume has not been created yet.
+  remedy: A restore or a copy can take long. Otherwise, read the logs of the CSI controller.
+attach_failed:
+  <<: *starting
+  effect: symptom
+  own: false
+  summary: The volume could not be attached.
+  remedy: Follow the advice in the pod's events. Kubernetes retries automatically.
+mount_failed:
+  <<: *starting
+  effect: symptom
+  link: node plugin
+  summary: The volume could not be mounted.
+  remedy: Follow the advice in the pod's events. Kubernetes retries automatically.
+
+throttled:
+  severity: info
+  effect: slow
+  own: true
+  link: limits
+  summary: The claim has reached its I/O limit.
+  remedy: Raise the limit with a VolumeAttributesClass, or with `curve volume throttle`.
+  runbook: how-to/diagnose.md#why-is-a-claim-slow
+disk_slow:
+  effect: slow
+  link: disks
+  summary: A disk is slow.
+  remedy: Check the kernel log of its node and what else uses the disk. If it stays slow, replace it.
+  runbook: CurveDiskSlow
+noisy_neighbor:
+  effect: slow
+  link: disks
+  summary: Another workload keeps the same disks busy.
+  remedy: Limit the I/O of that workload, or add disks.
+  runbook: how-to/diagnose.md#why-is-a-claim-slow
+object_store_slow:
+  effect: slow
+  link: object store
+  summary: The object store answers slowly.
+  remedy: Check the load of the store and the network to it. For reads, enlarge or warm up the cache.
+  runbook: how-to/diagnose.md#why-is-a-claim-slow
+high_latency:
+  effect: slow
+  own: true
+  summary: Requests are slow, and no single cause stands out.
+  remedy: Check the CPU and the network of the nodes, or reduce the number of concurrent requests.
+  runbook: how-to/diagnose.md#why-is-a-claim-slow
+
+disk_error:
+  effect: degraded
+  link: disks
+  summary: A disk has failed.
+  remedy: Replace the disk.
+  runbook: CurveDiskFailing
+chunkserver_offline: &offline
+  effect: degraded
+  link: disks
+  summary: A disk is offline.
+  remedy: Check its pod and its node, and restart it.
+  runbook: CurveDiskOffline
+chunkserver_unstable:
+  <<: *offline
+  summary: A disk has stopped sending heartbeats.
+replica_behind:
+  <<: &redundancy
+    effect: degraded
+    link: replicas
+    remedy: Follow the repair with `curve scheduler status`. If nothing is running, add a disk in another zone.
+    runbook: CurveRedundancyReduced
+  summary: A running disk lacks the latest writes.
+  remedy: Check the disk and its network, and do not stop any other.
+replica_halted:
+  <<: *redundancy
+  summary: Replicas need a newer version of Curve.
+  remedy: Upgrade their daemon.
+  runbook: CurveUpgradeStuck
+replica_lost:
+  <<: *redundancy
+  summary: Replicas are corrupt or missing.
+copyset_degraded:
+  <<: *redundancy
+  summary: Some data has too few replicas.
+zone_shared:
+  <<: *redundancy
+  summary: Some data has two replicas in one zone.
+recovery_stuck:
+  <<: *redundancy
+  summary: Lost replicas cannot be rebuilt.
+  remedy: Restart the failed disk, or add one in its zone.
+  runbook: CurveRebuildStuck
+scheduler_off:
+  <<: *redundancy
+  summary: Repairs are waiting for a disabled scheduler.
+  remedy: Enable the scheduler.
+  runbook: CurveRecoveryDisabled
+unsent_writes_old:
+  effect: degraded
+  link: object store
+  summary: Written data has not left its node for a long time.
+  remedy: Keep the node running, and check the object store and the metaservers.
+  runbook: CurveUnsentWritesOld
+
+blocks_unrepairable:
+  severity: critical
+  summary: Corrupt blocks have no good replica.
+  remedy: Find the volume in the chunkserver's log, and restore it from a backup.
+  runbook: CurveUnrepairableBlocks
+pool_nearly_full:
+  summary: A pool is nearly full.
+  remedy: Add disks or delete volumes.
+  runbook: CurvePoolFillingUp
+drain_stuck:
+  summary: A disk cannot be drained.
+  remedy: Add a disk in its zone, or cancel the drain.
+  runbook: CurveRebuildStuck
+clock_wrong:
+  summary: The clock of a node is wrong.
+  remedy: Set up time synchronization on that node.
+  runbook: CurveClockSkew
+backup_store_unavailable:
+  summary: The backup store cannot be listed.
+  remedy: Check that the store is reachable, and that its credentials are valid.
+  runbook: CurveBackupStoreUnavailable
+backup_failed:
+  summary: The latest backup of a volume has failed.
+  remedy: Remove the cause, and repeat the backup.
+  runbook: how-to/back-up-volumes.md
+snapshot_failed:
+  own: true
+  summary: A snapshot could not be taken.
+  remedy: Follow the advice in the driver's message.
+  runbook: how-to/snapshot-a-volume.md
+maintenance_failing:
+  summary: The maintenance of a file system fails.
+  remedy: Read the log of the maintenance worker.
+  runbook: CurveMaintenanceFailing
+resource_not_ready:
+  summary: A Curve resource needs attention.
+  remedy: Inspect it with `kubectl describe`.
+  runbook: reference/conditions.md
+pod_not_ready:
+  summary: A pod of Curve is not ready.
+  remedy: Check its events and logs.
+  runbook: troubleshooting/cluster.md#the-cluster-does-not-become-ready
+no_pool: &incomplete
+  summary: A pool is missing or incomplete.
+  remedy: Run the command in the message.
+  runbook: CurveOperationIncomplete
+pool_incomplete: *incomplete
+restore_findings:
+  <<: *incomplete
+  summary: A restore of the metadata needs a review.
+other_reason:
+  summary: The MDS reports a problem that this version does not know.
+  remedy: Use the same version of Curve as the cluster.
+  runbook: reference/health-reasons.md
+metrics_unreachable:
+  summary: The metrics of some daemons could not be read.
+  remedy: Check that they are running, and that their HTTP ports are reachable.
+  runbook: CurveMetricsAbsent
+incomplete:
+  summary: Some facts could not be collected, so findings may be missing.
+  remedy: Remove the cause, and repeat the diagnosis.
+  runbook: how-to/diagnose.md#when-facts-are-missing
+copyset_creating: &transient
+  severity: info
+  summary: Copysets are being created.
+  remedy: No action is required.
+  runbook: CurveOperationIncomplete
+collecting_reports:
+  <<: *transient
+  summary: A new MDS leader is collecting reports.
+scheduler_disabled:
+  severity: info
+  summary: A scheduler is disabled.
+  remedy: Enable it when the maintenance is over.
+  runbook: CurveRecoveryDisabled

@@ -1,0 +1,137 @@
+"""Read the state of a cluster from the MDS and from the daemons' metrics. A viewer's certificate is sufficient."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Sequence
+from typing import Final, TypeVar
+
+import aiohttp
+
+from curve_storage.client.backups import BackupClient
+from curve_storage.config import TlsFiles
+from curve_storage.diagnosis import convert
+from curve_storage.diagnosis.assemble import assemble, without_mds
+from curve_storage.diagnosis.kube import Kubernetes
+from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState
+from curve_storage.diagnosis.samples import Scrape, Target, parse
+from curve_storage.errors import CurveError
+from curve_storage.proto import backups_pb2, filesystems_pb2, snapshots_pb2
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc.mds_client import MdsClient
+
+T = TypeVar("T")
+
+TIMEOUT_SECONDS: Final = 3.0
+"""The time limit of each request."""
+_BACKUPS_INTERVAL_SECONDS: Final = 20.0
+"""Listing backups sends requests to an object store, which may charge for them."""
+_PAGE_ENTRIES: Final = 2000
+
+
+async def collect_state(
+    mds: MdsClient | None,
+    tls: TlsFiles | None,
+    targets: Sequence[Target],
+    kubernetes: Kubernetes | None = None,
+    *,
+    previous: ClusterState | None = None,
+) -> ClusterState:
+    """Return the current state. Whatever cannot be read is recorded in `unknown` or in a scrape's `error`.
+
+    A caller that collects repeatedly passes the `previous` state, whose list of backups is reused for a while.
+    """
+    # Parsing the metrics of many daemons takes a while, which must not count against the time limit of the others.
+    timeout = aiohttp.ClientTimeout(total=5 * TIMEOUT_SECONDS, sock_connect=TIMEOUT_SECONDS, sock_read=TIMEOUT_SECONDS)
+    async with aiohttp.ClientSession(timeout=timeout) as session:
+        scraping = asyncio.gather(*(_scrape(session, target) for target in targets))
+        state, scrapes = await asyncio.gather(_read_mds(mds, tls, previous), scraping)
+    return assemble(state, scrapes, kubernetes)
+
+
+async def _scrape(session: aiohttp.ClientSession, target: Target) -> Scrape:
+    try:
+        async with session.get(f"http://{target.address}/metrics", raise_for_status=True) as response:
+            now, text = time.time(), await response.text("utf-8")
+        return Scrape(target=target, time=now, series=await asyncio.to_thread(parse, text))
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        return Scrape(target=target, time=time.time(), error=str(error) or "the request timed out")
+
+
+async def _read_mds(mds: MdsClient | None, tls: TlsFiles | None, previous: ClusterState | None) -> ClusterState:
+    if mds is None:
+        return without_mds(time.time(), "the address of the MDS is not known")
+    try:
+        status = await mds.admin.GetStatus(pb.Empty(), timeout=TIMEOUT_SECONDS)
+    except CurveError as error:
+        return without_mds(time.time(), str(error))
+    state = ClusterState(time=time.time(), status=convert.status(status))
+    await asyncio.gather(
+        _read_topology(mds, state), _read_volumes(mds, state), _read_backups(mds, tls, state, previous)
+    )
+    return state
+
+
+async def _ask(state: ClusterState, part: str, call: Awaitable[T], empty: T) -> T:
+    """Return the result of a call. If it fails, record that `part` of the state is unknown, and return `empty`."""
+    try:
+        return await asyncio.wait_for(call, TIMEOUT_SECONDS)
+    except (CurveError, TimeoutError) as error:
+        state.unknown[part] = str(error) or f"there was no answer within {TIMEOUT_SECONDS:g} s"
+        return empty
+
+
+async def _read_topology(mds: MdsClient, state: ClusterState) -> None:
+    pools, disks, schedule = await asyncio.gather(
+        _ask(state, "pools", mds.topology.ListPools(pb.Empty()), pb.ListPoolsReply()),
+        _ask(state, "disks", mds.topology.ListChunkServers(pb.ListChunkServersRequest()), pb.ListChunkServersReply()),
+        _ask(state, "moves", mds.schedule.GetStatus(pb.Empty()), pb.ScheduleStatusReply()),
+    )
+    state.pools = [convert.pool(each) for each in pools.pools]
+    state.largest_volume = {each.name: each.largest_volume for each in pools.poolsets}
+    state.disks = [convert.disk(each) for each in disks.chunkservers if each.admin != pb.ADMIN_STATE_RETIRED]
+    state.moves = [convert.move(each) for each in schedule.operators]
+
+
+async def _read_volumes(mds: MdsClient, state: ClusterState) -> None:
+    placement, listed, recycled, filesystems, snapshots = await asyncio.gather(
+        _ask(state, "replica_sets", mds.topology.GetPlacement(pb.Empty()), pb.PlacementReply()),
+        _ask(state, "volumes", _list_entries(mds), pb.ListDirectoryReply()),
+        _ask(state, "recycle_bin", mds.namespace.ListRecycleBin(pb.ListRecycleBinRequest()), pb.ListDirectoryReply()),
+        _ask(state, "filesystems", mds.filesystems.List(filesystems_pb2.ListRequest()), filesystems_pb2.ListReply()),
+        _ask(state, "snapshots", mds.snapshots.List(snapshots_pb2.ListRequest()), snapshots_pb2.SnapshotList()),
+    )
+    state.replica_sets = [convert.replica_set(each) for each in placement.replica_sets]
+    state.volumes = [convert.volume(e, placement) for e in listed.entries if not e.directory and not e.deleted_ms]
+    state.recycle_bin = [
+        convert.volume(e, placement) for e in recycled.entries if e.status != pb.VOLUME_STATUS_DELETING
+    ]
+    state.filesystems = [convert.filesystem(each, placement) for each in filesystems.filesystems]
+    state.snapshots = [convert.snapshot(each) for each in snapshots.snapshots]
+
+
+async def _list_entries(mds: MdsClient) -> pb.ListDirectoryReply:
+    listed, request = pb.ListDirectoryReply(), pb.ListDirectoryRequest(path="/", recursive=True, limit=_PAGE_ENTRIES)
+    while True:
+        page = await mds.namespace.ListDirectory(request)
+        listed.entries.extend(page.entries)
+        if not page.more:
+            return listed
+        request.start_after = page.entries[-1].path
+
+
+async def _read_backups(
+    mds: MdsClient, tls: TlsFiles | None, state: ClusterState, previous: ClusterState | None
+) -> None:
+    if previous and 0 <= state.time - previous.backups_time < _BACKUPS_INTERVAL_SECONDS:
+        state.backups, state.backups_time = previous.backups, previous.backups_time
+        state.unknown |= {part: reason for part, reason in previous.unknown.items() if part == "backups"}
+        return
+    state.backups_time = state.time
+    located = await _ask(state, "backups", mds.backup_locator.Locate(pb.Empty()), backups_pb2.LocateReply())
+    if located.addresses:
+        backups = await _ask(state, "backups", BackupClient(mds, tls).list_backups(), list[backups_pb2.Backup]())
+        state.backups = [convert.backup(each) for each in backups]
+    else:
+        state.unknown.setdefault("backups", NO_BACKUP_SERVICE)

@@ -1,0 +1,146 @@
+"""Convert protobuf messages to the records of `model`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from curve_storage.diagnosis import model
+from curve_storage.fs.protocol.store_table import StoreTable
+from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.proto import backups_pb2, filesystems_pb2, snapshots_pb2
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.telemetry.claims import claim_of
+
+_SILENT_STATES: Final = {pb.ONLINE_STATE_UNSTABLE: "unstable", pb.ONLINE_STATE_OFFLINE: "offline"}
+_DISK_STATES: Final = {pb.DISK_STATE_FULL: "full", pb.DISK_STATE_FORMATTING: "formatting"}
+
+
+def _short_name(enum_name: str) -> str:
+    return enum_name.rpartition("_")[2].lower()
+
+
+def _reason(item: pb.Reason) -> model.Reason:
+    return model.Reason(
+        code=item.code, message=item.message, critical=item.critical, disk=item.chunkserver_id, pool=item.pool_id
+    )
+
+
+def status(item: pb.StatusReply) -> model.Status:
+    return model.Status(
+        cluster_id=item.cluster_id,
+        health=item.health,
+        reasons=[_reason(each) for each in item.reasons],
+        notices=[_reason(each) for each in item.notices],
+        leader=next((each.name for each in item.mds if each.leader), ""),
+        members=[each.name for each in item.mds],
+        capacity=item.capacity,
+        used=item.used,
+        provisioned=item.volume_bytes,
+        copysets=item.copysets,
+        copysets_healthy=item.copysets_healthy,
+        copysets_available=item.copysets_available,
+        versions=sorted({*item.versions, item.mds_version} - {""}),
+        feature_level=item.feature_level.level,
+        feature_level_note=item.feature_level.note,
+    )
+
+
+def pool(item: pb.Pool) -> model.Pool:
+    return model.Pool(
+        id=item.id,
+        name=item.name,
+        kind=_short_name(pb.PoolKind.Name(item.kind)),
+        poolset=item.poolset,
+        replicas=item.replicas,
+        capacity=item.capacity,
+        allocated=item.allocated,
+        used=item.used,
+    )
+
+
+def disk(item: pb.ChunkServer) -> model.Disk:
+    state = _SILENT_STATES.get(item.online) or _DISK_STATES.get(item.disk, "online")
+    return model.Disk(
+        id=item.id,
+        node=item.server,
+        zone=item.zone,
+        kind=_short_name(pb.PoolKind.Name(item.kind)),
+        physical_pool=item.physical_pool,
+        address=item.address,
+        path=item.disk_path,
+        state="error" if item.disk == pb.DISK_STATE_ERROR else state,
+        draining=item.admin == pb.ADMIN_STATE_PENDING,
+        capacity=item.capacity,
+        used=item.used,
+        copysets=item.copysets,
+        leaders=item.leaders,
+        version=item.version,
+    )
+
+
+def replica_set(item: pb.ReplicaSet) -> model.ReplicaSet:
+    return model.ReplicaSet(
+        pool=item.pool_id,
+        disks=tuple(item.members),
+        healthy=tuple(item.healthy),
+        available=item.available,
+        copysets=item.copysets,
+        zones=item.zones,
+    )
+
+
+def volume(item: pb.Volume, placement: pb.PlacementReply) -> model.Volume:
+    namespace, claim, persistent_volume = claim_of(item.labels)
+    return model.Volume(
+        path=item.original_path or item.path,
+        id=item.id,
+        namespace=namespace,
+        claim=claim,
+        persistent_volume=persistent_volume,
+        poolset=item.poolset,
+        size=item.size,
+        used=min(item.allocated, item.size),
+        nodes=sorted({item.attached_node, *(each.node for each in item.shared)} - {""}),
+        shared=bool(item.shared),
+        iops_limit=item.throttle.iops,
+        bandwidth_limit=item.throttle.bytes_per_second,
+        placement=placement.volumes.get(item.id, b""),
+        store=item.labels.get(VOLUME_LABEL, ""),
+        created=item.created_ms / 1000,
+        deleted=item.deleted_ms / 1000,
+    )
+
+
+def filesystem(item: filesystems_pb2.Filesystem, placement: pb.PlacementReply) -> model.Filesystem:
+    stores = StoreTable.decode(item.store_table)
+    return model.Filesystem(
+        id=item.id,
+        name=item.name,
+        status=_short_name(filesystems_pb2.FilesystemStatus.Name(item.status)),
+        stores=[stores.locations(item.store)[each] for each in stores.active],
+        partitions=len(item.partitions),
+        mounts=[model.Mount(node=each.node, path=each.path, read_only=each.read_only) for each in item.mounts],
+        placement=placement.filesystems.get(item.id, b""),
+    )
+
+
+def snapshot(item: snapshots_pb2.Snapshot) -> model.Snapshot:
+    return model.Snapshot(path=item.volume_path, name=item.name, size=item.size, created=item.created_ms / 1000)
+
+
+def backup(item: backups_pb2.Backup) -> model.Backup:
+    return model.Backup(
+        id=item.id,
+        path=item.volume_path,
+        name=item.name,
+        state=_short_name(backups_pb2.State.Name(item.state)),
+        percent=item.percent,
+        stored_bytes=item.stored_bytes,
+        created=item.created_ms / 1000,
+        error=item.error.what,
+    )
+
+
+def move(item: pb.OperatorInfo) -> model.Move:
+    copyset = f"{item.pool_id}/{item.copyset_id}"
+    return model.Move(copyset=copyset, scheduler=item.scheduler, step=item.step, started=item.started_ms / 1000)

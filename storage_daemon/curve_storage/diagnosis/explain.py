@@ -1,0 +1,130 @@
+"""Explain why one claim is stuck or slow, by ranking the findings that affect it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from curve_storage.diagnosis.catalog import entries, merge, rank, restrict
+from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.latency import NOTICEABLE_SECONDS, divide_latency, find_slowdowns
+from curve_storage.diagnosis.model import BLOCK, ClusterState, Volume
+from curve_storage.diagnosis.rates import disk_ids, measure
+from curve_storage.diagnosis.report import Explanation, Link, format_names
+from curve_storage.errors import NotFound, Unavailable
+from curve_storage.units import format_size
+
+_VERDICTS: Final = ("stuck", "slow", "degraded")
+_LINKS: Final = (
+    "claim", "class", "driver", "metadata service", "volume", "attachment", "node plugin", "data process", "limits",
+    "network", "replicas", "disks", "object store", "space",
+)  # fmt: skip
+
+
+def explain(
+    state: ClusterState, name: str, before: ClusterState | None = None, *, namespaces: Collection[str] | None = None
+) -> Explanation:
+    """Explain the claim with this `Volume.name` or path. The other arguments are as for `derive_findings`.
+
+    Raises:
+        NotFound: There is no such claim, or it belongs to another tenant.
+        Unavailable: The claim was not found, but the list of claims is incomplete.
+    """
+    volume = _find_volume(state, name, namespaces)
+    rates = measure(before or state, state)
+    layers = divide_latency(state, before or state, volume, rates)
+    found = [*derive_findings(state, before), *find_slowdowns(state, volume, rates, layers)]
+    causes = merge(
+        replace(each, claims=[volume.name])
+        for each in found
+        if volume.name in each.claims and entries()[each.code].effect != "none"
+    )
+    verdicts = _judge({cause.code for cause in causes}, sum(layers.values()))
+    causes.sort(key=lambda cause: (_VERDICTS.index(verdicts[cause.code]), rank(cause)))
+    links = {link.name: link for link in _list_links(state, volume)}
+    for cause in reversed(causes):
+        if link := entries()[cause.code].link:
+            links[link] = Link(link, "broken" if verdicts[cause.code] == "stuck" else "degraded", cause.summary)
+    if causes:
+        verdict = verdicts[causes[0].code]
+    else:
+        verdict = "unknown" if any(link.state == "unknown" for link in links.values()) else "healthy"
+    return Explanation(
+        claim=volume.name,
+        verdict=verdict,
+        causes=causes if namespaces is None else restrict(causes, [volume.name]),
+        chain=[links[each] for each in _LINKS if each in links],
+        load=rates.claims.get(volume.name),
+        layers=layers,
+    )
+
+
+def _find_volume(state: ClusterState, name: str, namespaces: Collection[str] | None) -> Volume:
+    visible = [volume for volume in state.volumes if namespaces is None or volume.belongs_to(namespaces)]
+    by_name = {**{v.path: v for v in visible if v.path}, **{v.name: v for v in visible}}
+    if volume := by_name.get(name) or by_name.get(f"{name}/"):
+        return volume
+    if state.kubernetes:
+        gap = state.kubernetes.unknown.get("claims")
+    else:
+        gap = state.unknown.get("volumes") or state.unknown.get("filesystems")
+    if gap and namespaces is None:
+        raise Unavailable(f"cannot find out whether {name} exists: {gap}")
+    raise NotFound(f"this cluster has no claim or volume {name}", todo="Check the name")
+
+
+def _judge(codes: set[str], latency: float) -> dict[str, str]:
+    """Return what each kind of finding does to a claim, given the others and the claim's mean latency."""
+    has_symptom = any(entries()[code].effect == "symptom" for code in codes)
+    verdicts = {
+        "stuck": "stuck",
+        "symptom": "stuck",
+        "may_block": "stuck" if has_symptom else "degraded",
+        # A quorum often hides one slow disk completely.
+        "slow": "slow" if latency >= NOTICEABLE_SECONDS or "throttled" in codes else "degraded",
+        "degraded": "degraded",
+    }
+    result = {code: verdicts[entries()[code].effect] for code in codes}
+    # Requests that are delayed for long enough count as stalled, although they complete.
+    if "volume_stalled" in codes and latency and not codes.isdisjoint(("throttled", "disk_slow", "noisy_neighbor")):
+        result["volume_stalled"] = "degraded"
+    return result
+
+
+def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
+    """Yield the links that the rules have checked, as they are if no finding concerns them."""
+    unknown = {*state.unknown, *(state.kubernetes.unknown if state.kubernetes else ())}
+
+    def link(name: str, detail: str, *parts: str, is_known: bool = True) -> Link:
+        if is_known and unknown.isdisjoint(parts):
+            return Link(name, "ok", detail)
+        return Link(name, "unknown", "The facts could not be collected.")
+
+    claim = next((c for c in state.kubernetes.claims if c.key == volume.name), None) if state.kubernetes else None
+    if claim:
+        yield link("claim", claim.phase, "claims", "pods")
+        if claim.phase == "Pending":
+            yield link("class", claim.storage_class, "classes")
+            return
+    yield link("metadata service", "a leader answers", "status")
+    size = f", {format_size(volume.size)}" if volume.size else ""
+    listing = "volumes" if volume.kind == BLOCK else "filesystems"
+    yield link("volume", volume.path + size, listing, is_known=bool(volume.path))
+    yield link("attachment", format_names(volume.nodes) or "not in use", "attachments", listing)
+    # An object server uses its volume directly, without a volume host.
+    if volume.nodes and not volume.store:
+        yield link("data process", "running", is_known=_find_reporting_nodes(state, volume) >= set(volume.nodes))
+    replicas = f"{volume.healthy_replicas} of {volume.replicas} are healthy" if volume.replicas else "no data yet"
+    yield link("replicas", replicas, "replica_sets")
+    if disks := {disk.id for disk in state.disks_of(volume)}:
+        yield link("disks", f"{len(disks)} are in use", is_known=disks <= set(disk_ids(state).values()))
+
+
+def _find_reporting_nodes(state: ClusterState, volume: Volume) -> set[str]:
+    if volume.kind == BLOCK:
+        metric, label, value = "curve_volume_condition", "volume", str(volume.id)
+    else:
+        metric, label, value = "curve_fs_mount_condition", "filesystem", volume.filesystem
+    return {scrape.target.node for scrape, series, _ in state.select(metric) if series.labels[label] == value}

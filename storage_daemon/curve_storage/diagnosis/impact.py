@@ -1,0 +1,77 @@
+"""Predict what the loss or the drain of a node or disk would do to the claims."""
+
+from __future__ import annotations
+
+from curve_storage.diagnosis.model import ClusterState, Disk, ReplicaSet
+from curve_storage.diagnosis.report import Impact
+from curve_storage.errors import InvalidArgument, NotFound, Unavailable
+from curve_storage.units import format_size
+
+
+def assess_impact(state: ClusterState, target: str) -> Impact:
+    """Return the impact of losing `target`, which is node/NAME or disk/ID, on top of the present failures.
+
+    Raises:
+        InvalidArgument: The target is malformed.
+        NotFound: There is no such node or disk.
+        Unavailable: The state lacks facts that the answer needs.
+    """
+    kind, _, name = target.partition("/")
+    if kind not in ("node", "disk") or not name:
+        raise InvalidArgument(f"{target!r} is neither a node nor a disk", todo="Use node/NAME or disk/ID")
+    for part in ("disks", "replica_sets", "volumes", "filesystems"):
+        if part in state.unknown:
+            raise Unavailable(f"cannot assess the impact of {target}: {state.unknown[part]}")
+    lost = {disk.id: disk for disk in state.disks if name == (disk.node if kind == "node" else str(disk.id))}
+    attached = [volume.name for volume in state.volumes if kind == "node" and name in volume.nodes]
+    nodes = [f"node/{node.name}" for node in state.kubernetes.nodes] if state.kubernetes else []
+    if not lost and not attached and target not in nodes:
+        raise NotFound(f"there is no {kind} {name}", todo="List the disks and their nodes: curve chunkserver list")
+
+    def is_affected(each: ReplicaSet) -> bool:
+        return not lost.keys().isdisjoint(each.disks)
+
+    stopped = state.volumes_on(
+        lambda each: is_affected(each) and len(set(each.healthy) - lost.keys()) <= len(each.disks) // 2
+    )
+    obstacle = _find_obstacle(state, lost)
+    return Impact(
+        target=target,
+        disks=sorted(lost),
+        stopped=stopped,
+        degraded=sorted(set(state.volumes_on(is_affected)).difference(stopped)),
+        attached=attached,
+        bytes_to_copy=sum(disk.used for disk in lost.values()),
+        fits=not obstacle,
+        obstacle=obstacle,
+    )
+
+
+def _find_obstacle(state: ClusterState, lost: dict[int, Disk]) -> str:
+    """Place each lost replica on the eligible disk with the most free space, and say why that fails, if it does.
+
+    The replicas on a disk are assumed to have the same size.
+    """
+    disks = {disk.id: disk for disk in state.disks}
+    usable = [d for d in state.disks if d.id not in lost and d.state in ("online", "formatting") and not d.draining]
+    free = {disk.id: disk.capacity - disk.used for disk in usable}
+    for each in state.replica_sets:
+        leaving = [lost[member] for member in each.disks if member in lost]
+        for _ in range(each.copysets if leaving else 0):
+            members = [disks[member] for member in each.disks if member in disks and member not in lost]
+            for source in leaving:
+                eligible = [disk for disk in usable if _may_replace(disk, source, members, each)]
+                if not eligible:
+                    return f"no other disk in a suitable zone can take the replicas of {source}"
+                chosen = max(eligible, key=lambda disk: free[disk.id])
+                free[chosen.id] -= source.used // max(source.copysets, 1)
+                members.append(chosen)
+    missing = -sum(min(space, 0) for space in free.values())
+    return f"the disks in suitable zones lack {format_size(missing)}" if missing else ""
+
+
+def _may_replace(disk: Disk, source: Disk, members: list[Disk], replica_set: ReplicaSet) -> bool:
+    if (disk.kind, disk.physical_pool) != (source.kind, source.physical_pool) or disk in members:
+        return False
+    zones = {member.zone for member in members}
+    return disk.zone not in zones or replica_set.zones - len(zones) < len(replica_set.disks) - len(members)

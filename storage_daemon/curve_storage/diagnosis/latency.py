@@ -1,0 +1,123 @@
+"""Divide the latency of a claim by layer, and find what makes it slow.
+
+Requests are not traced. The layers below the node are estimated from the means of the disks that hold the claim.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from curve_storage.diagnosis.catalog import claim_finding, make_finding
+from curve_storage.diagnosis.model import BLOCK, ClusterState, Volume
+from curve_storage.diagnosis.rates import changes, disk_ids
+from curve_storage.diagnosis.report import Finding, Load, Rates, format_latency
+from curve_storage.units import KiB, format_size
+
+NOTICEABLE_SECONDS: Final = 0.01
+"""The mean latency from which a slow disk or a busy neighbor counts as slowing a claim down."""
+_HIGH_SECONDS: Final = 0.1
+"""The mean latency that is reported even if nothing else is wrong."""
+_THROTTLED_FRACTION: Final = 0.25
+_NOISY_QUEUE_DEPTH: Final = 4
+_NOISY_FACTOR: Final = 5
+_BYTES_PER_REQUEST: Final = 64 * KiB
+"""When workloads are compared, transferring this much counts like one more request."""
+
+
+def divide_latency(state: ClusterState, before: ClusterState, volume: Volume, rates: Rates) -> dict[str, float]:
+    """Return the seconds that a mean request spends in each layer. They add up to the claim's mean latency."""
+    load = rates.claims.get(volume.name)
+    if load is None or not load.latency:
+        return {}
+    if volume.kind == BLOCK:
+        estimates = {"throttle": load.throttled / load.iops, **_estimate_disks(state, before, volume, rates)}
+        rest = "node and network" if len(estimates) > 1 else "not measured"
+    else:
+        estimates = {"object store": _estimate_store(state, before, volume, rates)}
+        rest = "node and metadata"
+    layers, left = {}, load.latency
+    for name, seconds in estimates.items():
+        layers[name] = min(seconds, left)
+        left -= layers[name]
+    return {**layers, rest: left}
+
+
+def _estimate_disks(state: ClusterState, before: ClusterState, volume: Volume, rates: Rates) -> dict[str, float]:
+    disks = {disk.id for disk in state.disks_of(volume)} & rates.disks.keys()
+    if not disks:
+        return {}
+    ids = disk_ids(state)
+    seconds = {"read": 0.0, "write": 0.0}
+    for target, labels, change in changes(before, state, "curve_chunkserver_io_seconds_count"):
+        if ids.get(target.name) in disks and labels["operation"] in seconds:
+            seconds[labels["operation"]] += change.get("curve_chunkserver_io_seconds_sum", 0.0)
+    load, loads = rates.claims[volume.name], [rates.disks[disk] for disk in disks]
+    read_share = load.read_iops / (sum(each.read_iops for each in loads) or 1) / load.iops
+    write_share = load.write_iops / (sum(each.write_iops for each in loads) or 1) / load.iops
+    syncing = min(sum(each.write_iops * (each.sync_latency or 0) for each in loads), seconds["write"])
+    return {
+        "disk sync": write_share * syncing,
+        "disk read": read_share * seconds["read"],
+        "replication and queueing": write_share * (seconds["write"] - syncing),
+    }
+
+
+def _estimate_store(state: ClusterState, before: ClusterState, volume: Volume, rates: Rates) -> float:
+    """Attribute the same fraction of the claim's latency to the store as of its whole file system's."""
+    in_store, in_mounts = (
+        sum(
+            change.get(metric, 0.0)
+            for _, labels, change in changes(before, state, metric)
+            if labels["filesystem"] == volume.filesystem
+        )
+        for metric in ("curve_fs_store_request_seconds_sum", "curve_fs_request_seconds_sum")
+    )
+    return (rates.claims[volume.name].latency or 0.0) * in_store / in_mounts if in_mounts else 0.0
+
+
+def find_slowdowns(state: ClusterState, volume: Volume, rates: Rates, layers: dict[str, float]) -> Iterator[Finding]:
+    """Yield the causes of latency that matter only to this claim, and are therefore not findings of the cluster."""
+    latency, throttled = sum(layers.values()), layers.get("throttle", 0.0)
+    if throttled > _THROTTLED_FRACTION * latency:
+        limits = [f"{volume.iops_limit} IOPS"] if volume.iops_limit else []
+        limits += [f"{format_size(volume.bandwidth_limit)}/s"] if volume.bandwidth_limit else []
+        evidence = f"requests spend {throttled / latency:.0%} of their time waiting for the limit"
+        yield claim_finding("throttled", volume.name, f"{evidence} of {' and '.join(limits)}" if limits else evidence)
+    elif latency >= NOTICEABLE_SECONDS and (neighbors := _find_noisy_neighbors(state, volume, rates)):
+        evidence = "; ".join(_describe_load(name, rates.claims[name]) for name in neighbors[:3])
+        yield claim_finding("noisy_neighbor", volume.name, evidence)
+    elif latency >= _HIGH_SECONDS:
+        layer = max(layers, key=lambda name: layers[name])
+        evidence = f"a request takes {format_latency(latency)}, with {format_latency(layers[layer])} for: {layer}"
+        if layer == "disk sync":
+            disk = max(state.disks_of(volume), key=lambda disk: rates.disks.get(disk.id, Load()).sync_latency or 0)
+            yield make_finding("disk_slow", f"disk/{disk.id}", f"{evidence}. The slowest is {disk}", [volume.name])
+        else:
+            yield claim_finding(
+                "object_store_slow" if layer == "object store" else "high_latency", volume.name, evidence
+            )
+
+
+def _cost(load: Load) -> float:
+    return load.iops + (load.read_bytes + load.write_bytes) / _BYTES_PER_REQUEST
+
+
+def _describe_load(name: str, load: Load) -> str:
+    bandwidth = format_size(load.read_bytes + load.write_bytes)
+    return f"{name} runs {load.iops:.0f} IOPS and {bandwidth}/s, with {load.queue_depth:.0f} requests in progress"
+
+
+def _find_noisy_neighbors(state: ClusterState, volume: Volume, rates: Rates) -> list[str]:
+    """Return the claims that share disks with a volume, keep them busy and do far more I/O, the heaviest first."""
+    disks = {disk.id for disk in state.disks_of(volume)}
+    sharing = set(state.volumes_on(lambda each: not disks.isdisjoint(each.disks)))
+    # The load of a whole file system includes that of its directories.
+    sharing -= {each.name for each in state.volumes if each.path == f"{volume.filesystem}/"}
+    threshold = _NOISY_FACTOR * _cost(rates.claims[volume.name])
+    noisy = [
+        name
+        for name, load in rates.claims.items()
+        if name in sharing and load.queue_depth - load.throttled >= _NOISY_QUEUE_DEPTH and _cost(load) >= threshold
+    ]
+    return sorted(noisy, key=lambda name: -_cost(rates.claims[name]))

@@ -1,0 +1,159 @@
+"""Compute rates and latencies from the counters in two states."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.report import Load, Rates
+from curve_storage.diagnosis.samples import Target
+
+_COUNTER_SUFFIXES: Final = ("_total", "_sum", "_count")
+
+
+def changes(
+    before: ClusterState, after: ClusterState, metric: str
+) -> Iterator[tuple[Target, dict[str, str], dict[str, float]]]:
+    """For each series that has `metric` in both states, yield its daemon, its labels and its counters per second.
+
+    A series whose counters were reset by a restart is left out. One that did not change has no rates.
+    """
+    earlier = {(s.target.name, *each.labels.values()): (s.time, each.values) for s, each, _ in before.select(metric)}
+    for scrape, series, _ in after.select(metric):
+        time, old = earlier.get((scrape.target.name, *series.labels.values()), (math.inf, {}))
+        if time < scrape.time:
+            changed = {} if series.values == old else series.values
+            rates = {
+                name: (value - old[name]) / (scrape.time - time)
+                for name, value in changed.items()
+                if name in old and (":" in name or name.endswith(_COUNTER_SUFFIXES))
+            }
+            if min(rates.values(), default=0) >= 0:
+                yield scrape.target, series.labels, rates
+
+
+def mean(rates: Mapping[str, float], histogram: str) -> float | None:
+    """Return the mean of a histogram's new observations, or None if there are none."""
+    count = rates.get(f"{histogram}_count")
+    return rates.get(f"{histogram}_sum", 0.0) / count if count else None
+
+
+def disk_ids(state: ClusterState) -> dict[str, int]:
+    """Return the disk ID of each chunkserver and metaserver that answered, by the name of its target."""
+    return {s.target.name: int(each.labels["disk"]) for s, each, _ in state.select("curve_replica_server_info")}
+
+
+class _Meter:
+    """Adds up the series that make up one load. Their histograms must have the same bounds."""
+
+    def __init__(self) -> None:
+        self.load = Load()
+        self.hits = self.misses = 0.0
+        self._buckets: dict[float, float] = defaultdict(float)
+
+    def add(self, operation: str, rates: Mapping[str, float], histogram: str, transferred: str) -> None:
+        load, count = self.load, rates.get(f"{histogram}_count", 0.0)
+        load.iops += count
+        # By Little's law, the seconds that requests take per second are the number of requests in progress.
+        load.queue_depth += rates.get(f"{histogram}_sum", 0.0)
+        if operation == "read":
+            load.read_iops += count
+            load.read_bytes += rates.get(transferred, 0.0)
+        elif operation == "write":
+            load.write_iops += count
+            load.write_bytes += rates.get(transferred, 0.0)
+        if operation != "other":
+            self.count(operation, count)
+        prefix = f"{histogram}_bucket:"
+        for name, rate in rates.items():
+            if name.startswith(prefix):
+                self._buckets[float(name[len(prefix) :])] += rate
+
+    def count(self, operation: str, rate: float) -> None:
+        if rate:
+            self.load.operations[operation] = self.load.operations.get(operation, 0.0) + rate
+
+    def finish(self) -> Load:
+        load = self.load
+        if load.iops:
+            load.latency = load.queue_depth / load.iops
+            load.p50, load.p99 = self._quantile(0.5), self._quantile(0.99)
+        if self.hits or self.misses:
+            load.cache_hit_ratio = self.hits / (self.hits + self.misses)
+        return load
+
+    def _quantile(self, fraction: float) -> float | None:
+        """Interpolate within the cumulative buckets, as Prometheus does."""
+        rank, lower, below = fraction * self.load.iops, 0.0, 0.0
+        for bound, count in sorted(self._buckets.items()):
+            if count >= rank:
+                return lower if math.isinf(bound) else lower + (bound - lower) * (rank - below) / (count - below)
+            lower, below = bound, count
+        return None
+
+
+def measure(before: ClusterState, after: ClusterState) -> Rates:
+    """Return the load of the claims, disks, nodes and mounts between two states."""
+    total = _Meter()
+    paths: dict[str, _Meter] = defaultdict(_Meter)
+    nodes: dict[str, _Meter] = defaultdict(_Meter)
+    mounts: dict[str, _Meter] = defaultdict(_Meter)
+    # The label `path` is outdated after a volume has been renamed.
+    path_of = {str(volume.id): volume.path for volume in after.volumes}
+
+    def meters(metric: str) -> Iterator[tuple[_Meter, str, dict[str, float]]]:
+        """Yield the operation and the rates of each series, once for every load to which it contributes."""
+        for target, labels, rates in changes(before, after, metric):
+            if "volume" in labels:
+                found = [total, nodes[target.node], paths[path_of.get(labels["volume"], "?")]]
+            elif "directory" in labels:
+                found = [paths[directory_path(labels)]] if labels["directory"].strip("/") else []
+            else:
+                name = labels["filesystem"]
+                found = [total, nodes[target.node], paths[f"{name}/"], mounts[f"{name}@{target.node}"]]
+            yield from ((meter, labels.get("operation", ""), rates) for meter in found)
+
+    for prefix in ("curve_volume", "curve_fs", "curve_fs_claim"):
+        for meter, operation, rates in meters(f"{prefix}_request_seconds_count"):
+            meter.add(operation, rates, f"{prefix}_request_seconds", f"{prefix}_bytes_total")
+        for meter, _, rates in meters(f"{prefix}_errors_total"):
+            meter.load.errors += rates.get(f"{prefix}_errors_total", 0.0)
+            meter.load.throttled += rates.get("curve_volume_throttled_seconds_total", 0.0)
+            meter.hits += rates.get("curve_fs_cache_hits_total", 0.0)
+            meter.misses += rates.get("curve_fs_cache_misses_total", 0.0)
+    for meter, operation, rates in meters("curve_fs_operations_total"):
+        if operation not in ("read", "write"):
+            meter.count(operation, rates.get("curve_fs_operations_total", 0.0))
+    return Rates(
+        seconds=after.time - before.time,
+        total=total.finish(),
+        claims={volume.name: paths[volume.path].finish() for volume in after.volumes if volume.path in paths},
+        disks=measure_disks(before, after),
+        nodes={name: meter.finish() for name, meter in nodes.items()},
+        mounts={name: meter.finish() for name, meter in mounts.items()},
+    )
+
+
+def measure_disks(before: ClusterState, after: ClusterState) -> dict[int, Load]:
+    """Return the load of each disk. A request counts only on the disk that answers it, which is the Raft leader's."""
+    meters: dict[str, _Meter] = defaultdict(_Meter)
+    for target, labels, rates in changes(before, after, "curve_chunkserver_io_seconds_count"):
+        meter = meters[target.name]
+        meter.add(
+            labels.get("operation", ""), rates, "curve_chunkserver_io_seconds", "curve_chunkserver_io_bytes_total"
+        )
+    for target, _, rates in changes(before, after, "curve_raft_log_sync_seconds_count"):
+        meters[target.name].load.sync_latency = mean(rates, "curve_raft_log_sync_seconds")
+        meters[target.name].load.syncs = rates.get("curve_raft_log_sync_seconds_count", 0.0)
+    loads = {name: meter.finish() for name, meter in meters.items()}
+    for target, _, rates in changes(before, after, "curve_metaserver_requests_total"):
+        loads.setdefault(target.name, Load()).iops += rates.get("curve_metaserver_requests_total", 0.0)
+    return {disk: loads[name] for name, disk in disk_ids(after).items() if name in loads}
+
+
+def directory_path(labels: Mapping[str, str]) -> str:
+    """Return the `Volume.path` of the quota directory that a series is about."""
+    return f"{labels['filesystem']}/{labels['directory'].strip('/')}"

@@ -1,0 +1,122 @@
+"""Render the results of a diagnosis for a terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from enum import StrEnum
+from typing import Final
+
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from curve_storage.diagnosis.report import Explanation, Finding, Impact, Load, Rates, format_latency, format_names
+from curve_storage.units import format_size
+
+_STYLES: Final = {
+    **dict.fromkeys(("ok", "healthy"), "green"),
+    **dict.fromkeys(("warning", "slow", "degraded", "unknown"), "yellow"),
+    **dict.fromkeys(("critical", "stuck", "broken"), "bold red"),
+}
+_BAR_WIDTH: Final = 30
+
+
+class View(StrEnum):
+    """What `top` lists. The values are fields of `Rates`."""
+
+    CLAIMS = "claims"
+    DISKS = "disks"
+    NODES = "nodes"
+    MOUNTS = "mounts"
+
+
+def _text(text: str) -> Text:
+    """Return text without markup or control characters, because users choose names and the messages of events."""
+    return Text("".join(c if c.isprintable() else " " for c in text), style=_STYLES.get(text, ""))
+
+
+def _grid(rows: Iterable[Sequence[str]]) -> Table:
+    grid = Table.grid(padding=(0, 2))
+    for row in rows:
+        grid.add_row(*map(_text, row))
+    for column in grid.columns:
+        column.overflow = "fold"
+        column.no_wrap = column is not grid.columns[-1]
+    return grid
+
+
+def render_findings(findings: Sequence[Finding]) -> RenderableType:
+    rows: list[tuple[str, str]] = []
+    for each in findings:
+        details = {
+            "  evidence": each.evidence,
+            "  claims": format_names(each.claims),
+            "  remedy": each.remedy,
+            "  see": f"docs/{each.runbook}",
+        }
+        rows += [("", ""), (each.severity, f"{each.summary} ({each.code})")]
+        rows += [(label, text) for label, text in details.items() if text]
+    return _grid(rows[1:]) if rows else Text("No problems were found.", style="green")
+
+
+def render_explanation(explanation: Explanation) -> RenderableType:
+    parts: list[RenderableType] = [Text.assemble(_text(f"{explanation.claim}: "), _text(explanation.verdict))]
+    if explanation.causes:
+        parts += ["", render_findings(explanation.causes)]
+    parts += ["", _grid((link.state, link.name, link.detail) for link in explanation.chain)]
+    if (load := explanation.load) and load.iops:
+        latency = f"mean latency {format_latency(load.latency)}, p99 {format_latency(load.p99)}"
+        parts += ["", f"{load.iops:.0f} IOPS, {format_size(load.read_bytes + load.write_bytes)}/s, {latency}"]
+    if total := sum(explanation.layers.values()):
+        parts.append(
+            _grid(
+                (f"  {layer}", format_latency(seconds), "█" * round(_BAR_WIDTH * seconds / total))
+                for layer, seconds in explanation.layers.items()
+            )
+        )
+    return Group(*parts)
+
+
+def render_impact(impact: Impact) -> RenderableType:
+    def count(claims: list[str]) -> str:
+        return f"{len(claims)}: {format_names(claims)}" if claims else "none"
+
+    rows = {
+        f"Disks of {impact.target}": ", ".join(map(str, impact.disks)) or "none",
+        "Claims that stop if it fails": count(impact.stopped),
+        "Claims that lose a replica": count(impact.degraded),
+        "Claims that are in use there": count(impact.attached),
+        "Data to rebuild or drain": format_size(impact.bytes_to_copy),
+        "Fits on the other disks": "yes" if impact.fits else f"no, because {impact.obstacle}",
+    }
+    return _grid(rows.items())
+
+
+def _format_operations(load: Load) -> str:
+    busiest = sorted(load.operations.items(), key=lambda item: -item[1])[:4]
+    return ", ".join(f"{name} {rate:.0f}" for name, rate in busiest)
+
+
+def render_top(rates: Rates, view: str) -> RenderableType:
+    """Render one of the tables that `View` names, with the busiest row first."""
+    loads: dict[str | int, Load] = getattr(rates, view)
+    if not loads:
+        return Text(f"No {view} have reported metrics.")
+    columns: dict[str, Callable[[Load], str]] = {
+        "IOPS": lambda load: f"{load.iops:.0f}",
+        "READ": lambda load: f"{format_size(load.read_bytes)}/s",
+        "WRITE": lambda load: f"{format_size(load.write_bytes)}/s",
+        "P99": lambda load: format_latency(load.p99),
+        "QUEUE": lambda load: f"{load.queue_depth:.1f}",
+    }
+    if view == View.DISKS:
+        columns["SYNC"] = lambda load: format_latency(load.sync_latency)
+    elif view == View.MOUNTS:
+        columns["CACHE HITS"] = lambda load: "-" if load.cache_hit_ratio is None else f"{load.cache_hit_ratio:.0%}"
+        columns["OPERATIONS"] = _format_operations
+    table = Table(view.removesuffix("s").upper(), box=None, pad_edge=False, header_style="bold")
+    for title in columns:
+        table.add_column(title, justify="right")
+    for name, load in sorted(loads.items(), key=lambda item: (-item[1].iops, item[0])):
+        table.add_row(_text(str(name)), *(_text(cell(load)) for cell in columns.values()))
+    return table

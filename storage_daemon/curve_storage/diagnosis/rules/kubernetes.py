@@ -1,0 +1,150 @@
+"""Derive findings from Kubernetes objects. A rule never concludes anything from a list that could not be read."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from curve_storage.diagnosis.catalog import claim_finding, make_finding
+from curve_storage.diagnosis.kube import Attachment, Claim, Kubernetes, Pod, StorageClass
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.report import Finding, format_names
+from curve_storage.units import format_size
+
+_STARTUP_SECONDS: Final = 60
+_BAD_CONDITIONS: Final = {
+    **dict.fromkeys(("Ready", "Accepted", "Reconciled", "BackedUp"), "False"),
+    **dict.fromkeys(("DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked"), "True"),
+}
+
+_Problems = Iterator[tuple[str, str]]
+"""The code and the evidence of each problem, in the order in which a claim meets them."""
+
+
+def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Finding]:
+    """Yield the first problem of each claim, and the problems of snapshots and of Curve's own resources."""
+    checker = _ClaimChecker(state, objects)
+    for claim in objects.claims:
+        if problem := next(checker.check(claim), None):
+            yield claim_finding(problem[0], claim.key, problem[1])
+    for snapshot in objects.snapshots:
+        if snapshot.error and not snapshot.ready:
+            subject, source = f"{snapshot.namespace}/{snapshot.name}", f"{snapshot.namespace}/{snapshot.claim}"
+            yield make_finding("snapshot_failed", f"snapshot/{subject}", f"{subject}: {snapshot.error}", [source])
+    for each in objects.conditions:
+        if _BAD_CONDITIONS.get(each.type) == each.status:
+            name = f"{each.kind}/{each.namespace}/{each.name}"
+            evidence = f"{name} has the condition {each.type}={each.status}: {each.message or each.reason}"
+            yield make_finding("resource_not_ready", f"{name}/{each.type}", evidence)
+    for pod in objects.pods:
+        if pod.component and not pod.ready and pod.problem and state.time - pod.created > _STARTUP_SECONDS:
+            yield make_finding("pod_not_ready", f"pod/{pod.name}", f"pod {pod.name}: {pod.problem}")
+
+
+class _ClaimChecker:
+    """Follows a claim from its class to its mounts, with indexes that make checking all claims cheap."""
+
+    def __init__(self, state: ClusterState, objects: Kubernetes) -> None:
+        self._state = state
+        self._unknown = state.unknown.keys() | objects.unknown.keys()
+        self._volumes = {volume.name: volume for volume in state.volumes}
+        self._filesystems = {each.name for each in state.filesystems if each.status == "ready"}
+        self._classes = {each.name: each for each in objects.classes}
+        self._drivers = {each.name: each for each in objects.drivers}
+        self._failed_nodes = {node.name for node in objects.nodes if not node.ready}
+        self._pods = objects.pods_by_claim()
+        self._attachments: dict[str, list[Attachment]] = defaultdict(list)
+        for attachment in objects.attachments:
+            self._attachments[attachment.persistent_volume].append(attachment)
+        events = sorted(objects.events, key=lambda event: event.time)
+        self._events = {(each.namespace, each.name, each.reason): each for each in events}
+
+    def check(self, claim: Claim) -> _Problems:
+        pods = self._pods.get(claim.key, [])
+        if claim.deleting:
+            if pods:
+                yield "claim_in_use", f"it is used by {format_names([pod.name for pod in pods])}"
+        elif claim.phase == "Pending":
+            yield from self._check_unbound(claim, pods)
+        else:
+            yield from self._check_volume(claim)
+            for pod in pods:
+                yield from self._check_pod(claim, pod)
+
+    def _find_event(self, subject: Claim | Pod, reason: str) -> str:
+        """Return the message of the latest such event, unless it was about an earlier object with the same name."""
+        event = self._events.get((subject.namespace, subject.name, reason))
+        return event.message if event and event.time >= subject.created else ""
+
+    def _check_unbound(self, claim: Claim, pods: list[Pod]) -> _Problems:
+        if storage_class := self._classes.get(claim.storage_class):
+            yield from self._check_driver(storage_class.provisioner)
+            yield from self._check_parameters(claim, storage_class)
+            if storage_class.waits_for_consumer and not claim.selected_node and "pods" not in self._unknown:
+                if not pods:
+                    yield "waiting_for_consumer", f"class {storage_class.name} has the mode WaitForFirstConsumer"
+                yield from (("pod_unschedulable", f"pod {pod.name}: {pod.problem}") for pod in pods if pod.problem)
+        elif not claim.storage_class:
+            yield "class_missing", "the claim names no class, and has not been given a default one"
+        elif "classes" not in self._unknown:
+            yield "class_missing", f"there is no StorageClass {claim.storage_class}"
+        if message := self._find_event(claim, "ProvisioningFailed"):
+            yield "provisioning_failed", message
+        yield "claim_pending", "the claim is Pending, and no error has been reported"
+
+    def _check_driver(self, name: str) -> _Problems:
+        if driver := self._drivers.get(name):
+            if driver.ready_controllers == 0:
+                yield "controller_down", f"driver {name} has no ready controller pod"
+        elif name and "drivers" not in self._unknown:
+            yield "driver_missing", f"there is no CSIDriver {name}"
+
+    def _check_parameters(self, claim: Claim, storage_class: StorageClass) -> _Problems:
+        if filesystem := storage_class.parameters.get("filesystem"):
+            yield from self._check_filesystem(filesystem)
+        elif "pools" not in self._unknown:
+            poolset = storage_class.parameters.get("poolset", "default")
+            if poolset not in self._state.largest_volume:
+                yield "poolset_missing", f"class {storage_class.name} uses the poolset {poolset}"
+            elif claim.size > self._state.largest_volume[poolset]:
+                yield "capacity_exhausted", f"{format_size(claim.size)} does not fit into the poolset {poolset}"
+
+    def _check_filesystem(self, name: str) -> _Problems:
+        if name not in self._filesystems and "filesystems" not in self._unknown:
+            yield "filesystem_missing", f"the MDS lists no ready file system {name}"
+
+    def _check_volume(self, claim: Claim) -> _Problems:
+        volume = self._volumes[claim.key]
+        if claim.phase == "Lost":
+            yield "volume_missing", "the claim has lost its PersistentVolume"
+        elif volume.filesystem:
+            yield from self._check_filesystem(volume.filesystem)
+        elif volume.path and not volume.id and "volumes" not in self._unknown:
+            yield "volume_missing", f"the MDS lists no volume {volume.path}"
+
+    def _check_pod(self, claim: Claim, pod: Pod) -> _Problems:
+        if pod.node in self._failed_nodes:
+            yield "node_not_ready", f"pod {pod.name} is on node {pod.node}"
+        if pod.phase != "Pending":
+            return
+        if not pod.node:
+            if pod.problem:
+                yield "pod_unschedulable", f"pod {pod.name}: {pod.problem}"
+            return
+        attachments = self._attachments[claim.persistent_volume]
+        if not any(each.attached and each.node == pod.node for each in attachments):
+            yield from self._check_driver(claim.driver)
+        driver = self._drivers.get(claim.driver)
+        if driver and driver.nodes is not None and pod.node not in driver.nodes:
+            yield "node_plugin_down", f"pod {pod.name} needs driver {driver.name} on node {pod.node}"
+        is_exclusive = not any(mode.endswith("Many") for mode in claim.access_modes)
+        for each in attachments:
+            if each.node == pod.node and each.error:
+                yield "attach_failed", each.error
+            elif each.node != pod.node and each.attached and is_exclusive:
+                code = "node_not_ready" if each.node in self._failed_nodes else "attached_elsewhere"
+                yield code, f"pod {pod.name} is on node {pod.node}, but the volume is attached to node {each.node}"
+        # The event may be about another volume of the pod, such as a ConfigMap.
+        if f'"{claim.persistent_volume}"' in (message := self._find_event(pod, "FailedMount")):
+            yield "mount_failed", message

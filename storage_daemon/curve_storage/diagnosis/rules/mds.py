@@ -1,0 +1,50 @@
+"""Turn the health reasons of the MDS into findings, by adding the claims that each one affects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from curve_storage.diagnosis.catalog import entries, make_finding
+from curve_storage.diagnosis.model import ClusterState, Reason
+from curve_storage.diagnosis.rates import disk_ids
+from curve_storage.diagnosis.report import CRITICAL, Finding
+
+
+def check_mds(state: ClusterState) -> Iterator[Finding]:
+    """Yield a finding for each health reason, notice and failed backup, or one that says that no MDS answers."""
+    if state.status is None:
+        evidence = state.unknown.get("status", "")
+        if (etcd_up := state.values("curve_mds_etcd_up")) and not any(etcd_up):
+            evidence = f"{len(etcd_up)} MDS are running, but etcd answers none of them"
+        yield make_finding("mds_unreachable", "cluster", evidence, (volume.name for volume in state.volumes))
+        return
+    running = set(disk_ids(state).values())
+    for reason in (*state.status.reasons, *state.status.notices):
+        code = reason.code if reason.code in entries() else "other_reason"
+        subject = f"disk/{reason.disk}" if reason.disk else f"pool/{reason.pool}" if reason.pool else "cluster"
+        finding = make_finding(code, subject, reason.message, _find_affected(state, reason))
+        if reason.critical:
+            finding.severity = CRITICAL
+        if code in ("chunkserver_unstable", "chunkserver_offline") and reason.disk in running:
+            finding.evidence += ". Its process still serves metrics, so check its network connection to the MDS first"
+        yield finding
+    latest = {backup.path: backup for backup in sorted(state.backups, key=lambda backup: backup.created)}
+    for volume in state.volumes:
+        if (backup := latest.get(volume.path)) and backup.state == "failed":
+            yield make_finding("backup_failed", f"backup/{backup.id}", f"{backup.name}: {backup.error}", [volume.name])
+
+
+def _find_affected(state: ClusterState, reason: Reason) -> list[str]:
+    if reason.disk:
+        return state.volumes_on_disk(reason.disk)
+    if reason.pool:
+        return state.volumes_on(lambda each: each.pool == reason.pool)
+    match reason.code:
+        case "copyset_unavailable":
+            return state.volumes_on(lambda each: not each.available)
+        case "replica_lost" | "copyset_degraded" | "recovery_stuck" | "scheduler_off":
+            return [volume.name for volume in state.volumes if (volume.healthy_replicas or 0) < volume.replicas]
+        case "zone_shared":
+            zones = {disk.id: disk.zone for disk in state.disks}
+            return state.volumes_on(lambda each: len(set(map(zones.get, each.disks))) < each.zones)
+    return [volume.name for volume in state.volumes] if reason.critical else []

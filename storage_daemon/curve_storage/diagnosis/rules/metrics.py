@@ -1,0 +1,132 @@
+"""Derive findings from the metrics of the daemons."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from statistics import median_low
+from typing import Final
+
+from curve_storage.diagnosis.catalog import claim_finding, make_finding
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.rates import changes, directory_path, measure_disks
+from curve_storage.diagnosis.report import Finding, format_latency
+from curve_storage.units import format_size
+
+_SLOW_SYNC_SECONDS: Final = 0.05
+_SLOW_SYNC_FACTOR: Final = 5
+"""A disk is slow if its mean sync takes `_SLOW_SYNC_SECONDS`, and this many times as long as that of its peers."""
+_MIN_SYNC_TOTAL_SECONDS: Final = 1.0
+"""Less time than this in syncs is too little evidence, because every disk pauses occasionally."""
+_OLD_UNSENT_SECONDS: Final = 300.0
+_FULL_QUOTA_FRACTION: Final = 0.99
+_FULL_STORE_FRACTION: Final = 0.95
+
+
+def check_metrics(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
+    """Yield the findings that follow from metrics. Rules that need rates are silent if `before` is `state`."""
+    yield from _check_data_processes(state, before)
+    yield from _check_slow_disks(state, before)
+    yield from _check_stores(state, before)
+    yield from _check_quotas(state)
+    for scrape, _, blocks in state.select("curve_chunkserver_blocks_unrepairable_total"):
+        if blocks:
+            evidence = f"{scrape.target.name} has found {blocks:.0f} such blocks since it started"
+            yield make_finding("blocks_unrepairable", f"daemon/{scrape.target.name}", evidence)
+    if (store_up := state.values("curve_snapshotclone_store_up")) and not any(store_up):
+        yield make_finding("backup_store_unavailable", "cluster", "no snapshotclone instance reaches the store")
+
+
+def _claims_in(state: ClusterState, filesystem: str, node: str | None = None) -> list[str]:
+    return [v.name for v in state.volumes if v.filesystem == filesystem and (node is None or node in v.nodes)]
+
+
+def _find_conditions(state: ClusterState) -> dict[tuple[str, str], set[str]]:
+    """Return the claims whose data process is not healthy, by condition and node."""
+    names = state.names_by_id()
+    found: dict[tuple[str, str], set[str]] = defaultdict(set)
+    for metric in ("curve_volume_condition", "curve_fs_mount_condition"):
+        for scrape, series, value in state.select(metric):
+            labels, node = series.labels, scrape.target.node
+            if value and labels["condition"] in ("stalled", "fenced", "failed"):
+                claims = found[labels["condition"], node]
+                if "filesystem" in labels:
+                    claims.update(_claims_in(state, labels["filesystem"], node))
+                elif labels["volume"] in names:
+                    claims.add(names[labels["volume"]])
+    return found
+
+
+def _check_data_processes(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
+    earlier = _find_conditions(before)
+    for (condition, node), claims in _find_conditions(state).items():
+        if condition == "stalled":
+            # Every election and every upgrade causes a short stall.
+            claims &= earlier[condition, node]
+        elif condition == "fenced":
+            # The device that remains on a former node does not affect a volume that works on its new one.
+            claims -= {volume.name for volume in state.volumes if volume.nodes and node not in volume.nodes}
+        if claims or condition == "fenced":
+            evidence = f"the volume host on node {node} reports the condition {condition}"
+            yield make_finding(f"volume_{condition}", f"node/{node}", evidence, claims)
+    names = state.names_by_id()
+    for target, labels, rates in changes(before, state, "curve_volume_errors_total"):
+        if (errors := rates.get("curve_volume_errors_total")) and labels["volume"] in names:
+            evidence = f"{errors:.1f} requests per second fail on node {target.node}"
+            yield claim_finding("volume_io_errors", names[labels["volume"]], evidence)
+
+
+def _check_slow_disks(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
+    loads = measure_disks(before, state)
+    measured = [(disk, sync) for disk in state.disks if disk.id in loads and (sync := loads[disk.id].sync_latency)]
+    for disk, sync in measured:
+        total = sync * loads[disk.id].syncs * (state.time - before.time)
+        if sync < _SLOW_SYNC_SECONDS or total < _MIN_SYNC_TOTAL_SECONDS:
+            continue
+        place = (disk.kind, disk.physical_pool)
+        peers = [each for peer, each in measured if peer is not disk and (peer.kind, peer.physical_pool) == place]
+        if peers and sync >= _SLOW_SYNC_FACTOR * (usual := median_low(peers)):
+            evidence = f"a sync takes {format_latency(sync)} on {disk}, and {format_latency(usual)} on its peers"
+            yield make_finding("disk_slow", f"disk/{disk.id}", evidence, state.volumes_on_disk(disk.id))
+
+
+def _check_stores(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
+    def report(code: str, labels: dict[str, str], evidence: str, node: str | None = None) -> Finding:
+        name = labels["filesystem"]
+        return make_finding(
+            code, f"filesystem/{name}", f"file system {name}: {evidence}", _claims_in(state, name, node)
+        )
+
+    working = {
+        (target.node, labels["filesystem"], labels["store"])
+        for target, labels, rates in changes(before, state, "curve_fs_store_bytes_total")
+        if rates.get("curve_fs_store_bytes_total")
+    }
+    for target, labels, rates in changes(before, state, "curve_fs_store_errors_total"):
+        key = (target.node, labels["filesystem"], labels["store"])
+        if rates.get("curve_fs_store_errors_total") and key not in working:
+            evidence = f"requests from node {target.node} to store {labels['store']} fail"
+            yield report("object_store_unavailable", labels, evidence, target.node)
+    for _, series, is_up in state.select("curve_fs_store_up"):
+        if not is_up:
+            evidence = f"the maintenance worker cannot reach store {series.labels['store']}"
+            yield report("object_store_unavailable", series.labels, evidence)
+    for _, series, free in state.select("curve_fs_store_free_bytes"):
+        if free < (1 - _FULL_STORE_FRACTION) * series.values.get("curve_fs_store_capacity_bytes", 0):
+            yield report("file_store_full", series.labels, f"{format_size(free)} is free")
+    for scrape, series, age in state.select("curve_fs_unsent_age_seconds"):
+        if age >= _OLD_UNSENT_SECONDS:
+            evidence = f"node {scrape.target.node} has held data for {age:.0f} s"
+            yield report("unsent_writes_old", series.labels, evidence, scrape.target.node)
+    for _, labels, rates in changes(before, state, "curve_fs_maintenance_failures_total"):
+        if rates:
+            yield report("maintenance_failing", labels, f"the task {labels['task']} has failed")
+
+
+def _check_quotas(state: ClusterState) -> Iterator[Finding]:
+    names = {volume.path: volume.name for volume in state.volumes}
+    for unit in ("bytes", "inodes"):
+        for _, series, used in state.select(f"curve_fs_claim_used_{unit}"):
+            quota = series.values.get(f"curve_fs_claim_quota_{unit}")
+            if quota and used >= _FULL_QUOTA_FRACTION * quota and (name := names.get(directory_path(series.labels))):
+                yield claim_finding("quota_exceeded", name, f"{used:,.0f} of {quota:,.0f} {unit} are used")

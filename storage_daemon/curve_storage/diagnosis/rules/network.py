@@ -1,0 +1,58 @@
+"""Infer network partitions by elimination, because no daemon measures the network itself."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from curve_storage.diagnosis.catalog import entries, make_finding
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.rates import changes, disk_ids, measure_disks
+from curve_storage.diagnosis.report import Finding, format_names
+
+_CUT_OFF_SECONDS: Final = 8.0
+"""A request that waits this long has outlasted an election, and the MDS has noticed any dead server by then."""
+
+
+def check_network(state: ClusterState, before: ClusterState, others: Sequence[Finding]) -> Iterator[Finding]:
+    """Yield a finding for lasting stalls that none of the `others` explains."""
+    if state.time <= before.time or "replica_sets" in state.unknown:
+        return
+    if any(finding.code == "collecting_reports" for finding in others):
+        return
+    symptoms = ("volume_stalled", "copyset_unavailable", "replica_behind")
+    causes = [f for f in others if f.code not in symptoms and (entries()[f.code].link or f.code == "pool_nearly_full")]
+    explained = {name for finding in causes for name in finding.claims}
+    leaderless = _find_leaderless(state) & _find_leaderless(before)
+    if claims := set(state.volumes_on(lambda each: not each.available and each.disks in leaderless)) - explained:
+        disks = format_names([str(disk) for disk in sorted({disk for disks in leaderless for disk in disks})])
+        evidence = f"disks {disks} reach the MDS but elect no leaders, so they cannot reach each other, or they hang"
+        yield make_finding("network_partition", "cluster", evidence, claims)
+    explained.update(state.volumes_on(lambda each: not each.available or each.healthy != each.disks))
+    for node, waiting in _find_unanswered(state, before).items():
+        if claims := waiting - explained:
+            evidence = f"requests from node {node} get no answer, although their disks are healthy and not busy"
+            yield make_finding("network_partition", f"node/{node}", evidence, claims)
+
+
+def _find_leaderless(state: ClusterState) -> set[tuple[int, ...]]:
+    return {each.disks for each in state.replica_sets if not each.available and each.healthy == each.disks}
+
+
+def _find_unanswered(state: ClusterState, before: ClusterState) -> dict[str, set[str]]:
+    """Return the block volumes of each node whose requests have waited long, but not on a chunkserver."""
+    loads, ids = measure_disks(before, state), disk_ids(state)
+    holding = {ids.get(scrape.target.name) for scrape, _, count in state.select("curve_wire_server_inflight") if count}
+    responsive = {disk for disk, load in loads.items() if disk not in holding or load.syncs}
+    busy = set(state.volumes_on(lambda each: not responsive.issuperset(each.disks)))
+    # Requests also wait for space for a first segment, for a limit, and for the ownership of a shared volume.
+    names = {str(v.id): v.name for v in state.volumes if v.placement and not v.shared and v.name not in busy}
+    for _, labels, rates in changes(before, state, "curve_volume_throttled_seconds_total"):
+        if rates.get("curve_volume_throttled_seconds_total"):
+            names.pop(labels["volume"], None)
+    found: dict[str, set[str]] = defaultdict(set)
+    for scrape, series, age in state.select("curve_volume_oldest_request_seconds"):
+        if age >= _CUT_OFF_SECONDS and series.labels["volume"] in names:
+            found[scrape.target.node].add(names[series.labels["volume"]])
+    return found

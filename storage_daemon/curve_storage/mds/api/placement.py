@@ -1,0 +1,53 @@
+"""Describe which chunkservers hold each volume, and which metaservers hold each file system."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.builder import find_suspect_copysets
+from curve_storage.mds.view.reports import OnlineState
+from curve_storage.proto import mds_pb2 as pb
+
+
+async def describe_placement(context: MdsContext) -> pb.PlacementReply:
+    """Build the GetPlacement reply. Other calls are served in between, because a large cluster takes a while."""
+    reply = pb.PlacementReply()
+    positions = _add_replica_sets(context, reply)
+
+    def to_bitmap(copysets: Iterable[CopysetKey]) -> bytes:
+        bitmap = bytearray((len(reply.replica_sets) + 7) // 8)
+        for position in set(map(positions.get, copysets)):
+            if position is not None:
+                bitmap[position // 8] |= 1 << position % 8
+        return bytes(bitmap)
+
+    for filesystem in context.tables.filesystems.values():
+        reply.filesystems[filesystem.id] = to_bitmap(filesystem.partitions)
+    for volume, copysets in list(context.tables.volume_copysets.items()):
+        reply.volumes[volume] = to_bitmap(copysets)
+        await asyncio.sleep(0)
+    return reply
+
+
+def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> dict[CopysetKey, int]:
+    """Group the copysets into the reply's replica sets, and return the position of each copyset's set."""
+    monitor, now = context.monitor, context.clock.monotonic()
+    suspects = set(find_suspect_copysets(context.tables, monitor, now))
+    groups: dict[tuple[int, tuple[int, ...], tuple[int, ...], bool], list[CopysetKey]] = {}
+    for key, record in context.tables.copysets.items():
+        members = healthy = tuple(sorted(record.members))
+        available = True
+        if key in suspects:
+            impaired = monitor.lost(record, now) | monitor.halted(record) | monitor.behind(record)
+            healthy = tuple(m for m in members if m not in impaired and monitor.online(m, now) is OnlineState.ONLINE)
+            available = monitor.is_available(record, now, allow_handover=True)
+        groups.setdefault((record.pool, members, healthy, available), []).append(key)
+    for (pool, members, healthy, available), keys in groups.items():
+        zones = context.tables.pools[pool].zones
+        reply.replica_sets.add(
+            pool_id=pool, members=members, healthy=healthy, available=available, copysets=len(keys), zones=zones
+        )
+    return {key: position for position, keys in enumerate(groups.values()) for key in keys}
