@@ -103,7 +103,7 @@ up: setup ## Start a local Kubernetes cluster, install Curve and run the smoke t
 down: setup ## Tear down the local Kubernetes cluster
 	python -m e2e.smoke down
 
-.PHONY: kind arm64-wheels
+.PHONY: kind arm64-wheels macos-wheels
 kind: ## Install Curve on a new kind cluster and test it; needs Docker, kind and Helm (untested by the project)
 	@for tool in docker kind helm; do command -v $$tool > /dev/null || { echo "kind: install $$tool first"; exit 2; }; done
 	docker build --target curve -t curve:0.2.0 .
@@ -117,6 +117,10 @@ arm64-wheels: setup ## Check that every locked runtime package has a wheel for a
 	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-deps --target build/arm64 \
 		--only-binary :all: --python-version 3.11 $(foreach glibc,17 24 26 27 28 31 34 36,--platform manylinux_2_$(glibc)_aarch64) \
 		--platform manylinux2014_aarch64 -r requirements.runtime.lock
+
+macos-wheels: setup ## Check that the kubectl plugin installs on macOS (Apple silicon) without a compiler
+	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-deps --target build/macos \
+		--only-binary :all: --python-version 3.14 --platform macosx_14_0_arm64 -r requirements.runtime.lock
 
 lifecycle: setup ## Run administrative operations under load and report I/O stalls; EVENTS="upgrade drain-2" selects some
 	python -m e2e.lifecycle $(EVENTS)

@@ -19,6 +19,8 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
+from curve_operator.kubectl import main as plugin
+from curve_operator.kubectl.options import OPTIONS as PLUGIN_OPTIONS
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.cli import main as cli
 from curve_storage.client.config import ClientConfig
@@ -199,8 +201,24 @@ def render_cli() -> str:
     return "\n".join(out)
 
 
-def _command(path: tuple[str, ...], command: Any) -> str:
-    words = ["curve", *path]
+def render_plugin() -> str:
+    rows: list[tuple[str, ...]] = [
+        (", ".join(f"`{each}`" for each in flags), text) for flags, text in PLUGIN_OPTIONS.items()
+    ]
+    out = [
+        f"{NOTE}# The `kubectl curve` command\n",
+        "[Use the kubectl plugin](../how-to/kubectl-plugin.md) explains the installation. A command that is not on\n"
+        "this page, or that follows `--`, runs as [`curve`](cli.md) in a pod. The exit statuses are the same.\n",
+        "## Common options\n\nThese options may appear anywhere after `kubectl curve`.\n",
+        table(("Option", "Meaning"), rows),
+        "## Commands\n",
+    ]
+    out += [_command(path, each, "kubectl curve") for path, each in commands(typer.main.get_command(plugin.app))]
+    return "\n".join(out)
+
+
+def _command(path: tuple[str, ...], command: Any, program: str = "curve") -> str:
+    words = [program, *path]
     rows: list[tuple[str, ...]] = []
     optional = False
     for parameter in command.params:
@@ -409,6 +427,7 @@ def files() -> dict[str, str]:
     """Return the text of each generated page, keyed by its file name in docs/reference."""
     return {
         "cli.md": render_cli(),
+        "kubectl-curve.md": render_plugin(),
         "configuration.md": render_configuration(),
         "crds.md": render_crds(),
         "chart-values.md": render_chart_values(),

@@ -43,7 +43,7 @@ _FIELDS = {
 """The field of `kube.Kubernetes` that is unknown without each resource."""
 RESOURCES = tuple(_FIELDS)
 
-_APPLICATIONS = (names.APPLICATION, names.STORE_APPLICATION, "curve-csi", "curve-operator")
+APPLICATIONS = (names.APPLICATION, names.STORE_APPLICATION, "curve-csi", "curve-operator")
 _UNSCRAPED = ("", "etcd", "controller", "node", "snapshot-controller", "operator")
 """The components whose metrics no diagnosis uses."""
 
@@ -127,7 +127,7 @@ def component_of(pod: Object, namespace: str) -> str:
     """Return the part of Curve that a pod runs, or "". Labels outside `namespace` are not trusted."""
     labels = pod["metadata"].get("labels") or {}
     application = labels.get(names.LABEL_NAME, "")
-    if pod["metadata"]["namespace"] != namespace or application not in _APPLICATIONS:
+    if pod["metadata"]["namespace"] != namespace or application not in APPLICATIONS:
         return ""
     return str(labels.get(names.LABEL_COMPONENT) or application.removeprefix("curve-"))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -15,7 +16,10 @@ class Guides:
 
     def __init__(self, kubectl: Path, kubeconfig: Path, directory: Path) -> None:
         self._directory = directory
-        self._environment = {"KUBECONFIG": str(kubeconfig), "PATH": f"{kubectl.parent}:{os.environ['PATH']}"}
+        self._environment = {
+            "KUBECONFIG": str(kubeconfig),
+            "PATH": f"{kubectl.parent}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+        }
         (directory / "examples").symlink_to(ROOT / "examples")
 
     def follow(self, name: str, section: str = "Steps", replace: Mapping[str, str] | None = None) -> str:

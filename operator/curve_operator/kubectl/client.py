@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from collections.abc import Sequence
 from functools import cached_property
@@ -27,10 +28,11 @@ _ERRORS: dict[str, type[CurveError]] = {
 class Kubectl:
     """kubectl, bound to one Kubernetes cluster and one namespace."""
 
-    def __init__(self, options: Sequence[str] = (), namespace: str = "") -> None:
+    def __init__(self, options: Sequence[str] = (), namespace: str = "", claim_namespace: str = "") -> None:
         """Pass `options`, such as --context, to every call. Without `namespace`, use that of the only Curve cluster."""
         self.options = options
         self._namespace = namespace
+        self._claim_namespace = claim_namespace
 
     @cached_property
     def namespace(self) -> str:
@@ -49,9 +51,10 @@ class Kubectl:
             )
         return found[0] if found else DEFAULT_NAMESPACE
 
-    def read_context_namespace(self) -> str:
-        """Return the namespace that plain kubectl would use."""
-        return self.run("config", "view", "--minify", "--output=jsonpath={..namespace}") or "default"
+    def for_claims(self) -> Kubectl:
+        """Return a client for the user's own namespace, which by default is that of the kubeconfig context."""
+        namespace = self._claim_namespace or self.run("config", "view", "--minify", "--output=jsonpath={..namespace}")
+        return Kubectl(self.options, namespace or "default")
 
     def command(self, *arguments: str) -> list[str]:
         """Return the complete command line for a call."""
@@ -62,12 +65,15 @@ class Kubectl:
         where, command = f"kubectl {arguments[0]}", self.command(*arguments)
         try:
             done = subprocess.run(command, input=stdin, capture_output=True, errors="replace", timeout=timeout)
+        except FileNotFoundError:
+            raise CurveError("cannot find kubectl", todo="Install it in a directory on PATH") from None
         except subprocess.TimeoutExpired:
             raise DeadlineExceeded(f"no result within {timeout:g} seconds", where=where) from None
         if done.returncode:
             kind = next((kind for phrase, kind in _ERRORS.items() if phrase in done.stderr), CurveError)
             # The cause is at the end, after kubectl's retries or a traceback.
-            raise kind(" ".join(done.stderr.strip().splitlines()[-2:]), where=where)
+            lines = [line for line in done.stderr.splitlines() if re.search(r"\w", line) and "exit code" not in line]
+            raise kind(lines[-1].strip("│ ") if lines else f"exit status {done.returncode}", where=where)
         return done.stdout
 
     def get(self, *arguments: str) -> list[dict[str, Any]]:

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from curve_operator import inventory
+import yaml
+from rich.console import Group
+from rich.table import Table
+from rich.text import Text
+
+from curve_operator import inventory, names
 from curve_operator.kubectl import probe, probe_pod
 from curve_operator.kubectl.client import Kubectl
+from curve_storage.diagnosis.report import CRITICAL, WARNING, Finding
 from curve_storage.errors import CurveError, NotFound, PermissionDenied
 from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.units import format_size
@@ -165,8 +171,10 @@ def _check_node(node: str, facts: NodeFacts, reference_offset: float, reference_
         )
         yield check("sync latency", facts.sync_seconds <= _MAX_SYNC_SECONDS, "warning", detail, remedy)
     skew, margin = facts.clock_offset - reference_offset, facts.clock_error + reference_error
-    detail = f"{skew:+.1f} s (±{margin:.1f} s) from the median node"
-    yield check("clock", abs(skew) - margin <= _MAX_SKEW_SECONDS, "warning", detail, "Synchronize the clock with NTP")
+    detail = f"{skew:+.1f} s (±{margin:.1f} s)"
+    yield check(
+        "clock skew", abs(skew) - margin <= _MAX_SKEW_SECONDS, "warning", detail, "Synchronize the clock with NTP"
+    )
 
 
 def suggest_values(survey: Survey, directory: str) -> dict[str, Any]:
@@ -178,3 +186,38 @@ def suggest_values(survey: Survey, directory: str) -> dict[str, Any]:
     if directory != DATA_DIRECTORY:
         values["cluster"] = {"spec": {"dataDir": directory}}
     return values
+
+
+def to_findings(checks: Sequence[Check]) -> list[Finding]:
+    """Return the checks that did not pass, for `doctor`. Free space is omitted, because Curve has preallocated it."""
+    return [
+        Finding(
+            code="preflight_" + check.name.lower().replace(" ", "_"),
+            severity=CRITICAL if check.result == "failed" else WARNING,
+            subject=f"node/{check.node}" if check.node else "cluster",
+            summary=f'The check "{check.name}" did not pass.',
+            evidence=": ".join(filter(None, (check.node, check.detail))),
+            remedy=check.remedy,
+            runbook="how-to/kubectl-plugin.md#check-the-nodes",
+        )
+        for check in checks
+        if check.result != "passed" and check.name != "free space"
+    ]
+
+
+def render(checks: Sequence[Check], values: Mapping[str, Any]) -> Group:
+    """Render the checks, with one row for all nodes that have the same result, and then the Helm values."""
+    styles = {"passed": "green", "warning": "yellow", "failed": "bold red"}
+    groups: dict[tuple[str, str, str], list[Check]] = {}
+    for check in checks:
+        groups.setdefault((check.result, check.name, check.remedy), []).append(check)
+    all_nodes = {check.node for check in checks if check.node}
+    table = Table("RESULT", "CHECK", "NODES", "FOUND", box=None, pad_edge=False)
+    for (result, name, remedy), group in groups.items():
+        found = names.abbreviate(list(dict.fromkeys(each.detail for each in group))) + (
+            f"\n→ {remedy}" if remedy else ""
+        )
+        nodes = [each.node for each in group]
+        where = "all" if set(nodes) == all_nodes else names.abbreviate(nodes)
+        table.add_row(Text(result, styles[result]), name, where, Text(found))
+    return Group(table, Text(f"\n# Values for charts/curve\n{yaml.safe_dump(values)}" if values else ""))

@@ -7,8 +7,9 @@ import json
 import re
 import subprocess
 import tempfile
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 import aiohttp
@@ -55,13 +56,14 @@ class ApiProxy:
             if not (token := page["metadata"].get("continue")):
                 return objects
 
-    async def scrape(self, namespace: str, pod: str, port: int) -> str:
-        """Return a pod's metrics.
+    async def scrape(self, namespace: str, pod: str, port: int) -> tuple[str, float]:
+        """Return a pod's metrics, and the time at which they arrived.
 
         This uses port forwarding, which connects from inside the pod. NetworkPolicies would block the API server's pod
         proxy, which connects over the network.
         """
         path = f"/api/v1/namespaces/{namespace}/pods/{pod}/portforward?ports={port}"
+        received = 0.0
         channels = {_DATA_CHANNEL: bytearray(), _ERROR_CHANNEL: bytearray()}
         async with (
             self._request(f"port forwarding to {pod}", _SCRAPE_TIMEOUT_SECONDS),
@@ -72,13 +74,14 @@ class ApiProxy:
             async for message in socket:
                 if message.type == aiohttp.WSMsgType.BINARY:
                     channels[message.data[0]] += message.data[1:]
+                    received = time.time()
         # Each channel begins with two bytes for the port number.
         head, _, body = channels[_DATA_CHANNEL][2:].partition(b"\r\n\r\n")
         length = re.search(rb"(?i)content-length: (\d+)", head)
         if not re.match(rb"HTTP/\S+ 200", head) or (length and len(body) < int(length[1])):
             cause = channels[_ERROR_CHANNEL][2:].decode(errors="replace")
             raise Unavailable(cause or "it sent no complete metrics", where=pod)
-        return body.decode()
+        return body.decode(), received
 
     @asynccontextmanager
     async def _request(self, where: str, seconds: float) -> AsyncIterator[None]:
@@ -94,8 +97,15 @@ class ApiProxy:
 
 
 @asynccontextmanager
-async def open_proxy(kubectl: Kubectl) -> AsyncIterator[ApiProxy]:
-    """Run `kubectl proxy` during the block. Raises a CurveError if the API server is unreachable."""
+async def connect(socket: str) -> AsyncIterator[ApiProxy]:
+    """Yield a client for the socket of `serve`."""
+    async with aiohttp.ClientSession("http://localhost", connector=aiohttp.UnixConnector(socket)) as session:
+        yield ApiProxy(session)
+
+
+@contextmanager
+def serve(kubectl: Kubectl) -> Iterator[str]:
+    """Run `kubectl proxy` and yield its socket. Raises a CurveError if the API server is unreachable."""
     kubectl.run("get", "--raw=/version")
     # On a TCP port, the proxy would lend the user's credentials to everyone on this computer.
     with tempfile.TemporaryDirectory() as directory:
@@ -106,7 +116,6 @@ async def open_proxy(kubectl: Kubectl) -> AsyncIterator[ApiProxy]:
                 assert process.stdout is not None
                 if not process.stdout.readline():
                     raise Unavailable("cannot start `kubectl proxy`", todo="Run it to see the cause")
-                async with aiohttp.ClientSession("http://localhost", connector=aiohttp.UnixConnector(path)) as session:
-                    yield ApiProxy(session)
+                yield path
             finally:
                 process.kill()

@@ -12,7 +12,10 @@ from curve_operator import names
 
 REDACTED = "REDACTED"
 
-_NAME = r"(?:password|passwd|secret|token|credentials?|signature|authorization|(?:access|secret|private|api)[_-]?key(?:[_-]?id)?|\b[as]k)"
+_NAME = (
+    r"(?:password|passwd|secret|token|credentials?|signature|authorization|"
+    r"(?:access|secret|private|api)[_-]?key(?:[_-]?id)?|\b[as]k)"
+)
 _SENSITIVE_NAME = re.compile(rf"{_NAME}$", re.IGNORECASE)
 _SENSITIVE_TEXT = [
     re.compile(pattern, re.DOTALL)
@@ -33,10 +36,12 @@ _MIN_CREDENTIAL_LENGTH = 6
 
 
 class Redactor:
-    """Redacts objects and texts. It remembers the credentials in objects, and removes them from later texts too."""
+    """Redacts objects and texts."""
 
-    def __init__(self) -> None:
+    def __init__(self, objects: list[dict[str, Any]]) -> None:
+        """Remember the credentials in `objects`, to remove them wherever else they appear."""
         self._credentials: set[str] = set()
+        self.redact_object(objects)
 
     def redact_object(self, value: Any, key: str = "") -> Any:
         """Return a copy of JSON data without environment values, foreign annotations and credentials."""
@@ -57,6 +62,14 @@ class Redactor:
             return REDACTED if _SENSITIVE_NAME.search(key) else self.redact_text(value)
         return value
 
+    def redact_strings(self, value: Any) -> Any:
+        """Return a copy of JSON data in which `redact_text` has been applied to every string."""
+        if isinstance(value, dict):
+            return {name: self.redact_strings(each) for name, each in value.items()}
+        if isinstance(value, list):
+            return [self.redact_strings(each) for each in value]
+        return self.redact_text(value) if isinstance(value, str) else value
+
     def redact_text(self, text: str) -> str:
         """Remove the remembered credentials, and anything that has the form of a key, token or password."""
         for credential in sorted(self._credentials, key=len, reverse=True):
@@ -66,6 +79,7 @@ class Redactor:
         return text
 
     def _remember(self, name: str, value: str) -> None:
-        # A field such as `credentialsSecret` holds only the name of a Secret, which other objects may share.
-        if _SENSITIVE_NAME.search(name) and not name.endswith("Secret") and len(value) >= _MIN_CREDENTIAL_LENGTH:
+        # A field such as `restUsersSecret` holds only the name of a Secret, which other objects may share.
+        is_reference = name.endswith("Secret")
+        if _SENSITIVE_NAME.search(name) and not is_reference and len(value) >= _MIN_CREDENTIAL_LENGTH:
             self._credentials.add(value)

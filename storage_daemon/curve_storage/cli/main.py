@@ -15,14 +15,11 @@ Exit statuses:
 
 from __future__ import annotations
 
-import sys
 from typing import Annotated
 
 import typer
-from rich.console import Console
-from rich.text import Text
 
-from curve_storage import errors
+from curve_storage.cli import exits
 from curve_storage.cli.commands import (
     attach,
     backup,
@@ -47,7 +44,6 @@ from curve_storage.cli.commands import (
     volume,
     warmup,
 )
-from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 
 app = typer.Typer(
@@ -97,46 +93,11 @@ def _global_options(
     """Declare the options that come before the command."""
 
 
-_EXIT: tuple[tuple[type[CurveError], int], ...] = (
-    (errors.InvalidArgument, 2),
-    (errors.NotFound, 3),
-    (errors.Unavailable, 4),
-    (errors.DeadlineExceeded, 4),
-    (errors.AlreadyExists, 5),
-    (errors.FailedPrecondition, 5),
-    (errors.Unauthenticated, 6),
-    (errors.PermissionDenied, 6),
-    (errors.ResourceExhausted, 7),
-)
-
-
-def exit_status(error: CurveError) -> int:
-    return next((status for kind, status in _EXIT if isinstance(error, kind)), 1)
-
-
-def report(error: CurveError) -> None:
-    """Print an error and its remedy to standard error, without a traceback."""
-    out = Console(stderr=True, highlight=False, soft_wrap=True)
-    text = Text("error: ", style="bold red")
-    text.append(f"{error.where}: {error.what}" if error.where else error.what, style="")
-    out.print(text)
-    if error.todo:
-        hint = Text("  → ", style="bold")
-        hint.append(error.todo, style="")
-        out.print(hint)
-
-
 def main() -> None:
     """Run the command and exit with its status. Typer itself reports wrong usage, with status 2."""
     # By default, the client libraries would log to standard output and corrupt JSON results and backups.
     logs.configure("warning")
-    try:
-        app()
-    except CurveError as error:
-        report(error)
-        sys.exit(exit_status(error))
-    except KeyboardInterrupt:
-        sys.exit(130)
+    exits.run_program(app)
 
 
 if __name__ == "__main__":

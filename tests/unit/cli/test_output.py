@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from curve_storage import errors
+from curve_storage.cli import exits
 from curve_storage.cli import main as cli
 from curve_storage.cli.commands.volume import parse_labels
 from curve_storage.cli.connect import find_host_socket, volume_ref
@@ -72,7 +73,7 @@ def test_json_yaml_and_table_show_same_data(capsys: pytest.CaptureFixture[str]) 
     ],
 )
 def test_errors_map_to_exit_statuses(error: errors.CurveError, status: int) -> None:
-    assert cli.exit_status(error) == status
+    assert exits.exit_status(error) == status
 
 
 def test_volume_argument_accepts_path_or_id() -> None:

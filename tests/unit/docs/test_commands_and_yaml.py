@@ -14,6 +14,8 @@ import pytest
 import typer
 import yaml
 
+from curve_operator.kubectl import main as plugin
+from curve_operator.kubectl import options as plugin_options
 from curve_storage import config
 from curve_storage.cli import main as cli
 from tests.unit.docs import documents
@@ -23,6 +25,7 @@ GENERATOR = ROOT / "docs" / "generate.py"
 CRD = ROOT / "crds" / "operator.curve.io_curveclusters.yaml"
 
 CURVE = typer.main.get_command(cli.app)
+PLUGIN: Any = typer.main.get_command(plugin.app)
 COMMANDS = documents.all_commands()
 BLOCKS = [block for page in PAGES for block in documents.blocks(page)]
 LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
@@ -30,7 +33,7 @@ LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
 SYSTEM = {
     ".", "base64", "blockdev", "cat", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
     "git", "head", "install", "mkdir", "mkfs.ext4", "mount", "pre-commit", "printf", "resize2fs", "sha256sum",
-    "systemctl", "umount", "useradd",
+    "systemctl", "umount", "useradd", "pipx",
 }  # fmt: skip
 
 
@@ -49,7 +52,7 @@ def generator() -> Any:
 # ---- generated pages
 
 
-@pytest.mark.parametrize("name", ["cli.md", "configuration.md", "crds.md", "chart-values.md"])
+@pytest.mark.parametrize("name", ["cli.md", "kubectl-curve.md", "configuration.md", "crds.md", "chart-values.md"])
 def test_generated_pages_are_current(name: str) -> None:
     files = generator().files()
     assert (ROOT / "docs" / "reference" / name).read_text() == files[name], f"{name} is out of date: run `make docs`"
@@ -85,9 +88,8 @@ def test_pages_call_only_known_programs() -> None:
     assert not unknown
 
 
-def check_curve(words: tuple[str, ...]) -> None:
+def check_curve(words: tuple[str, ...], program: Any = CURVE) -> None:
     """Parse a `curve` command line, raising typer's usage error if it is invalid."""
-    program: Any = CURVE
     context = program.make_context("curve", list(words), resilient_parsing=False)
     while hasattr(context.command, "commands"):
         rest = [*context._protected_args, *context.args]
@@ -307,7 +309,14 @@ def check_kubectl(words: tuple[str, ...]) -> None:
 
 @pytest.mark.parametrize("command", of("kubectl"), ids=str)
 def test_kubectl_commands_parse_and_name_existing_objects(command: Command) -> None:
-    check_kubectl(command.words)
+    if command.words[1:2] != ("curve",):
+        check_kubectl(command.words)
+        return
+    invocation = plugin_options.parse(command.words[2:])
+    if forwarded := plugin.find_forwarded(invocation):
+        check_curve(tuple(forwarded))
+    elif len(invocation.arguments) > 1 or not command.mention:
+        check_curve(tuple(invocation.arguments), PLUGIN)
 
 
 def deep(values: dict[str, Any], key: str) -> bool:

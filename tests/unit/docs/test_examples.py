@@ -74,6 +74,9 @@ def test_example_manifest_is_valid(path: Path) -> None:
         # e2e/tests/test_shared_disk.py applies this.
         elif item["kind"] == "StatefulSet":
             continue
+        # tests/integration/operator/test_kubectl_plugin.py applies these.
+        elif item["kind"].endswith(("Role", "RoleBinding")):
+            assert item["apiVersion"] == "rbac.authorization.k8s.io/v1"
         # tests/integration/csi/test_snapshots.py applies these to an API server.
         elif item["kind"] not in ("VolumeSnapshot", "VolumeGroupSnapshot"):
             check_custom_resource(item)

@@ -97,8 +97,7 @@ def authorize(peer: Caller, method: str, on_behalf: str | None) -> Caller:
         raise PermissionDenied(
             f"the certificate of a {caller.role.value} does not allow {method.rpartition('/')[2]}",
             where=caller.uri,
-            todo="Use an administrator certificate. On Kubernetes: kubectl exec deploy/curve-csi-controller -c "
-            "driver -- curve …",
+            todo="Use an administrator certificate. On Kubernetes: kubectl curve …",
         )
     return caller
 

@@ -1,0 +1,111 @@
+"""Collect the state of a cluster from outside it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import msgspec
+
+from curve_operator import inventory
+from curve_operator.kubectl import proxy
+from curve_operator.kubectl.client import Kubectl
+from curve_storage.diagnosis import assemble, bundle, samples
+from curve_storage.diagnosis.kube import Kubernetes
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.errors import CurveError
+
+_MAX_AGE_SECONDS = 30
+"""How long the objects and the MDS's answer are reused. Metrics are read every time."""
+
+
+class Collector:
+    """Collects states. Whatever it cannot read is recorded in the state instead of being raised.
+
+    Attributes:
+        socket: The socket of the running `kubectl proxy`.
+        objects: The Kubernetes objects behind the latest state.
+    """
+
+    def __init__(self, kubectl: Kubectl, socket: str) -> None:
+        self.kubectl = kubectl
+        self.socket = socket
+        self.objects: list[dict[str, Any]] = []
+        self.records = Kubernetes()
+        self._mds_state = ClusterState(time=0)
+        self._expires = -math.inf
+
+    @property
+    def pods(self) -> list[dict[str, Any]]:
+        """Curve's own pods in the cluster's namespace."""
+        return [
+            each
+            for each in self.objects
+            if each["kind"] == "Pod" and inventory.component_of(each, self.kubectl.namespace)
+        ]
+
+    def collect(self) -> ClusterState:
+        """Return the current state."""
+        if time.monotonic() >= self._expires:
+            asyncio.run(self._list_objects())
+            self._mds_state = self._ask_mds()
+            self._expires = time.monotonic() + _MAX_AGE_SECONDS
+        scrapes = asyncio.run(self._scrape_all())
+        return assemble.assemble(msgspec.structs.replace(self._mds_state, time=time.time()), scrapes, self.records)
+
+    def sample(self, seconds: float) -> list[ClusterState]:
+        """Return two states that are `seconds` apart, or only one if there are no metrics to compare."""
+        first = self.collect()
+        if all(scrape.error for scrape in first.scrapes):
+            return [first]
+        time.sleep(seconds)
+        return [first, self.collect()]
+
+    async def _list_objects(self) -> None:
+        failures: dict[str, str] = {}
+
+        async def list_resource(resource: inventory.Resource) -> Sequence[dict[str, Any]]:
+            try:
+                return await api.list(resource.api_version, resource.plural)
+            except CurveError as error:
+                failures[resource.kind] = error.what
+            # A user whose rights end at Curve's namespace can still diagnose the daemons.
+            with suppress(CurveError):
+                return await api.list(resource.api_version, resource.plural, self.kubectl.namespace)
+            return []
+
+        async with proxy.connect(self.socket) as api:
+            lists = await asyncio.gather(*map(list_resource, inventory.RESOURCES))
+        self.objects = [each for found in lists for each in found]
+        self.records = inventory.convert(self.objects, self.kubectl.namespace, failures)
+
+    def _ask_mds(self) -> ClusterState:
+        try:
+            container = self.kubectl.choose_container(self.pods)
+            return bundle.decode_state(self.kubectl.run("exec", *container, "--", "curve", "state"))
+        except CurveError as error:
+            return assemble.without_mds(time.time(), f"cannot run `curve state` in the cluster: {error}")
+
+    async def _scrape_all(self) -> list[samples.Scrape]:
+        async def scrape(target: samples.Target) -> samples.Scrape:
+            try:
+                text, received = await api.scrape(
+                    self.kubectl.namespace, target.name, int(target.address.rpartition(":")[2])
+                )
+                return samples.Scrape(target=target, time=received, series=samples.parse(text))
+            except (CurveError, ValueError) as error:
+                return samples.Scrape(target=target, time=time.time(), error=str(error))
+
+        async with proxy.connect(self.socket) as api:
+            return await asyncio.gather(*map(scrape, inventory.find_targets(self.pods, self.kubectl.namespace)))
+
+
+@contextmanager
+def open_collector(kubectl: Kubectl) -> Iterator[Collector]:
+    """Yield a collector. Raises a CurveError if the API server is unreachable."""
+    with proxy.serve(kubectl) as socket:
+        yield Collector(kubectl, socket)

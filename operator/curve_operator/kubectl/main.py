@@ -1,0 +1,225 @@
+"""The entry point of `kubectl curve`: its own commands, and the forwarding of all others to `curve` in a pod."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, NoReturn
+
+import typer
+from rich.console import Group
+
+from curve_operator import inventory
+from curve_operator.kubectl import bench, options, preflight, probe_pod, status, support
+from curve_operator.kubectl.client import Kubectl
+from curve_operator.kubectl.collector import open_collector
+from curve_storage.cli import diagnosis, exits
+from curve_storage.cli.diagnosis import BundleOption, SecondsOption
+from curve_storage.cli.output import Format
+from curve_storage.diagnosis import bundle, render
+from curve_storage.diagnosis.explain import explain
+from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.impact import assess_impact
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.report import SEVERITIES
+from curve_storage.errors import InvalidArgument, NotFound, Unavailable
+
+app = typer.Typer(
+    help="Diagnose and manage Curve on Kubernetes. Any other command, such as `volume list`, runs as `curve` in the "
+    "CSI controller's pod. `kubectl curve -- --help` lists those.",
+    epilog="\n\n".join(f"{', '.join(flags)}: {text}" for flags, text in options.OPTIONS.items()),
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
+)
+
+OutputOption = Annotated[Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)]
+ImageOption = Annotated[str, typer.Option(help="The Curve image. Default: the installed one.", show_default=False)]
+PullSecretOption = Annotated[list[str] | None, typer.Option(help="A Secret for pulling the image. Repeatable.")]
+StartOption = Annotated[float, typer.Option("--timeout", min=0, help="Seconds to wait for a pod to start.")]
+_START_SECONDS = 180.0
+
+
+def _sample(kubectl: Kubectl, seconds: float) -> list[ClusterState]:
+    with open_collector(kubectl) as collector:
+        return collector.sample(seconds)
+
+
+@app.command("status")
+def show_status(context: typer.Context, seconds: SecondsOption = 2.0, output: OutputOption = Format.TABLE) -> None:
+    """Show health, conditions, versions, load, rebuild progress and backup age. Exit with 4 if no MDS answers.
+
+    With --wait or --watch, run `curve status` instead.
+    """
+    with open_collector(context.obj) as collector:
+        summary = status.summarize(collector.sample(seconds), collector.objects, context.obj.namespace)
+    diagnosis.show_result(summary, status.render, output)
+    if summary.status is None:
+        raise typer.Exit(4)
+
+
+@app.command("preflight")
+def check_nodes(
+    context: typer.Context,
+    image: ImageOption = "",
+    pull_secret: PullSecretOption = None,
+    selector: Annotated[str, typer.Option("--selector", "-l", help="Check only the nodes with these labels.")] = "",
+    directory: Annotated[str, typer.Option(help="The host directory for Curve's data.")] = preflight.DATA_DIRECTORY,
+    timeout: StartOption = _START_SECONDS,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Check each node from a temporary privileged pod, and print matching Helm values. Exit with 8 if a check fails."""
+    if not directory.startswith("/"):
+        raise InvalidArgument(f"{directory!r} is not an absolute path", todo="Correct --directory")
+    base = probe_pod.base_spec(context.obj, image, pull_secret or ())
+    survey = preflight.survey_nodes(context.obj, base, selector, directory, timeout)
+    checks, values = preflight.evaluate(survey), preflight.suggest_values(survey, directory)
+    diagnosis.show_result({"checks": checks, "values": values}, lambda _: preflight.render(checks, values), output)
+    if any(check.result == "failed" for check in checks):
+        raise typer.Exit(8)
+
+
+@app.command("doctor")
+def list_findings(
+    context: typer.Context,
+    source: BundleOption = None,
+    nodes: Annotated[
+        bool, typer.Option("--nodes", help="Also run the checks of preflight, which create pods.")
+    ] = False,
+    seconds: SecondsOption = 3.0,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """List the cluster's problems with their remedies, worst first. Exit with 8 if one is critical."""
+    if source and nodes:
+        raise InvalidArgument("cannot check the nodes of a support bundle", todo="Omit --nodes or --from")
+    states = bundle.read_bundle(source) if source else _sample(context.obj, seconds)
+    findings = derive_findings(states[-1], states[0])
+    if nodes:
+        base = probe_pod.base_spec(context.obj, "", ())
+        survey = preflight.survey_nodes(context.obj, base, "", preflight.DATA_DIRECTORY, _START_SECONDS)
+        findings += preflight.to_findings(preflight.evaluate(survey))
+    diagnosis.show_findings(sorted(findings, key=lambda each: SEVERITIES.index(each.severity)), output)
+
+
+@app.command("explain")
+def explain_claims(
+    context: typer.Context,
+    target: Annotated[str, typer.Argument(help="pvc/NAME, or pod/NAME for all of a pod's claims.")],
+    seconds: SecondsOption = 10.0,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Explain why a claim is stuck or slow, with the most likely cause first. JSON output is a list of claims."""
+    kind, _, name = target.partition("/")
+    if kind not in ("pvc", "persistentvolumeclaim", "pod") or not name:
+        raise InvalidArgument(f"cannot explain {target!r}", todo="Use the form pvc/NAME or pod/NAME")
+    user: Kubectl = context.obj.for_claims()
+    claims = inventory.claims_of(user.get(target)[0]) if kind == "pod" else [name]
+    if claims:
+        # This reports a claim that does not exist, which is one reason for a pod to be stuck.
+        user.get("pvc", *claims)
+    states = _sample(context.obj, seconds)
+    state = states[-1]
+    keys = sorted({f"{user.namespace}/{each}" for each in claims} & {volume.name for volume in state.volumes})
+    if not keys:
+        if state.kubernetes and (reason := state.kubernetes.unknown.get("claims")):
+            raise Unavailable(f"cannot explain {target}: {reason}")
+        raise NotFound(f"{target} does not use the Curve cluster in the namespace {context.obj.namespace}")
+    explanations = [explain(state, key, states[0]) for key in keys]
+    diagnosis.show_result(explanations, lambda found: Group(*map(render.render_explanation, found)), output)
+
+
+@app.command("top")
+def show_top(
+    context: typer.Context,
+    view: Annotated[render.View, typer.Argument(help="What to list.")] = render.View.CLAIMS,
+    seconds: SecondsOption = 3.0,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Show IOPS, throughput, latency and queue depth. In a terminal, the table refreshes until interrupted."""
+    with open_collector(context.obj) as collector:
+        diagnosis.show_top(collector.collect, view, seconds, output)
+
+
+@app.command("impact")
+def show_impact(
+    context: typer.Context,
+    target: Annotated[str, typer.Argument(help="node/NAME or disk/ID.")],
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Show which claims the loss of a node or disk would affect, and whether its data fits elsewhere."""
+    with open_collector(context.obj) as collector:
+        diagnosis.show_result(assess_impact(collector.collect(), target), render.render_impact, output)
+
+
+@app.command("bench")
+def run_bench(
+    context: typer.Context,
+    storage_class: Annotated[str, typer.Option("--class", help="The StorageClass to measure.")] = "curve-block",
+    seconds: Annotated[float, typer.Option(min=0.1, max=300, help="Seconds for each of the six jobs.")] = 5.0,
+    mebibytes: Annotated[int, typer.Option(min=1, max=768, help="Size of the test file in MiB.")] = 256,
+    image: ImageOption = "",
+    pull_secret: PullSecretOption = None,
+    timeout: StartOption = _START_SECONDS,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Measure latency and throughput with a temporary claim of 1 GiB. This slows down other claims while it runs."""
+    user: Kubectl = context.obj.for_claims()
+    spec = bench.pod_spec(user, probe_pod.base_spec(context.obj, image, pull_secret or ()), storage_class)
+    with open_collector(context.obj) as collector:
+        diagnosis.show_result(bench.run(user, collector, spec, mebibytes, seconds, timeout), bench.render, output)
+
+
+@app.command("support-bundle")
+def save_support_bundle(
+    context: typer.Context,
+    file: Annotated[Path, typer.Argument(help="The archive to write.")] = Path("curve-support.tar.gz"),
+    lines: Annotated[int, typer.Option(min=1, help="Number of lines to keep from the end of each log.")] = 5000,
+    seconds: SecondsOption = 3.0,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Save findings, metrics, resources, events, logs and kernel messages. Secrets are never read."""
+    with open_collector(context.obj) as collector:
+        states, files = support.gather(collector, seconds, lines)
+        diagnosis.save_bundle(file, states, files, output)
+
+
+def find_forwarded(invocation: options.Invocation) -> list[str] | None:
+    """Return the arguments for `curve` in a pod, or None if the plugin runs the command itself."""
+    first, *rest = invocation.arguments or ["--help"]
+    if first == "--":
+        return rest
+    if first == "status" and any(word.startswith(("--wait", "--watch", "-w")) for word in rest):
+        return invocation.arguments
+    is_own = first in ("-h", "--help", *(command.name for command in app.registered_commands))
+    return None if is_own and not invocation.node else invocation.arguments
+
+
+def _forward(kubectl: Kubectl, node: str, arguments: Sequence[str]) -> NoReturn:
+    """Replace this process with `kubectl exec`, which takes over the standard streams and the exit status."""
+    container = kubectl.choose_container(kubectl.list_driver_pods(), node)
+    # A terminal would corrupt binary data, and would mix errors into the output.
+    terminal = ["--tty"] if all(map(os.isatty, (0, 1, 2))) else []
+    os.execvp("kubectl", kubectl.command("exec", "--stdin", *terminal, *container, "--", "curve", *arguments))
+
+
+def _dispatch() -> None:
+    invocation = options.parse(sys.argv[1:])
+    if (forwarded := find_forwarded(invocation)) is not None:
+        _forward(invocation.kubectl, invocation.node, forwarded)
+    app(invocation.arguments, prog_name="kubectl curve", obj=invocation.kubectl)
+
+
+def main() -> None:
+    """Run the command, and exit with one of the statuses of `curve`."""
+    # Temporary pods and the proxy must also be removed when the plugin is terminated.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    exits.run_program(_dispatch)
+
+
+if __name__ == "__main__":
+    main()

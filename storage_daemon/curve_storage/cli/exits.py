@@ -1,0 +1,51 @@
+"""Turn errors into messages and exit statuses, for `curve` and `kubectl curve`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+
+from rich.console import Console
+from rich.text import Text
+
+from curve_storage import errors
+from curve_storage.errors import CurveError
+
+_EXIT: tuple[tuple[type[CurveError], int], ...] = (
+    (errors.InvalidArgument, 2),
+    (errors.NotFound, 3),
+    (errors.Unavailable, 4),
+    (errors.DeadlineExceeded, 4),
+    (errors.AlreadyExists, 5),
+    (errors.FailedPrecondition, 5),
+    (errors.Unauthenticated, 6),
+    (errors.PermissionDenied, 6),
+    (errors.ResourceExhausted, 7),
+)
+
+
+def exit_status(error: CurveError) -> int:
+    return next((status for kind, status in _EXIT if isinstance(error, kind)), 1)
+
+
+def report(error: CurveError) -> None:
+    """Print an error and its remedy to standard error, without a traceback."""
+    out = Console(stderr=True, highlight=False, soft_wrap=True)
+    text = Text("error: ", style="bold red")
+    text.append(f"{error.where}: {error.what}" if error.where else error.what, style="")
+    out.print(text)
+    if error.todo:
+        hint = Text("  → ", style="bold")
+        hint.append(error.todo, style="")
+        out.print(hint)
+
+
+def run_program(program: Callable[[], object]) -> None:
+    """Call `program`, and exit with the matching status if it raises a CurveError or is interrupted."""
+    try:
+        program()
+    except CurveError as error:
+        report(error)
+        sys.exit(exit_status(error))
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -1,0 +1,191 @@
+"""Test `kubectl curve` against a real API server, on which no pod runs and so no MDS answers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_operator.api import kinds
+from curve_operator.codegen import crd
+from tests.support.control_plane import ControlPlane, program
+from tests.support.kubectl_plugin import Plugin, read_archive
+from tests.unit.docs.documents import ROOT
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(400),
+    pytest.mark.shard(3, "operator/curve_operator/kubectl", "operator/curve_operator/inventory.py"),
+]
+SYSTEM, DRIVER, STORAGE = "curve-system", "block.csi.curve.io", "storage.k8s.io/v1"
+READY = {"conditions": [{"type": "Ready", "status": "True"}]}
+HIDDEN = "hunter2"
+
+
+def item(kind: str, name: str, api: str = "v1", metadata: Any = None, **fields: Any) -> dict[str, Any]:
+    namespace, _, name = name.rpartition("/")
+    return {
+        "apiVersion": api,
+        "kind": kind,
+        "metadata": {"name": name, "namespace": namespace, **(metadata or {})},
+        **fields,
+    }
+
+
+def claim(name: str, storage_class: str, **spec: str) -> dict[str, Any]:
+    base = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1G"}}}
+    return item("PersistentVolumeClaim", f"shop/{name}", spec={**base, "storageClassName": storage_class, **spec})
+
+
+def user_pod(name: str, *claims: str, node: str = "") -> dict[str, Any]:
+    volumes = [{"name": each, "persistentVolumeClaim": {"claimName": each}} for each in claims]
+    container = {"name": "main", "image": "shop", "args": [f"-p{HIDDEN}"]}
+    return item("Pod", f"shop/{name}", spec={"nodeName": node, "containers": [container], "volumes": volumes})
+
+
+def driver_pod(component: str) -> dict[str, Any]:
+    labels = {"app.kubernetes.io/name": "curve-csi", "app.kubernetes.io/component": component}
+    container = {
+        "name": "driver",
+        "image": "curve",
+        "args": [f"--driver-name={DRIVER}"],
+        "env": [{"name": "ANY", "value": f"{HIDDEN}-env"}],
+    }
+    metadata = {"labels": labels, "annotations": {"note": f"{HIDDEN}-note"}}
+    return item("Pod", f"{SYSTEM}/{component}", metadata=metadata, spec={"nodeName": "good", "containers": [container]})
+
+
+def warning(name: str, kind: str, reason: str, message: str) -> dict[str, Any]:
+    subject = {"kind": kind, "namespace": "shop", "name": name}
+    return item("Event", f"shop/{name}", involvedObject=subject, type="Warning", reason=reason, message=message)
+
+
+def run(plane: ControlPlane, *arguments: str, text: str | None = None) -> str:
+    done = plane.kubectl(*arguments, text=text)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def set_status(plane: ControlPlane, status: dict[str, Any], *objects: str) -> None:
+    run(plane, "patch", *objects, "--subresource=status", "--type=merge", f"--patch={json.dumps({'status': status})}")
+
+
+def add_bound_claims(plane: ControlPlane, nodes: dict[str, str]) -> None:
+    """Create a bound claim and a pod for each name, on the given node."""
+    plane.apply(*(claim(name, "curve", volumeName=name) for name in nodes))
+    for each in json.loads(run(plane, "get", "pvc", "-n", "shop", *nodes, "-o", "json"))["items"]:
+        name = each["metadata"]["name"]
+        spec = {
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": {"storage": "1Gi"},
+            "claimRef": {"namespace": "shop", "name": name, "uid": each["metadata"]["uid"]},
+            "csi": {"driver": DRIVER, "volumeHandle": name, "volumeAttributes": {"path": f"/csi/{name}"}},
+        }
+        plane.apply(item("PersistentVolume", name, spec=spec), user_pod(name, name, node=nodes[name]))
+    set_status(plane, {"phase": "Bound"}, "pvc", "-n", "shop", *nodes)
+
+
+@pytest.fixture(scope="module")
+def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """Run a separate control plane with broken claims, because the plugin looks at all namespaces."""
+    with ControlPlane(tmp_path_factory.mktemp("plugin")) as plane:
+        restricted = {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+        plane.apply(
+            *map(crd.render, kinds.ALL),
+            *(item("Namespace", name) for name in (SYSTEM, "shop")),
+            item("Namespace", "strict", metadata=restricted),
+            *(item("ServiceAccount", f"{name}/default") for name in (SYSTEM, "shop", "strict")),
+            *(item("Node", name) for name in ("good", "bare", "down")),
+            *(item("CSIDriver", name, STORAGE, spec={}) for name in (DRIVER, "fs.csi.curve.io")),
+            item("StorageClass", "curve", STORAGE, provisioner=DRIVER),
+            item("StorageClass", "late", STORAGE, provisioner=DRIVER, volumeBindingMode="WaitForFirstConsumer"),
+            item("StorageClass", "files", STORAGE, provisioner="fs.csi.curve.io"),
+            item("StorageClass", "orphan", STORAGE, provisioner="block.other.curve.io"),
+            item("StorageClass", "foreign", STORAGE, provisioner="example.com/nfs", parameters={"key": HIDDEN}),
+            *(claim(name, name) for name in ("absent", "late", "files", "orphan", "foreign")),
+            claim("thief", "curve", volumeName="on-bare"),
+            user_pod("many", "absent", "files", "orphan", "foreign"),
+            warning("many", "Pod", "Failed", f"the store rejected {HIDDEN}-inline"),
+            *map(driver_pod, ("controller", "node")),
+            item("Secret", f"{SYSTEM}/sh.helm.release.v1.curve.v1", stringData={"release": HIDDEN}),
+            item("ConfigMap", f"{SYSTEM}/curve-client", data={"release": HIDDEN}),
+            (ROOT / "examples/kubectl-plugin/rbac.yaml").read_text().replace("kind: Group", "kind: User"),
+        )
+        set_status(plane, READY, "node", "good", "bare")
+        set_status(plane, {"phase": "Running", **READY}, "pod", "-n", SYSTEM, "controller", "node")
+        add_bound_claims(plane, {"on-bare": "bare", "on-down": "down"})
+        run(plane, "wait", "--for=condition=Established", "crd", "--all")
+        spec = {"snapShotClone": {"s3Config": {"ak": f"{HIDDEN}-id", "sk": f"{HIDDEN}-inline"}}}
+        # A client-side apply copies the whole spec into an annotation.
+        run(
+            plane,
+            "apply",
+            "-f",
+            "-",
+            text=json.dumps(item("CurveCluster", f"{SYSTEM}/curve", "operator.curve.io/v1", spec=spec)),
+        )
+        yield plane
+
+
+@pytest.fixture(autouse=True)
+def nothing_left() -> None:
+    """Replace the package's cleanup, because these tests share their objects."""
+
+
+@pytest.fixture
+def plugin(kubernetes: ControlPlane) -> Plugin:
+    return Plugin(program("kubectl"), kubernetes.kubeconfig)
+
+
+@pytest.mark.parametrize(
+    ("target", "causes"),
+    [
+        ("pod/many", {"absent": "class_missing", "files": "controller_down", "orphan": "driver_missing"}),
+        ("pvc/late", {"late": "waiting_for_consumer"}),
+        ("pvc/on-bare", {"on-bare": "node_plugin_down"}),
+        ("pvc/on-down", {"on-down": "node_not_ready"}),
+    ],
+)
+def test_explain_names_the_broken_link_first(plugin: Plugin, target: str, causes: dict[str, str]) -> None:
+    found = plugin.data("explain", target, "-n", "shop", "--as=storage-admins")
+    assert {each["claim"].removeprefix("shop/"): each["causes"][0]["code"] for each in found} == causes
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "message"),
+    [
+        ("explain pvc/late", 3, "not found"),
+        ("explain pvc/foreign -n shop", 3, "does not use the Curve cluster"),
+        ("volume list", 4, "no running CSI controller"),
+        ("volume list --as=nobody", 6, "forbidden"),
+        ("top", 4, "cannot read the metrics"),
+        ("preflight -n strict --image=curve", 6, "enforce=privileged"),
+        ("bench -n strict --class=curve --timeout=0", 4, "did not start"),
+    ],
+)
+def test_failure_has_a_cause_and_an_exit_status(
+    plugin: Plugin, kubernetes: ControlPlane, line: str, status: int, message: str
+) -> None:
+    assert message in plugin.error(*line.split(), status=status)
+    assert not run(kubernetes, "get", "pods", "-n", "strict", "-o", "name")
+
+
+def test_status_reports_what_it_could_not_read(plugin: Plugin) -> None:
+    assert {"status", "claims", "conditions"} <= plugin.data("status", "--as=nobody", status=4)["unknown"].keys()
+
+
+def test_support_bundle_needs_no_mds_and_contains_no_credential(plugin: Plugin, tmp_path: Path) -> None:
+    path = tmp_path / "bundle.tar.gz"
+    plugin.run("support-bundle", str(path))
+    files = read_archive(path)
+    assert {f"resources/CurveCluster/{SYSTEM}/curve.json", f"resources/Pod/{SYSTEM}/node.json"} <= files.keys()
+    assert not [name for name, text in files.items() if HIDDEN in text or "/Secret/" in name]
+    assert "the store rejected REDACTED" in files["states.json"]
+    assert "kernel/good.log" in files["not-collected.txt"]
+    paths = {each["name"]: each["path"] for each in json.loads(files["states.json"])[0]["kubernetes"]["claims"]}
+    assert (paths["on-bare"], paths["thief"]) == ("/csi/on-bare", "")
+    offline = Plugin(program("kubectl"), tmp_path / "no-kubeconfig")
+    assert offline.data("doctor", "--from", str(path), status=8) == json.loads(files["findings.json"])

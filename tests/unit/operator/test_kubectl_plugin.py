@@ -1,0 +1,182 @@
+"""Test the parts of `kubectl curve` that need no cluster."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer
+
+from curve_operator import inventory
+from curve_operator.kubectl import main, options, preflight, probe, status
+from curve_operator.kubectl.client import Kubectl
+from curve_operator.kubectl.redaction import Redactor
+from curve_storage.cli.main import app as curve
+from curve_storage.diagnosis import kube, samples
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.errors import CurveError, Unavailable
+
+AS_ON_MACOS = """
+import fcntl, mmap, os, select, socket, sys, time
+for module, names in {
+    os: "O_DIRECT O_PATH O_TMPFILE O_NOATIME eventfd fdatasync getxattr memfd_create pidfd_open pipe2 posix_fadvise "
+    "posix_fallocate sched_getaffinity splice",
+    fcntl: "F_SETPIPE_SZ", mmap: "MAP_POPULATE", select: "epoll", time: "CLOCK_BOOTTIME",
+    socket: "SO_PEERCRED TCP_KEEPIDLE TCP_USER_TIMEOUT",
+}.items():
+    for name in names.split():
+        delattr(module, name)
+import curve_operator.kubectl.main
+print(*sys.modules)
+"""
+PORTABLE = ("cli", "diagnosis", "errors", "system.kernel", "units")
+
+
+def test_plugin_imports_nothing_that_needs_linux() -> None:
+    modules = subprocess.check_output([sys.executable, "-c", AS_ON_MACOS], text=True).split()
+    ours = {name.removeprefix("curve_storage.") for name in modules if name.startswith("curve_storage.")}
+    assert {name for name in ours if not name.startswith(PORTABLE)} <= {"system"}
+
+
+@pytest.mark.parametrize(
+    ("line", "forwarded"),
+    [
+        ("-n a --context b doctor --nodes", None),
+        ("explain pvc/x -n shop --curve-namespace a --context b", None),
+        ("volume release /v --node n1 -n a --context=b", "volume release /v --node n1"),
+        ("metadata restore - -na --context b", "metadata restore -"),
+        ("status --wait 5 -n a --context b", "status --wait 5"),
+        ("-n a --context b -- status -n c", "status -n c"),
+    ],
+)
+def test_common_options_are_taken_from_anywhere(line: str, forwarded: str | None) -> None:
+    invocation = options.parse(line.split())
+    assert invocation.kubectl.command() == ["kubectl", "--context=b", "--namespace=a"]
+    assert main.find_forwarded(invocation) == (forwarded and forwarded.split())
+
+
+def test_common_options_hide_no_option_of_a_command() -> None:
+    def flags(command: Any) -> set[str]:
+        inner = [flags(each) for name, each in getattr(command, "commands", {}).items() if name != "playground"]
+        return {flag for each in command.params for flag in each.opts}.union(*inner)
+
+    for program in (curve, main.app):
+        assert not flags(typer.main.get_command(program)) & {flag for each in options.OPTIONS for flag in each}
+
+
+def driver_pod(name: str, component: str, *, namespace: str = "a", ready: bool = True) -> dict[str, Any]:
+    labels = {"app.kubernetes.io/name": "curve-csi", "app.kubernetes.io/component": component}
+    return {
+        "metadata": {"name": name, "namespace": namespace, "labels": labels},
+        "spec": {"nodeName": name, "containers": [{"ports": [{"name": "http", "containerPort": 9100}]}]},
+        "status": {
+            "phase": "Running",
+            "podIP": "fd00::1",
+            "conditions": [{"type": "Ready", "status": str(ready)}],
+            "containerStatuses": [{"name": each, "state": {"running": {}}} for each in ("driver", "volumehost")],
+        },
+    }
+
+
+def test_commands_prefer_a_ready_controller_and_never_use_another_node() -> None:
+    kubectl = Kubectl(namespace="a")
+    pods = [driver_pod("n0", "controller", ready=False), driver_pod("n1", "volumehost"), driver_pod("n2", "controller")]
+    assert kubectl.choose_container(pods)[0] == "n2"
+    assert kubectl.choose_container(pods[:2])[0] == "n0"
+    assert kubectl.choose_container(pods, "n1")[0] == "n1"
+    with pytest.raises(Unavailable, match="volume host on the node n2"):
+        kubectl.choose_container(pods, "n2")
+
+
+def test_pod_with_curves_labels_in_another_namespace_is_not_scraped() -> None:
+    pods = [driver_pod("n0", "volumehost"), driver_pod("n1", "volumehost", namespace="tenant")]
+    assert [(each.node, each.address) for each in inventory.find_targets(pods, "a")] == [("n0", "[fd00::1]:9100")]
+
+
+# The clock of the user's computer is wrong by an hour, which must not matter.
+GOOD = preflight.NodeFacts(["10.0.0.1"], 3600, 0.1, "6.12.0", "", "", "/var/lib/kubelet", True, False, 1 << 40, 0.001)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"fuse_error": "absent"}, ("fuse device", "failed")),
+        ({"loop_error": "absent"}, ("loop device", "failed")),
+        ({"kernel": "6.8.0"}, ("kernel", "warning")),
+        ({"kubelet_directory": "", "is_shared": False}, ("kubelet directory", "warning")),
+        ({"is_shared": False}, ("mount propagation", "failed")),
+        ({"is_selinux_enforcing": True}, ("SELinux", "warning")),
+        ({"free_bytes": 1 << 30}, ("free space", "warning")),
+        ({"sync_seconds": 0.05}, ("sync latency", "warning")),
+        ({"write_error": "read-only"}, ("sync latency", "failed")),
+        ({"clock_offset": 3590}, ("clock skew", "warning")),
+    ],
+)
+def test_preflight_blames_only_the_faulty_node(change: dict[str, Any], expected: tuple[str, str]) -> None:
+    checks = preflight.evaluate({"a": GOOD, "b": dataclasses.replace(GOOD, **change), "c": GOOD})
+    assert [(each.node, each.name, each.result) for each in checks if each.remedy] == [("b", *expected)]
+
+
+def test_values_name_every_kubelet_directory_and_unchecked_node_is_critical() -> None:
+    line = f"9 1 0:5 / /k0s/pods/u/volumes/kubernetes.io~empty-dir/{probe.MARKER_VOLUME} rw shared:7 - tmpfs tmpfs rw"
+    assert probe.find_kubelet_directory(line) == ("/k0s", True)
+    assert probe.find_kubelet_directory(line.replace("shared", "master")) == ("/k0s", False)
+    survey: preflight.Survey = {
+        "a": dataclasses.replace(GOOD, kubelet_directory="/k0s"),
+        "b": GOOD,
+        "c": GOOD,
+        "d": CurveError("down"),
+    }
+    assert preflight.suggest_values(survey, "/data") == {
+        "csi": {"kubeletDir": "/var/lib/kubelet", "otherKubeletDirs": ["/k0s"]},
+        "cluster": {"spec": {"dataDir": "/data"}},
+    }
+    assert [(each.subject, each.severity) for each in preflight.to_findings(preflight.evaluate(survey))] == [
+        ("node/d", "critical")
+    ]
+
+
+def test_benchmark_runs_with_only_the_standard_library(tmp_path: Path) -> None:
+    arguments = json.dumps({"directory": str(tmp_path), "mebibytes": 1, "seconds": 0})
+    jobs = json.loads(subprocess.check_output([sys.executable, "-IS", probe.__file__, "benchmark", arguments]))
+    assert len(jobs) == 6 and all(0 < each["median_seconds"] <= each["p99_seconds"] for each in jobs)
+    assert not list(tmp_path.iterdir())
+
+
+def test_status_estimates_the_rebuild_time_and_backup_age() -> None:
+    def state(time: float, copied: int) -> ClusterState:
+        series = samples.parse(f"curve_rebuild_remaining_bytes 900\ncurve_rebuild_bytes_total {copied}")
+        scrape = samples.Scrape(target=samples.Target(name="a"), time=time, series=series)
+        return ClusterState(time=time, scrapes=[scrape], kubernetes=kube.Kubernetes())
+
+    cluster = {"metadata": {"namespace": "a"}, "status": {"lastBackup": "1970-01-01T00:01:00Z"}}
+    summary = status.summarize([state(100, 50), state(102, 70)], [cluster], "a")
+    assert (summary.rebuild_remaining_seconds, summary.backup_age_seconds) == (90, 42)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "-----BEGIN EC PRIVATE KEY-----\nHIDDEN\n-----END EC PRIVATE KEY-----",
+        "rejected eyJhbGciOi.HIDDEN.c2ln",
+        "Authorization: Bearer HIDDEN",
+        "proxy http://user:HIDDEN@proxy:3128",
+        "GET /?X-Amz-Credential=HIDDEN%2F2026&X-Amz-Signature=HIDDEN",
+        "<AWSAccessKeyId>HIDDEN</AWSAccessKeyId>",
+        '{"secret_access_key": "two HIDDEN"}',
+        r'{"error": "{\"sk\":\"HIDDEN\"}"}',
+        "{'password': 'HIDDEN'}",
+        "AWS_SESSION_TOKEN=HIDDEN",
+        "the store rejected HIDDEN-inline and HIDDEN-option",
+    ],
+)
+def test_credentials_are_removed_from_logs(text: str) -> None:
+    redactor = Redactor([{"s3": {"sk": "HIDDEN-inline"}, "args": ["--token", "HIDDEN-option"]}])
+    ordinary = '\n{"event": "disk: failed", "task": "scrub"}'
+    redacted = redactor.redact_text(text + ordinary)
+    assert "HIDDEN" not in redacted and redacted.endswith(ordinary)
