@@ -73,7 +73,7 @@ images: setup ## Build the container images of the test cluster, with the compil
 
 compiled: build/compiled/ready ## Compile the data path with mypyc into build/compiled (for PYTHONPATH)
 
-build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -name '*.py')
+build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -type f -not -name '*.pyc')
 	@echo "compiled: C extensions of the hot modules (2 to 5 minutes the first time, then only what has changed)"
 	@python -m e2e.testcluster.images.wheel build/compiled
 	@touch $@
@@ -153,6 +153,13 @@ bench-stalls: tools ## Measure I/O stalls when a chunkserver, an MDS or a data p
 
 bench-footprint: tools ## Measure chunkserver memory and the idle CPU usage of a cluster
 	python -m bench.block.footprint
+
+.PHONY: bench-dashboard screenshots
+bench-dashboard: tools ## Measure the dashboard's response times and memory with 1,000 volumes and a day of history
+	python -m bench.dashboard
+
+screenshots: tools ## Save every dashboard page in build/screenshots, and update the picture in the README
+	unshare --mount python -m tests.integration.observability.screenshots
 
 bench-kubernetes: setup ## Measure PVC binding and pod startup times on the cluster from `make up`
 	python -m bench.kubernetes

@@ -55,6 +55,9 @@ FOR_LONG_TESTS = {
     # Unlike mariadb-server, the core packages contain no service and create no database.
     "mariadb-server-core": "a database that loses its node while its files are being compacted",
     "mariadb-client-core": "the client of that database",
+    "chromium": "the browser for the tests of the dashboard",
+    "fonts-inter-variable": "the font of its screenshots",
+    "curl": "calls its API in a script of the documentation",
 }
 PACKAGES = {**FOR_CLUSTER, **FOR_TESTS, **FOR_LONG_TESTS}
 CONTAINERD_PROGRAMS = ("containerd", "containerd-shim-runc-v2", "ctr")

@@ -25,6 +25,7 @@ from curve_storage.cli.commands import (
     backup,
     chunk,
     clone,
+    dashboard,
     diagnose,
     feature_level,
     filesystem,
@@ -78,6 +79,7 @@ app.add_typer(metadata.app, name="metadata")
 app.add_typer(playground.app, name="playground")
 app.command("status")(status.status)
 diagnose.register(app)
+app.command("dashboard")(dashboard.dashboard)
 app.command("version")(version.version)
 
 

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -33,6 +33,7 @@ from curve_storage.errors import (
 )
 from curve_storage.fs.admin import lifecycle
 from curve_storage.playground.cluster import Playground, PlaygroundOptions
+from curve_storage.playground.dashboard import BackgroundDashboard
 from curve_storage.playground.layout import NODE, PlaygroundLayout
 from curve_storage.playground.processes import kill
 from curve_storage.proto import mds_pb2, snapshots_pb2, volumehost_pb2, volumehost_pb2_grpc
@@ -141,6 +142,7 @@ class DemoResult:
     layout: PlaygroundLayout
     block_device: bool
     mounts: bool
+    dashboard_link: str = ""
 
 
 async def run_demo(directory: Path, reporter: Reporter, *, timeout: float) -> DemoResult:
@@ -161,6 +163,7 @@ async def run_demo(directory: Path, reporter: Reporter, *, timeout: float) -> De
     options = PlaygroundOptions(volumehost=True, files=os.geteuid() == 0, sparse=True)
     layout = await playground.up(options, timeout=timeout)
     reporter.done(f"The playground is healthy: {layout.describe()}")
+    dashboard = BackgroundDashboard(layout)
     cluster = Cluster(ClientConfig(mds=layout.mds_addresses))
     demo = _Demo(playground, cluster, reporter, timeout)
     try:
@@ -176,7 +179,7 @@ async def run_demo(directory: Path, reporter: Reporter, *, timeout: float) -> De
         reporter.working("removing the demo's data")
         await demo.remove_data()
         reporter.done("Removed the demo's data")
-        return result
+        return replace(result, dashboard_link=await dashboard.wait_for_link(timeout))
     finally:
         await cluster.close()
 

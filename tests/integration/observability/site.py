@@ -105,7 +105,7 @@ def running_site() -> Iterator[Site]:
 
 
 @contextmanager
-def _repeated(step: Callable[[int], None], pause: float) -> Iterator[None]:
+def repeated(step: Callable[[int], None], pause: float) -> Iterator[None]:
     """Call `step` with 0, 1, 2 and so on in a thread until the context ends, and then raise its error, if any."""
     stop = threading.Event()
 
@@ -135,7 +135,7 @@ def block_load(device: Path, pause: float = 0.2) -> Iterator[None]:
             os.pwritev(file.fileno(), [block], offset)
             os.preadv(file.fileno(), [block], offset)
 
-        with _repeated(step, pause):
+        with repeated(step, pause):
             yield
 
 
@@ -149,5 +149,5 @@ def file_load(writer: Path, reader: Path, pause: float = 1.0) -> Iterator[None]:
             os.fsync(file.fileno())
         (reader / "load").read_bytes()
 
-    with _repeated(step, pause):
+    with repeated(step, pause):
         yield

@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -75,6 +76,10 @@ def test_demo_runs_as_the_tutorial_shows(directory: Path) -> None:
     assert not cleanup.loops_under(directory) and not cleanup.fuse_mounts(playground.layout().host_root)
     used = subprocess.run(["du", "-sk", directory], capture_output=True, text=True).stdout.split()[0]
     assert int(used) * 1024 < GiB
+    address, token = re.search(r"Dashboard: (\S+)/login#token=(\S+)", output).groups()
+    request = urllib.request.Request(f"{address}/claims", headers={"Authorization": f"Bearer {token}"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as page:
+        assert "All claims" in page.read().decode()
 
 
 @pytest.mark.shard(3)

@@ -242,6 +242,7 @@ def demo(
     with DemoPrinter() as printer:
         result = run(run_demo(directory or playground_directory(), printer, timeout=timeout))
     print(f"\nNo data was lost. The playground keeps running in {result.layout.directory}.")
+    print(f"Dashboard: {result.dashboard_link}")
     if os.geteuid() != 0:
         print("To see block devices and the shared file system too, run the demo as root.")
     _print_next_steps(result.layout, block_device=result.block_device, mounts=result.mounts)

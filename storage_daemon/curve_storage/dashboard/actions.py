@@ -1,0 +1,99 @@
+"""The forms of actions: what they ask for, what effect they announce, and which input they accept."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from curve_storage.dashboard.backend import Action, ActionKind
+from curve_storage.dashboard.pages import find_impact
+from curve_storage.dashboard.view import View
+from curve_storage.diagnosis.model import BLOCK, Volume
+from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.units import GiB, format_quantity, format_size, parse_size
+
+_NAME = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
+_MAX_NUMBER = 1 << 62
+_MAX_NUMBER_LENGTH = 24
+
+
+@dataclass(frozen=True)
+class Field:
+    """An input of a form. All fields except "name" are quantities."""
+
+    name: str
+    label: str
+    default: str = ""
+    minimum: int = 0
+
+    def parse_number(self, text: str) -> int:
+        if len(text) > _MAX_NUMBER_LENGTH or (number := parse_size(text)) > _MAX_NUMBER:
+            raise InvalidArgument(f"the value of `{self.name}` is too large")
+        if number < self.minimum:
+            raise InvalidArgument(f"the value of `{self.name}` must be more than {format_quantity(self.minimum - 1)}")
+        return number
+
+
+@dataclass(frozen=True)
+class Form:
+    """The form of an action on one object."""
+
+    kind: ActionKind
+    target: str
+    title: str
+    effect: str
+    fields: tuple[Field, ...] = ()
+    namespace: str = ""
+
+    def parse(self, values: Mapping[str, str]) -> Action:
+        """Return the action that the submitted values describe, or raise InvalidArgument."""
+        if self.kind == ActionKind.SNAPSHOT:
+            if not _NAME.fullmatch(name := values.get("name", "")):
+                raise InvalidArgument("the name is not valid", todo="Use up to 63 lowercase letters, digits and dashes")
+            return Action(self.kind, self.target, name)
+        numbers = {field.name: field.parse_number(values.get(field.name, "")) for field in self.fields}
+        return Action(self.kind, self.target, numbers=numbers)
+
+
+def create_form(kind: ActionKind, target: str, view: View) -> Form:
+    """Return the form of an action, or raise NotFound or PermissionDenied if the user cannot see its target."""
+    if kind in (ActionKind.EXPAND, ActionKind.LIMIT, ActionKind.SNAPSHOT):
+        return _create_claim_form(kind, view.find_claim(target))
+    view.require_cluster()
+    if kind == ActionKind.BACK_UP:
+        return Form(kind, "", "Back up the metadata", "A backup starts now. Volumes stay in use.")
+    if kind == ActionKind.RECOVER:
+        volume = next((each for each in view.state.recycle_bin if str(each.id) == target), None)
+        if volume is None:
+            raise NotFound("the volume is not in the recycle bin")
+        return Form(kind, target, f"Recover {volume.name}", "The volume returns to its path. No claim is created.")
+    disk = next((each for each in view.state.disks if str(each.id) == target), None)
+    if disk is None:
+        raise NotFound("there is no such disk")
+    if kind == ActionKind.CANCEL_DRAIN:
+        return Form(kind, target, f"Cancel the drain of {disk}", "The disk accepts new data again.")
+    impact = find_impact(view, f"disk/{target}")
+    if not impact.fits:
+        raise FailedPrecondition(f"cannot drain {disk}: {impact.obstacle}", todo="Add a disk first")
+    effect = f"About {format_size(impact.bytes_to_copy)} is copied to other disks while all claims stay in use."
+    return Form(kind, target, f"Drain {disk}", f"{effect} The empty disk is then retired permanently.")
+
+
+def _create_claim_form(kind: ActionKind, volume: Volume) -> Form:
+    form = partial(Form, kind, volume.name, namespace=volume.namespace)
+    if kind == ActionKind.SNAPSHOT:
+        effect = "The claim stays in use. The snapshot occupies more space as the claim's data changes."
+        return form(f"Take a snapshot of {volume.name}", effect, (Field("name", "Name of the snapshot"),))
+    if kind == ActionKind.EXPAND:
+        effect = f"The claim grows from {format_size(volume.size)} while it stays in use. It cannot shrink again."
+        size = Field("size", "New size", format_quantity(volume.size + GiB), minimum=volume.size + 1)
+        return form(f"Expand {volume.name}", effect, (size,))
+    if volume.kind != BLOCK:
+        raise FailedPrecondition("only block volumes have I/O limits")
+    fields = (
+        Field("iops", "Operations per second", str(volume.iops_limit)),
+        Field("bandwidth", "Bytes per second, such as 100Mi", format_quantity(volume.bandwidth_limit)),
+    )
+    return form(f"Set the limits of {volume.name}", "Requests above a limit wait. Zero removes a limit.", fields)

@@ -1,0 +1,50 @@
+"""The entries of the activity page, which are the differences between consecutive collections."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from curve_storage.diagnosis.kube import Event
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.report import INFO, WARNING, Finding
+
+
+@dataclass(frozen=True)
+class Entry:
+    """Something that happened. `tone` is a severity or "good". Tenants see only entries with their `namespace`."""
+
+    time: float
+    tone: str
+    title: str
+    detail: str = ""
+    namespace: str = ""
+
+
+def describe_event(event: Event) -> Entry:
+    title = f"{event.reason}: {event.kind} {event.namespace}/{event.name}"
+    return Entry(event.time, WARNING if event.warning else INFO, title, event.message, event.namespace)
+
+
+def compare_findings(before: Sequence[Finding], after: Sequence[Finding], time: float) -> Iterator[Entry]:
+    old, new = ({(each.code, each.subject): each for each in findings} for findings in (before, after))
+    for key, finding in old.items():
+        if key not in new:
+            yield Entry(time, "good", f"No longer reported: {finding.summary}", finding.subject)
+    for key, finding in new.items():
+        if key not in old:
+            yield Entry(time, finding.severity, finding.summary, finding.evidence)
+
+
+def compare_states(before: ClusterState, after: ClusterState) -> Iterator[Entry]:
+    if before.status is None or after.status is None:
+        return
+    if (health := after.status.health) != before.status.health:
+        yield Entry(after.time, "good" if health == "healthy" else WARNING, f"The cluster is {health}")
+    if after.status.leader != before.status.leader:
+        yield Entry(after.time, INFO, "The MDS leader changed", f"The leader is {after.status.leader}")
+    nodes = {volume.name: volume.nodes for volume in before.volumes}
+    for volume in after.volumes:
+        if volume.nodes != nodes.get(volume.name, []):
+            change = f"In use on {', '.join(volume.nodes)}" if volume.nodes else "No longer in use"
+            yield Entry(after.time, INFO, f"{change}: {volume.name}", namespace=volume.namespace)

@@ -1,0 +1,96 @@
+"""The recent values of time series, in a fixed amount of memory, and a forecast from them."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from array import array
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+RANGES = {"15m": (5, 180), "24h": (60, 1440)}
+"""The seconds per point and the number of points, by the name of the time range."""
+MIN_FORECAST_POINTS = 10
+
+
+@dataclass(frozen=True)
+class Points:
+    """Unix times, and one column of values for each quantity. None marks a value that was not measured."""
+
+    times: list[int]
+    columns: list[list[float | None]]
+
+
+class _Ring:
+    """The latest `length` rows of `width` 32-bit floats. Each row is the average of `step` seconds."""
+
+    def __init__(self, step: int, length: int, width: int) -> None:
+        self._step, self._length, self._width = step, length, width
+        self._values = array("f", [math.nan]) * (length * width)
+        self._counts = [0] * width
+        self._first = self._last = -1
+
+    def add(self, start: float, end: float, row: Sequence[float | None]) -> None:
+        first, last = int(start // self._step), int(end // self._step)
+        # This is the first row, or the clock was set back.
+        if self._first < 0 or last < self._last:
+            self._first, self._last = last, last - 1
+        if last == self._last:
+            self._merge(row)
+        for slot in range(max(self._last, last - self._length) + 1, last + 1):
+            self._last, self._counts = slot, [0] * self._width
+            self._merge(row if slot >= first else [None] * self._width)
+
+    def _merge(self, row: Sequence[float | None]) -> None:
+        offset = self._last % self._length * self._width
+        for column, value in enumerate(row):
+            count, index = self._counts[column], offset + column
+            if value is not None:
+                self._values[index] = (self._values[index] * count + value) / (count + 1) if count else value
+                self._counts[column] += 1
+            elif not count:
+                self._values[index] = math.nan
+
+    def read(self) -> Points:
+        slots = range(max(self._first, self._last - self._length + 1, 0), self._last + 1)
+        offsets = [slot % self._length * self._width for slot in slots]
+        columns = [[_shorten(self._values[offset + column]) for offset in offsets] for column in range(self._width)]
+        return Points([slot * self._step for slot in slots], columns)
+
+
+def _shorten(value: float) -> float | None:
+    return None if math.isnan(value) else float(f"{value:.7g}")
+
+
+class History:
+    """The history of `width` quantities of one object, over each of the `RANGES`."""
+
+    def __init__(self, width: int) -> None:
+        self._rings = {name: _Ring(step, length, width) for name, (step, length) in RANGES.items()}
+
+    def add(self, start: float, end: float, row: Sequence[float | None]) -> None:
+        """Record the values that were measured between two Unix times."""
+        for ring in self._rings.values():
+            ring.add(start, end, row)
+
+    def read(self, time_range: str) -> Points:
+        return self._rings[time_range].read()
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """When a capacity will be used up, or None if its use is not growing, and how much history that is based on."""
+
+    full_in_seconds: float | None
+    history_seconds: float
+
+
+def forecast(used: Points, capacity: float) -> Forecast | None:
+    """Extrapolate the first column linearly, or return None if there are too few points."""
+    known = [(time, value) for time, value in zip(used.times, used.columns[0], strict=True) if value is not None]
+    if len(known) < MIN_FORECAST_POINTS:
+        return None
+    times, values = zip(*known, strict=True)
+    slope = statistics.linear_regression(times, values).slope
+    is_growing = slope > 0 and values[-1] > values[0]
+    return Forecast(max(capacity - values[-1], 0) / slope if is_growing else None, times[-1] - times[0])

@@ -1,0 +1,116 @@
+"""Collects the cluster's state periodically, and keeps its history. Nothing here is filtered by user."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable
+
+import structlog
+from msgspec.structs import replace
+
+from curve_storage.dashboard.activity import Entry, compare_findings, compare_states
+from curve_storage.dashboard.history import History
+from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.rates import measure
+from curve_storage.diagnosis.report import Finding, Load, Rates
+
+INTERVAL_SECONDS = 3.0
+COLLECT_TIMEOUT_SECONDS = 30.0
+MAX_ACTIVITY = 1000
+CHARTED = ("read_iops", "write_iops", "read_bytes", "write_bytes", "p50", "p99")
+"""The fields of `Load` whose history is kept."""
+
+_log = structlog.get_logger(__name__)
+
+
+class Monitor:
+    """The latest two states of a cluster, and what is derived from them.
+
+    Attributes:
+        shown: The latest state. While no MDS answers, it has the lists and the time of the last answer.
+        outage: Why `shown` is not current, or "".
+    """
+
+    def __init__(self, collect: Callable[[], Awaitable[ClusterState]]) -> None:
+        self._collect = collect
+        self._updated = asyncio.Event()
+        self.attempted = asyncio.Event()
+        self.before: ClusterState | None = None
+        self.state = self.shown = ClusterState(time=0)
+        self.outage = ""
+        self.rates = Rates()
+        self.findings: list[Finding] = []
+        self.activity: deque[Entry] = deque(maxlen=MAX_ACTIVITY)
+        self.used_history = History(1)
+        self.total_history = History(len(CHARTED))
+        self.claim_histories: dict[str, History] = defaultdict(lambda: History(len(CHARTED)))
+
+    @property
+    def namespaces(self) -> set[str]:
+        """The namespaces that contain something to show."""
+        found = {volume.namespace for volume in self.shown.volumes}
+        if kubernetes := self.shown.kubernetes:
+            found.update(database.namespace for database in kubernetes.databases)
+            found.update(snapshot.namespace for snapshot in kubernetes.snapshots)
+        return found - {""}
+
+    async def run(self) -> None:
+        while True:
+            started, cpu_before = time.monotonic(), time.process_time()
+            await self.refresh()
+            # A large cluster is read less often, so that at least half of the time remains for requests.
+            await asyncio.sleep(max(started + INTERVAL_SECONDS - time.monotonic(), time.process_time() - cpu_before))
+
+    async def refresh(self) -> None:
+        """Collect once. A failure keeps the previous data, and sets `outage`."""
+        try:
+            async with asyncio.timeout(COLLECT_TIMEOUT_SECONDS):
+                state = await self._collect()
+            before = self.state if self.state.time else None
+            rates = await asyncio.to_thread(measure, before, state) if before else Rates()
+            findings = await asyncio.to_thread(derive_findings, state, before)
+            self._record(state, rates, findings)
+            self.before, self.state, self.rates, self.findings = before, state, rates, findings
+        except Exception as error:
+            _log.exception("failed to collect the cluster's state; the dashboard shows older data")
+            self.outage = f"cannot collect the cluster's state: {str(error) or type(error).__name__}"
+        self.attempted.set()
+        self._updated.set()
+        self._updated.clear()
+
+    async def wait_for_update(self) -> None:
+        await self._updated.wait()
+
+    def _record(self, state: ClusterState, rates: Rates, findings: list[Finding]) -> None:
+        self.activity.extend(compare_states(self.shown, state))
+        self.activity.extend(compare_findings(self.findings, findings, state.time))
+        self.outage = "" if state.status else "no MDS answers"
+        self.shown = _keep_lists(self.shown, state) if self.shown.status and not state.status else state
+        start = state.time - rates.seconds
+        if state.status:
+            self.used_history.add(start, state.time, [state.status.used])
+        if rates.seconds:
+            self.total_history.add(start, state.time, _charted_values(rates.total))
+        if state.status and "volumes" not in state.unknown:
+            for name in self.claim_histories.keys() - {volume.name for volume in state.volumes}:
+                del self.claim_histories[name]
+        for name in self.claim_histories.keys() | rates.claims.keys():
+            self.claim_histories[name].add(start, state.time, _charted_values(rates.claims.get(name)))
+
+
+def _charted_values(load: Load | None) -> list[float | None]:
+    return [getattr(load, name) if load else None for name in CHARTED]
+
+
+def _keep_lists(old: ClusterState, new: ClusterState) -> ClusterState:
+    """Return the objects that the MDS last listed, without claiming that they are still healthy."""
+    return replace(
+        old,
+        disks=[replace(disk, state="unknown") for disk in old.disks],
+        volumes=[replace(volume, healthy_replicas=None) for volume in old.volumes],
+        scrapes=new.scrapes,
+        kubernetes=new.kubernetes,
+    )

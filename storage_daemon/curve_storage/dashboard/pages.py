@@ -1,0 +1,247 @@
+"""The data of each page, which a template of the same name renders and the API returns as JSON."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from curve_storage.dashboard.activity import describe_event
+from curve_storage.dashboard.history import RANGES, History, forecast
+from curve_storage.dashboard.monitor import CHARTED
+from curve_storage.dashboard.view import View
+from curve_storage.diagnosis.impact import assess_impact
+from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState, Volume
+from curve_storage.diagnosis.report import INFO, SEVERITIES, Explanation, Impact, Load
+from curve_storage.errors import InvalidArgument, NotFound, Unavailable
+
+PAGE_SIZE = 50
+BUSIEST_CLAIMS = 5
+
+Query = Mapping[str, str]
+Data = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Page:
+    """A page. One with a `parent` is reached from that page, and is not in the menu."""
+
+    name: str
+    title: str
+    build: Callable[[View, Query], Data]
+    needs_cluster: bool = False
+    parent: str = ""
+
+    @property
+    def path(self) -> str:
+        return "/" if self.name == "overview" else f"/{self.name}"
+
+    def load(self, view: View, query: Query) -> Data:
+        if self.needs_cluster:
+            view.require_cluster()
+        if not view.state.time:
+            raise Unavailable(view.outage, todo="The dashboard keeps trying")
+        gaps = view.state.unknown | view.kubernetes.unknown
+        unknown = {part: reason for part, reason in gaps.items() if reason != NO_BACKUP_SERVICE}
+        return {
+            "collected_at": view.state.time,
+            "outage": view.outage,
+            "unknown": unknown,
+            "severity": view.findings[0].severity if view.findings else None,
+            **self.build(view, query),
+        }
+
+
+@dataclass(frozen=True)
+class ClaimRow:
+    """A claim with its load. `status` is the severity of its worst finding, or else says whether it is in use."""
+
+    name: str
+    status: str
+    volume: Volume
+    load: Load | None
+
+
+_CLAIM_ORDERS: dict[str, Callable[[ClaimRow], Any]] = {
+    "name": lambda row: row.name,
+    "status": lambda row: (*SEVERITIES, "pending", "unknown", "in use", "unused").index(row.status),
+    "size": lambda row: -row.volume.size,
+    "iops": lambda row: -row.load.iops if row.load else 1,
+    "throughput": lambda row: -row.load.read_bytes - row.load.write_bytes if row.load else 1,
+    "latency": lambda row: -(row.load.p99 or 0) if row.load else 1,
+}
+
+
+def _choose(query: Query, name: str, choices: Collection[str]) -> str:
+    """Return a query parameter, whose default is the first choice."""
+    value = query.get(name, next(iter(choices)))
+    if value not in choices:
+        raise InvalidArgument(f"the parameter `{name}` is not valid", todo=f"Use one of {', '.join(choices)}")
+    return value
+
+
+def _paginate(rows: Sequence[Any], query: Query, parameter: str = "page") -> Data:
+    pages = max(math.ceil(len(rows) / PAGE_SIZE), 1)
+    try:
+        page = min(max(int(query.get(parameter, "1")), 1), pages)
+    except ValueError:
+        raise InvalidArgument(f"the parameter `{parameter}` is not a number") from None
+    shown = rows[(page - 1) * PAGE_SIZE : page * PAGE_SIZE]
+    return {"rows": shown, "total": len(rows), "page": page, "pages": pages, "parameter": parameter}
+
+
+def _read_history(history: History | None, query: Query) -> Data | None:
+    time_range = _choose(query, "range", RANGES)
+    points = history.read(time_range) if history else None
+    if points is None or all(value is None for value in points.columns[0]):
+        return None
+    return {"times": points.times, **dict(zip(CHARTED, points.columns, strict=True))}
+
+
+def _sum(state: ClusterState, metric: str, **labels: str) -> float | None:
+    values = state.values(metric, **labels)
+    return sum(values) if values else None
+
+
+def _list_claims(view: View, volumes: Sequence[Volume]) -> list[ClaimRow]:
+    worst = {name: each.severity for each in reversed(view.findings) if each.severity != INFO for name in each.claims}
+    rows = []
+    for volume in volumes:
+        use = "pending" if not volume.path else "in use" if volume.nodes else "unused"
+        status = "unknown" if view.outage else worst.get(volume.name, use)
+        rows.append(ClaimRow(volume.name, status, volume, view.rates.claims.get(volume.name)))
+    return rows
+
+
+def _overview(view: View, query: Query) -> Data:
+    state = view.state
+    rows = _list_claims(view, state.volumes)
+    data: Data = {
+        "findings": _paginate(view.findings, query),
+        "claims": len(rows),
+        "claims_in_use": sum(1 for volume in state.volumes if volume.nodes),
+        "provisioned": sum(volume.size for volume in state.volumes),
+        "busiest": sorted(rows, key=_CLAIM_ORDERS["iops"])[:BUSIEST_CLAIMS],
+        "load": view.rates.total if view.rates.seconds else None,
+        "status": state.status,
+    }
+    if view.cluster:
+        data |= {
+            "history": _read_history(view.cluster.total_history, query),
+            "forecast": state.status and forecast(view.cluster.used_history.read("24h"), state.status.capacity),
+            "disks": state.disks,
+            "rebuild_remaining": _sum(state, "curve_rebuild_remaining_bytes"),
+        }
+    return data
+
+
+def _claims(view: View, query: Query) -> Data:
+    text = query.get("q", "").strip().lower()
+    volumes = [v for v in view.state.volumes if text in " ".join([v.name, v.path, *v.pods, *v.nodes]).lower()]
+    order = _choose(query, "sort", _CLAIM_ORDERS)
+    return {"sort": order, "claims": _paginate(sorted(_list_claims(view, volumes), key=_CLAIM_ORDERS[order]), query)}
+
+
+def _claim(view: View, query: Query) -> Data:
+    volume = view.find_claim(query.get("name", ""))
+    try:
+        explanation = view.explain(volume.name)
+    # While no MDS answers, a volume may be known only from its last answer.
+    except (NotFound, Unavailable):
+        explanation = Explanation(claim=volume.name, verdict="unknown")
+    events = [
+        describe_event(event)
+        for event in view.kubernetes.events
+        if event.namespace == volume.namespace and event.name in (volume.claim, *volume.pods)
+    ]
+    return {
+        "claim": _list_claims(view, [volume])[0],
+        "explanation": explanation,
+        "history": _read_history(view.histories.get(volume.name), query),
+        "disks": view.state.disks_of(volume),
+        "events": sorted(events, key=lambda entry: -entry.time)[:PAGE_SIZE],
+    }
+
+
+def _nodes(view: View, query: Query) -> Data:
+    return {
+        "color": _choose(query, "color", ("state", "use", "latency")),
+        "pools": view.state.pools,
+        "disks": view.state.disks,
+        "loads": view.rates.disks,
+    }
+
+
+def find_impact(view: View, target: str) -> Impact:
+    """Return the impact of losing a node or disk, or raise Unavailable instead of answering from old data."""
+    view.require_cluster()
+    if view.outage:
+        raise Unavailable(f"cannot assess the impact: {view.outage}", todo="See the findings on the overview")
+    return assess_impact(view.state, target)
+
+
+def _impact(view: View, query: Query) -> Data:
+    impact = find_impact(view, query.get("target", ""))
+    return {"impact": impact, "disks": [disk for disk in view.state.disks if disk.id in impact.disks]}
+
+
+def _filesystems(view: View, query: Query) -> Data:
+    state = view.state
+    rows = []
+    for each in state.filesystems:
+        quotas = _list_claims(view, [volume for volume in state.volumes if volume.filesystem == each.name])
+        rows.append(
+            {
+                "filesystem": each,
+                "stored": _sum(state, "curve_fs_data_bytes", filesystem=each.name),
+                "free": _sum(state, "curve_fs_store_free_bytes", filesystem=each.name),
+                "unsent": _sum(state, "curve_fs_unsent_bytes", filesystem=each.name),
+                "loads": {mount.node: view.rates.mounts.get(f"{each.name}@{mount.node}") for mount in each.mounts},
+                "quotas": _paginate(quotas, query, f"quotas{each.id}"),
+            }
+        )
+    return {"filesystems": rows}
+
+
+def _protection(view: View, query: Query) -> Data:
+    state = view.state
+    lists: dict[str, Sequence[Any]] = {
+        "volume_snapshots": view.kubernetes.snapshots,
+        "snapshots": state.snapshots,
+        "backups": state.backups,
+        "recycle_bin": state.recycle_bin,
+    }
+    return {
+        **{name: _paginate(sorted(rows, key=lambda row: -row.created), query, name) for name, rows in lists.items()},
+        "has_backup_service": state.unknown.get("backups") != NO_BACKUP_SERVICE,
+        "claim_names": {volume.path: volume.name for volume in state.volumes if volume.path},
+        "metadata_backup": max(state.values("curve_metadata_backup_last_success_timestamp_seconds"), default=None),
+        "scrub": min(state.values("curve_scrub_last_completed_timestamp_seconds"), default=None),
+        "certificate_expiry": min(state.values("curve_certificate_expiry_timestamp_seconds"), default=None),
+    }
+
+
+def _databases(view: View, query: Query) -> Data:
+    return {"databases": _paginate(view.kubernetes.databases, query)}
+
+
+def _activity(view: View, query: Query) -> Data:
+    entries = [*view.activity, *map(describe_event, view.kubernetes.events)]
+    return {
+        "entries": _paginate(sorted(entries, key=lambda entry: -entry.time), query),
+        "moves": _paginate(view.state.moves, query, "moves"),
+    }
+
+
+PAGES = (
+    Page("overview", "Overview", _overview),
+    Page("claims", "Claims", _claims),
+    Page("claim", "Claim", _claim, parent="claims"),
+    Page("nodes", "Nodes and disks", _nodes, needs_cluster=True),
+    Page("impact", "Impact", _impact, needs_cluster=True, parent="nodes"),
+    Page("filesystems", "File systems", _filesystems, needs_cluster=True),
+    Page("protection", "Snapshots and backups", _protection),
+    Page("databases", "Databases", _databases),
+    Page("activity", "Activity", _activity),
+)

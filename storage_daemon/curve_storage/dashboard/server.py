@@ -1,0 +1,271 @@
+"""The dashboard's HTTP server, which serves every page as HTML, as JSON and as a stream of server-sent events.
+
+Handlers obtain data only from `_Handlers._authorize`, which restricts it to the scope of the user.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import io
+import json
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from curve_storage import errors
+from curve_storage.aio.tasks import TaskSet
+from curve_storage.clock import Clock, SystemClock
+from curve_storage.dashboard import actions
+from curve_storage.dashboard.activity import Entry
+from curve_storage.dashboard.backend import ActionKind, Backend
+from curve_storage.dashboard.monitor import Monitor
+from curve_storage.dashboard.pages import PAGES, Page
+from curve_storage.dashboard.rendering import load_templates
+from curve_storage.dashboard.sessions import Sessions, Viewer
+from curve_storage.dashboard.view import View, create_view
+from curve_storage.diagnosis import bundle
+from curve_storage.errors import CurveError
+
+MONITOR = web.AppKey("monitor", Monitor)
+_VIEWER = web.RequestKey("viewer", Viewer)
+_HEADERS = {
+    "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",
+}
+_STATUSES = (
+    (errors.InvalidArgument, 400),
+    (errors.Unauthenticated, 401),
+    (errors.PermissionDenied, 403),
+    (errors.NotFound, 404),
+    (errors.AlreadyExists, 409),
+    (errors.FailedPrecondition, 409),
+)
+
+
+def create_app(backend: Backend, clock: Clock | None = None) -> web.Application:
+    """Return the dashboard, which collects the cluster's state for as long as it is served."""
+    clock = clock or SystemClock()
+    monitor = Monitor(backend.collect)
+    handlers = _Handlers(backend, monitor, clock)
+    app = web.Application(middlewares=[handlers.guard])
+    app[MONITOR] = monitor
+    app.cleanup_ctx.append(handlers.collect_while_serving)
+    app.on_shutdown.append(handlers.stop)
+    app.on_response_prepare.append(_add_headers)
+    for page in PAGES:
+        app.router.add_get(page.path, partial(handlers.show_page, page))
+        app.router.add_get(f"/api/v1/{page.name}", partial(handlers.send_json, page))
+        app.router.add_get(f"/events/{page.name}", partial(handlers.stream_page, page), allow_head=False)
+    app.add_routes(
+        [
+            web.get("/healthz", _report_health),
+            web.get("/login", handlers.show_sign_in),
+            web.post("/login", handlers.sign_in),
+            web.post("/logout", handlers.sign_out),
+            web.get("/api/v1/session", handlers.describe_session),
+            web.get("/support-bundle", handlers.send_bundle),
+            web.get("/actions/{kind}", handlers.act),
+            web.post("/actions/{kind}", handlers.act),
+            web.static("/static", Path(__file__).with_name("static")),
+        ]
+    )
+    return app
+
+
+async def _report_health(_request: web.Request) -> web.Response:
+    return web.Response(text="ok\n")
+
+
+async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
+    response.headers.update(_HEADERS)
+    response.headers["Cache-Control"] = "no-cache" if request.path.startswith("/static/") else "no-store"
+
+
+def _cookie_name(request: web.Request) -> str:
+    # Cookies are not separated by port, and the dashboards of several clusters may be forwarded to one machine.
+    return f"curve-session-{request.url.port}"
+
+
+def _redirect(location: str) -> web.Response:
+    return web.Response(status=303, headers={"Location": location})
+
+
+def _status_of(error: CurveError) -> int:
+    return next((status for kind, status in _STATUSES if isinstance(error, kind)), 503)
+
+
+async def _read_form(request: web.Request) -> dict[str, str]:
+    return {name: value for name, value in (await request.post()).items() if isinstance(value, str)}
+
+
+class _Handlers:
+    """The request handlers of one dashboard."""
+
+    def __init__(self, backend: Backend, monitor: Monitor, clock: Clock) -> None:
+        self._backend = backend
+        self._monitor = monitor
+        self._clock = clock
+        self._sessions = Sessions(backend.access, clock)
+        self._templates = load_templates()
+        self._tasks = TaskSet()
+
+    async def collect_while_serving(self, _app: web.Application) -> AsyncIterator[None]:
+        self._tasks.spawn(self._monitor.run())
+        yield
+        await self._tasks.cancel_and_wait()
+
+    async def stop(self, _app: web.Application) -> None:
+        """End the event streams, for which the server would otherwise wait."""
+        self._tasks.cancel()
+
+    # ---- Access
+
+    async def _identify(self, request: web.Request) -> Viewer:
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        if scheme.lower() != "bearer":
+            token = self._sessions.find_token(request.cookies.get(_cookie_name(request), ""))
+        viewer = request[_VIEWER] = await self._sessions.identify(token, self._monitor.namespaces)
+        if request.method == "POST":
+            sent = (await _read_form(request)).get("csrf", "")
+            if not hmac.compare_digest(sent.encode(), viewer.csrf.encode()):
+                raise errors.PermissionDenied("the form has no valid CSRF token", todo="Reload the page, and retry")
+        return viewer
+
+    async def _authorize(self, request: web.Request) -> View:
+        """Return the data that the sender of a request may see."""
+        await self._monitor.attempted.wait()
+        return create_view(self._monitor, (await self._identify(request)).scope)
+
+    @web.middleware
+    async def guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Reject forms of other sites, including a forced sign-in, and turn errors into responses."""
+        try:
+            if request.method == "POST" and request.headers.get("Sec-Fetch-Site") in ("cross-site", "same-site"):
+                raise errors.PermissionDenied("the form was sent by another site")
+            if isinstance(request.match_info.http_exception, web.HTTPNotFound):
+                await self._identify(request)
+                raise errors.NotFound("there is no page at this address")
+            return await handler(request)
+        except CurveError as error:
+            status = _status_of(error)
+            if request.path.startswith(("/api/", "/events/")):
+                return web.json_response({"code": error.code, "message": str(error)}, status=status)
+            if _VIEWER in request:
+                return self._respond(request, "error", status, error=error)
+            if status == 401 and request.path != "/login" and "Authorization" not in request.headers:
+                return _redirect("/login")
+            return self._respond(request, "login", status, error=error)
+
+    async def show_sign_in(self, request: web.Request) -> web.Response:
+        return self._respond(request, "login", error=None)
+
+    async def sign_in(self, request: web.Request) -> web.Response:
+        session_id = await self._sessions.open((await _read_form(request)).get("token", "").strip())
+        response = _redirect("/")
+        secure = self._backend.secure_cookie
+        response.set_cookie(_cookie_name(request), session_id, httponly=True, samesite="Strict", secure=secure)
+        return response
+
+    async def sign_out(self, request: web.Request) -> web.Response:
+        await self._identify(request)
+        self._sessions.close(request.cookies.get(_cookie_name(request), ""))
+        return _redirect("/login")
+
+    async def describe_session(self, request: web.Request) -> web.Response:
+        return web.json_response(body=msgspec.json.encode(await self._identify(request)))
+
+    # ---- Pages
+
+    def _render(self, request: web.Request, template: str, layout: str, context: Mapping[str, Any]) -> str:
+        backend = self._backend
+        return self._templates.get_template(f"{template}.html").render(
+            context,
+            layout=f"{layout}.html",
+            pages=PAGES,
+            viewer=request.get(_VIEWER),
+            query=dict(request.query),
+            now=self._clock.wall(),
+            cluster_name=backend.name,
+            sign_in_command=backend.access.sign_in_command,
+            action_kinds=backend.actions.kinds if backend.actions else (),
+        )
+
+    def _respond(self, request: web.Request, template: str, status: int = 200, /, **context: Any) -> web.Response:
+        text = self._render(request, template, "document", context)
+        return web.Response(text=text, status=status, content_type="text/html")
+
+    async def show_page(self, page: Page, request: web.Request) -> web.Response:
+        view = await self._authorize(request)
+        try:
+            return self._respond(request, page.name, page=page, **page.load(view, request.query))
+        except errors.Unavailable as error:
+            # The page's stream replaces this error as soon as there is data.
+            return self._respond(request, "error", _status_of(error), page=page, error=error)
+
+    async def send_json(self, page: Page, request: web.Request) -> web.Response:
+        return web.json_response(body=msgspec.json.encode(page.load(await self._authorize(request), request.query)))
+
+    async def stream_page(self, page: Page, request: web.Request) -> web.StreamResponse:
+        with suppress(errors.Unavailable):
+            page.load(await self._authorize(request), request.query)
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
+        await response.prepare(request)
+        await self._tasks.spawn(self._send_updates(page, request, response))
+        return response
+
+    async def _send_updates(self, page: Page, request: web.Request, response: web.StreamResponse) -> None:
+        """Send the page's content after every collection, until the user leaves or loses access."""
+        with suppress(ConnectionError, CurveError):
+            while True:
+                html = self._render_content(page, request, await self._authorize(request))
+                await response.write(f"data: {json.dumps(html)}\n\n".encode())
+                await self._monitor.wait_for_update()
+
+    def _render_content(self, page: Page, request: web.Request, view: View) -> str:
+        try:
+            return self._render(request, page.name, "content", {"page": page, **page.load(view, request.query)})
+        except CurveError as error:
+            return self._render(request, "error", "content", {"error": error})
+
+    async def send_bundle(self, request: web.Request) -> web.Response:
+        cluster = (await self._authorize(request)).require_cluster()
+        archive = io.BytesIO()
+        await asyncio.to_thread(
+            bundle.write_bundle, archive, [each for each in (cluster.before, cluster.state) if each]
+        )
+        headers = {"Content-Disposition": 'attachment; filename="curve-support-bundle.tar.gz"'}
+        return web.Response(body=archive.getvalue(), content_type="application/gzip", headers=headers)
+
+    # ---- Actions
+
+    async def act(self, request: web.Request) -> web.Response:
+        """Show the form of an action, then its confirmation, and carry it out once it is confirmed."""
+        view = await self._authorize(request)
+        runner, kind = self._backend.actions, request.match_info["kind"]
+        if runner is None or kind not in runner.kinds:
+            raise errors.PermissionDenied("this action is not enabled in the dashboard", todo="Use the command line")
+        is_post = request.method == "POST"
+        values = await _read_form(request) if is_post else dict(request.query)
+        form = actions.create_form(ActionKind(kind), values.get("target", ""), view)
+        respond = partial(self._respond, request, "action", form=form, values=values, command="", error=None)
+        if form.fields and not is_post:
+            return respond()
+        try:
+            action = form.parse(values)
+            command = runner.format_command(action, self._monitor.state)
+            if not (is_post and values.get("confirmed")):
+                return respond(command=command)
+            await runner.run(request[_VIEWER].user, action, self._monitor.state)
+        except CurveError as error:
+            return respond(_status_of(error), error=error)
+        detail = f"Requested by {request[_VIEWER].user.name}: `{command}`"
+        self._monitor.activity.append(Entry(self._clock.wall(), "good", form.title, detail, form.namespace))
+        return _redirect("/activity")

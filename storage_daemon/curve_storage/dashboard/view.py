@@ -1,0 +1,110 @@
+"""The data that one user may see. This is the only place that separates tenants.
+
+A tenant's view is built by copying what is allowed, so a new field of the state is hidden until it is added here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from msgspec.structs import replace
+
+from curve_storage.dashboard.activity import Entry
+from curve_storage.dashboard.backend import Scope
+from curve_storage.dashboard.history import History
+from curve_storage.dashboard.monitor import Monitor
+from curve_storage.diagnosis.explain import explain
+from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.kube import Kubernetes
+from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState, Volume
+from curve_storage.diagnosis.report import Explanation, Finding, Load, Rates
+from curve_storage.errors import NotFound, PermissionDenied
+
+_HIDDEN_REASON = "an administrator can see the cause"
+
+
+@dataclass(frozen=True)
+class View:
+    """The data from which all pages are made. `cluster` is None for a tenant."""
+
+    state: ClusterState
+    outage: str
+    rates: Rates
+    findings: list[Finding]
+    activity: list[Entry]
+    histories: Mapping[str, History]
+    explain: Callable[[str], Explanation]
+    cluster: Monitor | None
+
+    @property
+    def kubernetes(self) -> Kubernetes:
+        return self.state.kubernetes or Kubernetes()
+
+    def require_cluster(self) -> Monitor:
+        if self.cluster is None:
+            raise PermissionDenied(
+                "you may see only the claims in your namespaces",
+                todo="Ask an administrator for permission to `get curveclusters`",
+            )
+        return self.cluster
+
+    def find_claim(self, name: str) -> Volume:
+        """Return a claim. One that is hidden raises the same NotFound as one that does not exist."""
+        for volume in self.state.volumes:
+            if volume.name == name:
+                return volume
+        raise NotFound("there is no such claim", todo="It may have been deleted, or you may not have access to it")
+
+
+def create_view(monitor: Monitor, scope: Scope) -> View:
+    if scope.cluster:
+        return View(
+            state=monitor.shown,
+            outage=monitor.outage,
+            rates=monitor.rates,
+            findings=monitor.findings,
+            activity=list(monitor.activity),
+            histories=monitor.claim_histories,
+            explain=partial(explain, monitor.state, before=monitor.before),
+            cluster=monitor,
+        )
+    namespaces = scope.namespaces - {""}
+    state = _restrict_state(monitor.shown, namespaces)
+    names = {volume.name for volume in state.volumes}
+    loads = {name: load for name, load in monitor.rates.claims.items() if name in names}
+    total = Load(
+        iops=sum(load.iops for load in loads.values()),
+        read_bytes=sum(load.read_bytes for load in loads.values()),
+        write_bytes=sum(load.write_bytes for load in loads.values()),
+    )
+    return View(
+        state=state,
+        outage=monitor.outage and "the cluster does not answer",
+        rates=Rates(seconds=monitor.rates.seconds, total=total, claims=loads),
+        findings=derive_findings(monitor.state, monitor.before, namespaces=namespaces),
+        activity=[entry for entry in monitor.activity if entry.namespace in namespaces],
+        histories={name: history for name, history in monitor.claim_histories.items() if name in names},
+        explain=partial(explain, monitor.state, before=monitor.before, namespaces=namespaces),
+        cluster=None,
+    )
+
+
+def _restrict_state(state: ClusterState, namespaces: frozenset[str]) -> ClusterState:
+    volumes = [volume for volume in state.volumes if volume.belongs_to(namespaces)]
+    paths = {volume.path for volume in volumes if volume.path}
+    kubernetes = state.kubernetes or Kubernetes()
+    return ClusterState(
+        time=state.time,
+        volumes=volumes,
+        snapshots=[snapshot for snapshot in state.snapshots if snapshot.path in paths],
+        backups=[replace(each, error=each.error and _HIDDEN_REASON) for each in state.backups if each.path in paths],
+        unknown={part: why if why == NO_BACKUP_SERVICE else _HIDDEN_REASON for part, why in state.unknown.items()},
+        kubernetes=Kubernetes(
+            events=[e for e in kubernetes.events if e.namespace in namespaces and e.kind == "PersistentVolumeClaim"],
+            snapshots=[snapshot for snapshot in kubernetes.snapshots if snapshot.namespace in namespaces],
+            databases=[database for database in kubernetes.databases if database.namespace in namespaces],
+            unknown=dict.fromkeys(kubernetes.unknown, _HIDDEN_REASON),
+        ),
+    )

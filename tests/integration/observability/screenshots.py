@@ -1,0 +1,83 @@
+"""Save every page of a loaded playground's dashboard in both themes, and the README's picture: `make screenshots`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import mmap
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.units import CHUNK_SIZE, GiB, KiB
+from tests.integration.fs.cluster import FsPlayground
+from tests.integration.observability.browser import each_theme, page_addresses, running_dashboard, signed_in
+from tests.integration.observability.site import file_load, repeated
+from tests.unit.docs.documents import ROOT
+
+OUTPUT = ROOT / "build" / "screenshots"
+VOLUMES = {"/shop/orders-db": 3, "/shop/search-index": 2, "/analytics/events": 4}
+"""The size of each volume, in GiB."""
+CHART_SECONDS = 70
+
+
+@contextmanager
+def varying_load(device: str, period: float) -> Iterator[None]:
+    """Read and write at a rate that rises and falls every `period` seconds."""
+    with open(os.open(device, os.O_RDWR | os.O_DIRECT), "r+b", 0) as file, mmap.mmap(-1, 32 * KiB) as block:
+        block.write(os.urandom(len(block)))
+
+        def step(number: int) -> None:
+            offset = number % 16 * CHUNK_SIZE
+            os.pwritev(file.fileno(), [block], offset)
+            for _ in range(round(4 + 3 * math.sin(math.tau * time.monotonic() / period))):
+                os.preadv(file.fileno(), [block], offset)
+
+        with repeated(step, 0.2):
+            yield
+
+
+@contextmanager
+def loaded_playground() -> Iterator[FsPlayground]:
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        site = FsPlayground(Playground(directory / "pg"), directory)
+        stack.callback(lambda: asyncio.run(site.playground.down(delete=True)))
+        options = PlaygroundOptions(pool_size=12 * GiB, sparse=True, files=True, backup_store=f"{directory}/backups")
+        asyncio.run(site.playground.up(options, timeout=300))
+        mounted = stack.enter_context(site.made("shared"))
+        stack.enter_context(file_load(mounted.one, mounted.other))
+        for path, size in VOLUMES.items():
+            site.curve("volume", "create", path, "--parents", "--size", f"{size}Gi")
+            stack.enter_context(varying_load(site.curve("volume", "attach", path).stdout.strip(), 12 * size))
+        site.curve("snapshot", "create", "/shop/orders-db@nightly")
+        site.curve("backup", "create", "/shop/orders-db@nightly")
+        yield site
+
+
+async def save_pages(site: FsPlayground, link: str) -> None:
+    async with signed_in(link) as page:
+        await asyncio.sleep(CHART_SECONDS)
+        for name, address in page_addresses("/shop/orders-db").items():
+            await page.goto(address)
+            async for theme in each_theme(page):
+                await page.screenshot(path=OUTPUT / f"{name}-{theme}.png", full_page=True)
+        site.kill("chunkserver2")
+        await page.goto("/")
+        await page.get_by_text("2 of 3").first.wait_for()
+        await page.screenshot(path=OUTPUT / "overview-degraded.png", full_page=True)
+
+
+def main() -> None:
+    with loaded_playground() as site, running_dashboard(site) as link:
+        asyncio.run(save_pages(site, link))
+    shutil.copyfile(OUTPUT / "overview-light.png", ROOT / "docs" / "images" / "dashboard.png")
+
+
+if __name__ == "__main__":
+    main()

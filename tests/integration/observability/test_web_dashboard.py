@@ -1,0 +1,170 @@
+"""Use the dashboard in a real Chromium, against a playground under load."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+import time
+from collections.abc import Iterator
+from urllib.parse import urlencode
+
+import pytest
+from aiohttp.test_utils import TestServer
+from axe_playwright_python.async_playwright import Axe
+from playwright.async_api import Page, expect
+
+from curve_storage.dashboard.server import create_app
+from curve_storage.diagnosis.bundle import read_bundle
+from curve_storage.units import GiB, MiB
+from tests.integration.observability.browser import each_theme, page_addresses, running_dashboard, signed_in
+from tests.integration.observability.site import Site, block_load, file_load
+from tests.support.dashboard import HOSTILE, Environment
+from tests.unit.docs.documents import ROOT, blocks
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.shard(4)]
+
+VOLUME = f"/{HOSTILE}"
+
+
+@pytest.fixture(scope="module")
+def link(site: Site) -> Iterator[str]:
+    with site.attached(VOLUME) as device, block_load(device), running_dashboard(site) as link:
+        yield link
+
+
+@pytest.fixture
+def files_and_snapshot(site: Site, link: str) -> Iterator[None]:
+    with site.made("browsed") as mounted, file_load(mounted.one, mounted.other):
+        site.curve("snapshot", "create", f"{VOLUME}@{HOSTILE}")
+        yield
+        site.curve("snapshot", "delete", f"{VOLUME}@{HOSTILE}")
+
+
+async def check_accessibility(page: Page) -> None:
+    # Preloading would fetch the style sheets again, which only experimental rules need.
+    results = await Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
+    serious = [each for each in results.response["violations"] if each["impact"] in ("serious", "critical")]
+    assert not serious, f"{page.url}: {results.generate_report()}"
+
+
+async def check_page(page: Page) -> None:
+    assert await page.locator("main img, main b").count() == 0, "a name was interpreted as HTML"
+    async for _ in each_theme(page):
+        await check_accessibility(page)
+
+
+@pytest.mark.usefixtures("files_and_snapshot")
+async def test_every_page_shows_the_playground_and_is_accessible(link: str) -> None:
+    texts = {"nodes": "IOPS", "impact": "Disk 1", "filesystems": "browsed", "databases": "No databases yet"}
+    texts["activity"] = "Recent changes"
+    async with signed_in(link) as page:
+        for name, address in page_addresses(VOLUME).items():
+            await page.goto(address)
+            await expect(page.locator("main")).to_contain_text(texts.get(name, HOSTILE))
+            if name in ("overview", "claim"):
+                await expect(page.locator("#chart-count .u-value").last).to_have_text(re.compile("[1-9]"))
+            if name == "filesystems":
+                await expect(page.locator(".stats").filter(has_not_text="–").first).to_be_visible()
+            await check_page(page)
+
+        await page.goto("/claims")
+        await page.get_by_label("Search claims").fill("no such claim")
+        await expect(page.get_by_text("No claim matches")).to_be_visible()
+        await expect(page.get_by_label("Search claims")).to_be_focused()
+        await page.get_by_label("Search claims").fill("onerror")
+        await page.get_by_role("link", name=VOLUME).click()
+        await expect(page.locator("h1")).to_have_text(VOLUME)
+
+        await page.goto("/")
+        async with page.expect_download() as download:
+            await page.get_by_role("link", name="Support bundle").click()
+        assert VOLUME in [volume.path for volume in read_bundle(await (await download.value).path())[-1].volumes]
+
+        # This page has no stream, which could report the end of the session as a console error.
+        await page.goto("/actions/cancel-drain?target=1")
+        await page.get_by_role("button", name="Sign out").click()
+        await page.wait_for_url("/login")
+        await page.goto("/claims")
+        await expect(page.locator("h1")).to_have_text("Sign in to Curve")
+        await check_accessibility(page)
+
+
+async def test_killed_chunkserver_appears_within_ten_seconds_without_a_reload(site: Site, link: str) -> None:
+    async with signed_in(link) as page:
+        finding = page.locator(".findings li").filter(has_text="chunkserver2").first
+        await expect(page.locator(".chart canvas")).to_have_count(3)
+        await expect(finding).to_be_hidden()
+        await page.evaluate("window.firstChart = document.querySelector('canvas')")
+        try:
+            await asyncio.to_thread(site.kill, "chunkserver2")
+            killed = time.monotonic()
+            await finding.wait_for(timeout=10_000)
+            print(f"the finding appeared after {time.monotonic() - killed:.1f} s")
+            await page.locator("[data-code=chunkserver_unstable]").first.wait_for()
+            print(f"the MDS's finding appeared after {time.monotonic() - killed:.1f} s")
+            await check_page(page)
+        finally:
+            await asyncio.to_thread(site.heal)
+        await expect(finding).to_be_hidden()
+        assert await page.evaluate("window.firstChart.isConnected")
+        await page.get_by_role("link", name="Activity").click()
+        await expect(page.locator("main")).to_contain_text("No longer reported")
+
+
+async def test_confirmed_actions_change_the_cluster(site: Site, link: str) -> None:
+    path = f"/edited $(false) {HOSTILE}"
+    await asyncio.to_thread(site.curve, "volume", "create", path, "--size", "1Gi")
+    await asyncio.to_thread(site.curve, "volume", "delete", path)
+
+    async def confirm(command: str) -> None:
+        await expect(page.locator("pre")).to_contain_text(command)
+        await page.get_by_role("button", name="Confirm").click()
+        await expect(page.locator(".list")).to_contain_text(f"Requested by administrator: {command}")
+
+    async with signed_in(link) as page:
+        await page.goto("/protection")
+        await page.get_by_role("row", name=path).get_by_role("link", name="Recover").click()
+        await confirm("curve volume recover")
+        for button, fields, command in (
+            ("Expand", {"New size": "3Gi"}, "curve volume extend"),
+            ("Set limits", {"Operations": "500", "Bytes": "10Mi"}, "curve volume throttle"),
+            ("Take a snapshot", {"Name": "first"}, "curve snapshot create"),
+        ):
+            await page.goto(f"/claims?{urlencode({'q': 'edited'})}")
+            await page.get_by_role("link", name=path).click()
+            await page.get_by_role("link", name=button).click()
+            for label, value in fields.items():
+                await page.get_by_label(label).fill(value)
+            await page.get_by_role("button", name="Review").click()
+            await confirm(command)
+        await page.goto("/actions/cancel-drain?target=1")
+        await check_page(page)
+        await confirm("curve chunkserver activate 1")
+
+    volume = await asyncio.to_thread(site.data, "volume", "throttle", path)
+    assert (volume["size"], volume["throttle"]) == (3 * GiB, {"iops": 500, "bytes_per_second": 10 * MiB})
+    assert [each["name"] for each in await asyncio.to_thread(site.data, "snapshot", "list", path)] == ["first"]
+    await asyncio.to_thread(site.curve, "snapshot", "delete", f"{path}@first")
+    await asyncio.to_thread(site.delete_volume, path)
+
+
+def test_api_example_of_the_guide_lists_the_claims(link: str) -> None:
+    (example,) = [each.text for each in blocks(ROOT / "docs/how-to/dashboard.md") if "curl" in each.text]
+    address, _, token = link.partition("/login#token=")
+    script = example.replace("http://127.0.0.1:8080", address).replace("TOKEN", token)
+    assert VOLUME in subprocess.check_output(["sh", "-ec", script], text=True, timeout=60).splitlines()
+
+
+async def test_tenant_pages_with_kubernetes_objects_are_accessible_and_fit_a_phone() -> None:
+    environment = Environment(HOSTILE)
+    async with (
+        TestServer(create_app(environment.backend, environment.clock)) as server,
+        signed_in(str(server.make_url("/login#token=tenant"))) as page,
+    ):
+        await page.set_viewport_size({"width": 390, "height": 800})
+        for name in ("overview", "claim", "protection", "databases"):
+            await page.goto(page_addresses(f"shop/data{HOSTILE}")[name])
+            await check_page(page)
+            assert await page.evaluate("document.documentElement.scrollWidth") <= 390, name
+        await expect(page.get_by_role("row", name="Replica")).to_contain_text("2.5 s")

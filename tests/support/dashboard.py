@@ -1,0 +1,86 @@
+"""The state of a cluster with two tenants, and a dashboard environment that a test controls."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from curve_storage.clock import ManualClock
+from curve_storage.dashboard.backend import Action, ActionKind, Backend, Scope, User
+from curve_storage.diagnosis import kube, model
+from curve_storage.errors import CurveError, Unauthenticated
+from curve_storage.units import GiB
+
+HOSTILE = """<img src=x onerror=alert(1)>"'&#{{7*7}}`<b>`"""
+
+
+def two_tenants(suffix: str = "", time: float = 1000.0) -> model.ClusterState:
+    """Return a degraded cluster. All that the tenant "shop" must not see contains "secret". Names end in `suffix`."""
+    kubernetes = kube.Kubernetes()
+    reason = model.Reason(code="chunkserver_offline", message=f"secret reason{suffix}", disk=3)
+    state = model.ClusterState(
+        time=time,
+        status=model.Status(health="degraded", leader="secret-mds", capacity=100 * GiB, reasons=[reason], copysets=1),
+        pools=[model.Pool(id=1, name=f"secret-pool{suffix}", capacity=100 * GiB)],
+        disks=[
+            model.Disk(id=n, node=f"node{n}{suffix}", zone=f"{n}{suffix}", path="/secret", capacity=100 * GiB)
+            for n in (1, 2, 3, 4)
+        ],
+        replica_sets=[model.ReplicaSet(pool=1, disks=(1, 2, 3), healthy=(1, 2))],
+        volumes=[model.Volume(path=f"/secret-without-claim{suffix}", id=8)],
+        recycle_bin=[model.Volume(path=f"/secret-deleted{suffix}", id=9)],
+        filesystems=[model.Filesystem(id=1, name=f"secret-fs{suffix}", mounts=[model.Mount(node="n", path=suffix)])],
+        moves=[model.Move(copyset="1/1", scheduler="recover", step="secret step")],
+        kubernetes=kubernetes,
+    )
+    state.disks[2].state = "offline"
+    for number, namespace in enumerate(("shop", "secret"), 1):
+        name, path, text = f"data{suffix}", f"/csi/{namespace}", f"{namespace}-text{suffix}"
+        volume = model.Volume(path=path, id=number, namespace=namespace, claim=name, size=GiB, pods=[text])
+        state.volumes.append(replace(volume, nodes=["node1"], replicas=3, healthy_replicas=2, placement=b"\1"))
+        state.snapshots.append(model.Snapshot(path=path, name=text, created=time))
+        state.backups.append(model.Backup(id=text, path=path, name=text, state="failed", error="s3://secret is full"))
+        kubernetes.claims.append(kube.Claim(namespace=namespace, name=name, phase="Bound", path=path))
+        kubernetes.snapshots.append(kube.VolumeSnapshot(namespace=namespace, name=text, claim=name, created=time))
+        for kind, message in (("PersistentVolumeClaim", text), ("CurveCluster", "secret event")):
+            kubernetes.events.append(kube.Event(kind=kind, namespace=namespace, name=name, reason="R", message=message))
+        members = [
+            kube.DatabaseMember(pod=f"{text}-0", role="primary", ready=True, node="node1", claims=[name]),
+            kube.DatabaseMember(pod=f"{text}-1", role="replica", node="node2", lag_bytes=4096, lag_seconds=2.5),
+        ]
+        kubernetes.databases.append(kube.Database(namespace=namespace, name=text, engine="PostgreSQL", members=members))
+    return state
+
+
+class Environment:
+    """Takes the place of Kubernetes. A token is the name of its user, and actions are only recorded."""
+
+    sign_in_command = "kubectl curve dashboard"
+    kinds = frozenset(ActionKind)
+
+    def __init__(self, suffix: str = "") -> None:
+        self.clock = ManualClock()
+        self.state: model.ClusterState | CurveError = two_tenants(suffix)
+        self.scopes = {"admin": Scope(cluster=True), "tenant": Scope(namespaces=frozenset({"shop"})), "nobody": Scope()}
+        self.done: list[Action] = []
+        self.backend = Backend("curve", self.collect, self, self)
+
+    async def collect(self) -> model.ClusterState:
+        if isinstance(self.state, CurveError):
+            raise self.state
+        return replace(self.state, time=self.clock.wall())
+
+    async def authenticate(self, token: str) -> User:
+        if token not in self.scopes:
+            raise Unauthenticated("the token is not valid")
+        return User(token)
+
+    async def find_scope(self, user: User, namespaces: Collection[str]) -> Scope:
+        return self.scopes[user.name]
+
+    def format_command(self, action: Action, state: model.ClusterState) -> str:
+        return f"the command for {action.target}"
+
+    async def run(self, user: User, action: Action, state: model.ClusterState) -> None:
+        self.done.append(action)

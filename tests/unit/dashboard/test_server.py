@@ -1,0 +1,208 @@
+"""Authentication, the separation of tenants, escaping, outages and actions, over HTTP."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+from aiohttp import ClientResponse, DummyCookieJar
+from aiohttp.test_utils import TestClient, TestServer
+
+from curve_storage.dashboard.backend import Action, ActionKind, Scope
+from curve_storage.dashboard.pages import PAGE_SIZE, PAGES
+from curve_storage.dashboard.server import MONITOR, create_app
+from curve_storage.dashboard.sessions import RECHECK_SECONDS, SESSION_SECONDS
+from curve_storage.diagnosis.model import ClusterState, Volume
+from curve_storage.errors import Unavailable
+from curve_storage.units import GiB
+from tests.support.dashboard import HOSTILE, Environment, two_tenants
+
+PUBLIC = {"/login", "/healthz", "/static"}
+
+
+class Dashboard(Environment):
+    client: TestClient
+
+    async def request(self, user: str, method: str, path: str, **options: Any) -> ClientResponse:
+        headers = options.pop("headers", {}) | ({"Authorization": f"Bearer {user}"} if user else {})
+        return await self.client.request(method, path, headers=headers, allow_redirects=False, **options)
+
+    async def get(self, user: str, path: str, **query: str) -> tuple[int, str]:
+        async with await self.request(user, "GET", path, params=query) as reply:
+            is_stream = reply.content_type == "text/event-stream"
+            return reply.status, (await (reply.content.readline() if is_stream else reply.read())).decode("latin-1")
+
+    async def json(self, user: str, page: str, /, **query: str) -> Any:
+        return await (await self.request(user, "GET", f"/api/v1/{page}", params=query)).json()
+
+    async def act(self, user: str, kind: str, **form: str) -> int:
+        form = {"csrf": (await self.json(user, "session"))["csrf"], "confirmed": "1", **form}
+        return (await self.request(user, "POST", f"/actions/{kind}", data=form)).status
+
+    async def refresh(self, seconds: float = 5) -> None:
+        await self.client.app[MONITOR].attempted.wait()
+        self.clock.advance(seconds)
+        await self.client.app[MONITOR].refresh()
+
+    def paths(self, method: str = "GET") -> set[str]:
+        """Return every path that is not public. They come from the router, so that a new route is tested too."""
+        patterns = {route.resource.canonical for route in self.client.app.router.routes() if route.method == method}
+        return {pattern.format(kind=kind) for pattern in patterns - PUBLIC for kind in ActionKind}
+
+    def serve(self) -> TestClient:
+        self.client = TestClient(TestServer(create_app(self.backend, self.clock)), cookie_jar=DummyCookieJar())
+        return self.client
+
+
+@pytest.fixture(autouse=True)
+def collect_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("curve_storage.dashboard.monitor.INTERVAL_SECONDS", 3600)
+
+
+@pytest.fixture
+async def dashboard() -> AsyncIterator[Dashboard]:
+    dashboard = Dashboard()
+    async with dashboard.serve():
+        await dashboard.refresh()
+        yield dashboard
+
+
+@pytest.mark.parametrize("token", ["", "wrong"])
+async def test_no_route_answers_without_a_valid_token(dashboard: Dashboard, token: str) -> None:
+    for method in ("GET", "POST"):
+        for path in dashboard.paths(method):
+            reply = await dashboard.request(token, method, path)
+            assert reply.status == 401 or reply.headers["Location"] == "/login", path
+            assert reply.headers["Content-Security-Policy"].startswith("default-src 'self';")
+
+
+@pytest.mark.parametrize("ending", ["sign out", "expiry", "revocation"])
+async def test_session_has_a_protected_cookie_and_ends(dashboard: Dashboard, ending: str) -> None:
+    (cookie,) = (await dashboard.request("", "POST", "/login", data={"token": "admin"})).cookies.values()
+    assert cookie["httponly"] and cookie["secure"] and cookie["samesite"] == "Strict" and cookie.value != "admin"
+    headers = {"Cookie": f"{cookie.key}={cookie.value}"}
+    csrf = (await (await dashboard.request("", "GET", "/api/v1/session", headers=headers)).json())["csrf"]
+    if ending == "sign out":
+        await dashboard.request("", "POST", "/logout", headers=headers, data={"csrf": csrf})
+    elif ending == "expiry":
+        dashboard.clock.advance(SESSION_SECONDS)
+    else:
+        del dashboard.scopes["admin"]
+        dashboard.clock.advance(RECHECK_SECONDS)
+    assert (await dashboard.request("", "GET", "/api/v1/claims", headers=headers)).status == 401
+
+
+async def test_another_site_cannot_sign_the_user_in(dashboard: Dashboard) -> None:
+    headers = {"Sec-Fetch-Site": "cross-site"}
+    assert (await dashboard.request("", "POST", "/login", data={"token": "admin"}, headers=headers)).status == 403
+
+
+async def test_tenant_sees_nothing_of_others_on_any_route(dashboard: Dashboard) -> None:
+    assert await dashboard.act("admin", "expand", target="secret/data", size="2Gi") == 303
+    for state in (
+        two_tenants(),
+        ClusterState(time=0, unknown={"status": "secret-mds"}, kubernetes=two_tenants().kubernetes),
+        Unavailable("secret address"),
+    ):
+        dashboard.state = state
+        await dashboard.refresh()
+        for path in dashboard.paths():
+            for user, hidden in (("tenant", ["secret"]), ("nobody", ["secret", "shop-text", "/csi/"])):
+                status, text = await dashboard.get(user, path, name="shop/data", target="disk/1")
+                assert status in (200, 403, 404) and not any(word in text for word in hidden), (user, path, text)
+    assert (await dashboard.get("tenant", "/support-bundle"))[0] == 403
+
+
+async def test_tenant_sees_their_own_data_and_an_administrator_sees_all(dashboard: Dashboard) -> None:
+    for page in PAGES:
+        for path in (page.path, f"/api/v1/{page.name}", f"/events/{page.name}"):
+            status, text = await dashboard.get("tenant", path, name="shop/data", target="disk/1")
+            assert status == 403 if page.needs_cluster else "shop-text" in text, path
+            assert "secret" in (await dashboard.get("admin", path, name="shop/data", target="disk/1"))[1], path
+
+
+async def test_foreign_claim_looks_like_a_missing_one(dashboard: Dashboard) -> None:
+    for path in ("/claim", "/api/v1/claim", "/events/claim", "/actions/expand"):
+        names = ("secret/data", "/csi/secret", "/secret-without-claim", "shop/missing")
+        ((status, _),) = {await dashboard.get("tenant", path, name=name, target=name) for name in names}
+        assert status == 404
+
+
+async def test_open_stream_follows_changes_of_access(dashboard: Dashboard) -> None:
+    stream = (await dashboard.request("tenant", "GET", "/events/claims")).content
+    assert b"shop/data" in await stream.readuntil(b"\n\n")
+    dashboard.scopes["tenant"] = Scope()
+    await dashboard.refresh(RECHECK_SECONDS)
+    assert b"No claims yet" in await stream.readuntil(b"\n\n")
+    del dashboard.scopes["tenant"]
+    await dashboard.refresh(RECHECK_SECONDS)
+    assert await stream.read() == b""
+
+
+async def test_every_page_escapes_names(dashboard: Dashboard) -> None:
+    dashboard.state = two_tenants(HOSTILE)
+    await dashboard.refresh()
+    for page in PAGES:
+        query = {"name": f"shop/data{HOSTILE}", "target": f"node/node1{HOSTILE}", "q": HOSTILE}
+        status, text = await dashboard.get("admin", page.path, **query)
+        assert status == 200 and "&lt;img src=x" in text and "<img src=x" not in text and "<b>" not in text, page.name
+
+
+async def test_outage_keeps_the_lists_with_their_age_but_not_their_health(dashboard: Dashboard) -> None:
+    dashboard.state = ClusterState(time=0, unknown={"status": "no answer"})
+    await dashboard.refresh(300)
+    for page in PAGES:
+        status, text = await dashboard.get("admin", page.path, name="shop/data", target="disk/1")
+        assert status == 503 if page.name == "impact" else "No MDS answers" in text and "5 min ago" in text, page.name
+    assert [disk["state"] for disk in (await dashboard.json("admin", "nodes"))["disks"]] == ["unknown"] * 4
+
+
+async def test_unreadable_cluster_is_not_shown_as_empty() -> None:
+    dashboard = Dashboard()
+    dashboard.state = Unavailable("the cause")
+    async with dashboard.serve():
+        status, text = await dashboard.get("admin", "/")
+        assert status == 503 and "the cause" in text and "data-stream" in text
+        dashboard.state = ClusterState(time=0, unknown={"status": "no answer"})
+        await dashboard.refresh()
+        for path in ("/", "/claims", "/nodes", "/filesystems", "/protection"):
+            assert "This list could not be read" in (await dashboard.get("admin", path))[1], path
+
+
+async def test_claims_are_searched_sorted_and_paginated(dashboard: Dashboard) -> None:
+    dashboard.state.volumes += [Volume(path=f"/many{n}", size=n) for n in range(PAGE_SIZE + 2)]
+    await dashboard.refresh()
+    found = await dashboard.json("admin", "claims", q="MANY", sort="size", page="2")
+    assert [row["name"] for row in found["claims"]["rows"]] == ["/many1", "/many0"]
+    for path in ("/claims?sort=x", "/claims?page=x", "/?range=x", "/impact?target=x"):
+        assert (await dashboard.get("admin", path))[0] == 400, path
+
+
+async def test_action_needs_a_csrf_token_valid_input_and_a_confirmation(dashboard: Dashboard) -> None:
+    form = {"target": "shop/data", "size": "2Gi"}
+    for change, status in (
+        ({"csrf": "é"}, 403),
+        ({"csrf": (await dashboard.json("nobody", "session"))["csrf"]}, 403),
+        ({"size": "1Gi"}, 400),
+        ({"size": "9" * 400}, 400),
+        ({"target": "secret/data"}, 404),
+        ({"confirmed": ""}, 200),
+    ):
+        assert await dashboard.act("tenant", "expand", **form | change) == status, change
+    assert await dashboard.act("tenant", "snapshot", target="shop/data", name="--help") == 400
+    assert await dashboard.act("tenant", "drain", target="1") == 403
+    assert "the command for 3" in (await dashboard.get("admin", "/actions/drain", target="3", confirmed="1"))[1]
+    assert not dashboard.done
+    assert await dashboard.act("tenant", "expand", **form) == 303
+    assert dashboard.done == [Action(ActionKind.EXPAND, "shop/data", numbers={"size": 2 * GiB})]
+    assert "Requested by tenant" in (await dashboard.get("admin", "/activity"))[1]
+
+
+async def test_dashboard_is_read_only_unless_actions_are_enabled() -> None:
+    dashboard = Dashboard()
+    dashboard.backend = dataclasses.replace(dashboard.backend, actions=None)
+    async with dashboard.serve():
+        assert await dashboard.act("admin", "expand", target="shop/data", size="2Gi") == 403
+        assert "/actions/" not in (await dashboard.get("admin", "/claim", name="shop/data"))[1]
