@@ -1,17 +1,19 @@
-"""Generate the CLI, configuration, CRD and chart value references in docs/reference from the code (`make docs`).
+"""Generate the CLI, configuration, CRD, chart value and metric references in docs/reference (`make docs`).
 
 A test fails when the committed pages are out of date.
 """
 
 from __future__ import annotations
 
+import ast
 import re
 import sys
 import types
 import typing
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import typer
 import yaml
@@ -423,6 +425,94 @@ SPEC_TEXTS = {
 LEGACY = {"curveVersion", "chunkserver", "s3Config", "snapshotclone", "monitor"}
 
 
+METRIC_SECTIONS = {
+    "curve_storage.telemetry": "All components",
+    "curve_storage.mds": "MDS",
+    "curve_storage.block.chunkserver": "Chunkserver",
+    "curve_storage.fs.metaserver": "Metaserver",
+    "curve_storage.consensus": "Replication on chunkservers and metaservers",
+    "curve_storage.replica_server": "Replication on chunkservers and metaservers",
+    "curve_storage.volumehost": "Volume host",
+    "curve_storage.fs.objectserver": "Object server",
+    "curve_storage.fs.worker": "Maintenance worker",
+    "curve_storage.snapshotclone": "Snapshotclone service",
+    "curve_csi": "CSI drivers",
+    "curve_operator": "Operator",
+    "curve_storage.coordination": "Clients of etcd",
+    "curve_storage.rpc": "Network servers",
+    "curve_storage.wire": "Network servers",
+}
+METRICS_INTRODUCTION = """\
+Each component serves its Prometheus metrics on its [`/metrics` endpoint](ports.md), together with the standard
+`process_*` metrics. See [Monitor a cluster](../how-to/monitor.md) for scraping and alerts. Only the leading MDS exports
+the series that describe the cluster, its disks and its volumes, so a sum over all members counts each object once.
+
+## Labels
+
+| Label | Meaning |
+| --- | --- |
+| `curve_cluster` | The cluster, as `NAMESPACE/NAME`. The PodMonitors add it, as well as `component` and `node`. |
+| `namespace`, `persistentvolumeclaim`, `persistentvolume` | The PVC of a volume or quota directory, if it has one. |
+| `volume`, `path` | The ID and the path of a block volume. |
+| `disk` | The ID of a chunkserver or metaserver. |
+| `operation` | For I/O, `read`, `write` or `other`. |
+
+The PVC labels match those of `kubelet_volume_stats_*`. They follow a PersistentVolume that is bound to another PVC
+within about a minute. A manually created PersistentVolume of a file system has series of its own only if it names a
+quota directory. Reads that the kernel serves from its page cache or by passthrough are not counted.
+
+An attached block volume has at most 80 series on its node and the MDS together. Its backups add two.
+"""
+
+
+class Metric(NamedTuple):
+    """A metric as Prometheus sees it, and the section of the reference that lists it."""
+
+    name: str
+    kind: str
+    labels: tuple[str, ...]
+    text: str
+    section: str
+
+
+def find_metrics() -> Iterator[Metric]:
+    """Yield the metrics that the source declares. A registry would lack those that only a running daemon creates."""
+    factory = re.compile(r"\b(?:(?:metrics\.|scraped\.)?(counter|gauge|histogram)|latency|latencies)\(")
+    for top in (ROOT / "storage_daemon", ROOT / "csi", ROOT / "operator"):
+        for path in top.glob("curve_*/**/*.py"):
+            source, module = path.read_text(), ".".join(path.relative_to(top).with_suffix("").parts)
+            if not factory.search(source):
+                continue
+            for node in ast.walk(ast.parse(source)):
+                match node:
+                    case ast.Call(args=[ast.Constant(value=str(name)), _, *_]) if name.startswith("curve_"):
+                        if found := factory.match(ast.unparse(node)):
+                            yield _describe_metric(module, found[1] or "histogram", node)
+
+
+def _describe_metric(module: str, kind: str, call: ast.Call) -> Metric:
+    name, text, *rest = (eval(ast.unparse(each), vars(import_module(module))) for each in call.args[:3])
+    labels = rest[0] if rest else ()
+    sections = [title for package, title in METRIC_SECTIONS.items() if module.startswith(package)]
+    if not sections:
+        raise SystemExit(f"the metric {name} has no section: add {module} to METRIC_SECTIONS in {__file__}")
+    if kind == "counter":
+        name = name.removesuffix("_total") + "_total"
+    return Metric(name, kind, (labels,) if isinstance(labels, str) else tuple(labels), text, sections[0])
+
+
+def render_metrics() -> str:
+    out, found = [f"{NOTE}# Metrics\n", METRICS_INTRODUCTION], sorted(find_metrics())
+    for title in dict.fromkeys(METRIC_SECTIONS.values()):
+        rows: list[tuple[str, ...]] = [
+            (f"`{each.name}`", each.kind, ", ".join(f"`{label}`" for label in each.labels), each.text)
+            for each in found
+            if each.section == title
+        ]
+        out.append(f"## {title}\n\n" + table(("Metric", "Type", "Labels", "Meaning"), rows))
+    return "\n".join(out)
+
+
 def files() -> dict[str, str]:
     """Return the text of each generated page, keyed by its file name in docs/reference."""
     return {
@@ -431,6 +521,7 @@ def files() -> dict[str, str]:
         "configuration.md": render_configuration(),
         "crds.md": render_crds(),
         "chart-values.md": render_chart_values(),
+        "metrics.md": render_metrics(),
     }
 
 

@@ -234,15 +234,15 @@ class Job:
     def _second_mount(self) -> AbstractContextManager[Path]:
         return cold_mount(self._layout, self._name, self._directory / "reader")
 
-    def _metric(self, daemon: str, name: str) -> float:
-        return read_metric(self._layout, daemon, name, filesystem=self._name)
+    def _metric(self, daemon: str, name: str, **labels: str) -> float:
+        return read_metric(self._layout, daemon, name, filesystem=self._name, **labels)
 
     def _store_reads(self) -> tuple[float, float]:
         """Return the read requests that the current mounts have sent to the store, and their bytes."""
         time.sleep(_METRIC_DELAY)
         return (
-            self._metric("volumehost", "curve_fs_store_reads_total"),
-            self._metric("volumehost", "curve_fs_store_read_bytes_total"),
+            self._metric("volumehost", "curve_fs_store_request_seconds_count", operation="read"),
+            self._metric("volumehost", "curve_fs_store_bytes_total", operation="read"),
         )
 
     def _maintain(self, work: Callable[[MaintenanceSession], Awaitable[T]]) -> T:

@@ -94,5 +94,11 @@ spec:
   podMetricsEndpoints:
   - port: http
     interval: {{ $monitor.interval }}
+    # The labels namespace and node of a series describe a PVC or a disk, not the pod that reports on it.
+    honorLabels: true
+    relabelings:
+    - {targetLabel: curve_cluster, replacement: "{{ $.Release.Namespace }}/{{ $.Values.name }}"}
+    - {targetLabel: component, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]}
+    - {targetLabel: node, sourceLabels: [__meta_kubernetes_pod_node_name]}
 {{- end }}
 {{- end }}

@@ -70,6 +70,11 @@ affinity: {{- toYaml . | nindent 2 }}
   hostPath: {path: {{ $dir }}, type: DirectoryOrCreate}
 {{- end }}
 {{- end }}
+{{- /* The names of the ports that serve metrics. A sidecar's port has the name of its container. */ -}}
+{{- define "curve-csi.metricsPorts" -}}
+http fs-http
+{{- if .Values.metrics.podMonitor.enabled }} provisioner attacher snapshotter resizer fs-provisioner fs-snapshotter fs-resizer{{ end }}
+{{- end }}
 {{- define "curve-csi.sidecar" -}}
 {{- $sidecar := index .root.Values.sidecars .name -}}
 - name: {{ .prefix }}{{ .name }}
@@ -86,14 +91,22 @@ affinity: {{- toYaml . | nindent 2 }}
   {{- range .args }}
   - {{ . }}
   {{- end }}
-  {{- /* The containers of a pod share their ports, so only the first driver's sidecar gets a listening address. */}}
+  {{- /* The containers of a pod share their ports, so only the first driver's sidecar gets an address from extraArgs. */}}
   {{- $previous := "" }}
-  {{- range $sidecar.extraArgs }}
   {{- $flag := "^--?(http-endpoint|metrics-address)" }}
+  {{- $listens := false }}
+  {{- range $sidecar.extraArgs }}
   {{- if not (and $.prefix (or (regexMatch $flag (toString .)) (regexMatch (print $flag "$") $previous))) }}
+  {{- $listens = or $listens (regexMatch $flag (toString .)) }}
   - {{ . | quote }}
   {{- end }}
   {{- $previous = toString . }}
+  {{- end }}
+  {{- if and .root.Values.metrics.podMonitor.enabled (not $listens) }}
+  {{- $port := add (get (dict "provisioner" 9830 "attacher" 9831 "snapshotter" 9832 "resizer" 9833) .name) (empty .prefix | ternary 0 4) }}
+  - --http-endpoint=:{{ $port }}
+  ports:
+  - {name: {{ .prefix }}{{ .name }}, containerPort: {{ $port }}}
   {{- end }}
   # csi-provisioner needs POD_NAME and NAMESPACE to publish capacity. extraArgs may refer to all three variables.
   env:
@@ -155,7 +168,10 @@ affinity: {{- toYaml . | nindent 2 }}
 {{- $default := dict "namespaceSelector" (dict "matchLabels" (dict "kubernetes.io/metadata.name" "monitoring")) }}
 {{- with dig "metricsFrom" (list $default) .Values.networkPolicy }}
 - from: {{- toYaml . | nindent 2 }}
-  ports: [{port: http}, {port: fs-http}]
+  ports:
+  {{- range include "curve-csi.metricsPorts" $ | splitList " " }}
+  - port: {{ . }}
+  {{- end }}
 {{- end }}
 {{- end }}
 

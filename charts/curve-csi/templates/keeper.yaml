@@ -84,8 +84,14 @@ spec:
   selector:
     matchLabels: {{- include "curve-csi.selector" . | nindent 6 }}
   podMetricsEndpoints:
-  - port: http
-    interval: {{ .Values.metrics.podMonitor.interval }}
-  - port: fs-http
-    interval: {{ .Values.metrics.podMonitor.interval }}
+  {{- range include "curve-csi.metricsPorts" . | splitList " " }}
+  - port: {{ . }}
+    interval: {{ $.Values.metrics.podMonitor.interval }}
+    # The label namespace of a series describes a PVC, not the pod that reports on it.
+    honorLabels: true
+    relabelings:
+    - {targetLabel: curve_cluster, replacement: "{{ $.Release.Namespace }}/{{ $.Values.cluster.name }}"}
+    - {targetLabel: component, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]}
+    - {targetLabel: node, sourceLabels: [__meta_kubernetes_pod_node_name]}
+  {{- end }}
 {{- end }}

@@ -42,4 +42,8 @@ spec:
   podMetricsEndpoints:
   - port: http
     interval: {{ $monitor.interval }}
+    honorLabels: true
+    relabelings:
+    - {targetLabel: component, replacement: operator}
+    - {targetLabel: node, sourceLabels: [__meta_kubernetes_pod_node_name]}
 {{- end }}

@@ -19,6 +19,7 @@ from curve_csi.snapshots.catalog import SnapshotCatalog
 from curve_csi.spec import capacity as sizes
 from curve_csi.spec import topology, validation
 from curve_csi.spec.health import Condition, volume_condition, volume_health
+from curve_csi.spec.labels import claim_labels
 from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 
@@ -60,7 +61,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         throttle = overrides.applied_to(class_parameters.limits.applied_to(mds.Throttle()))
         size = sizes.choose_size(request.capacity_range)
         validation.refuse_other_cluster(request.parameters, await self._backend.cluster_id())
-        labels = {parameters.PURGE_LABEL: class_parameters.on_delete}
+        labels = {parameters.PURGE_LABEL: class_parameters.on_delete, **claim_labels(request.parameters)}
         if class_parameters.filesystem:
             labels[FILESYSTEM_LABEL] = class_parameters.filesystem
         wanted = self._backend.describe_new(

@@ -138,6 +138,11 @@ class FilesystemBackend:
         check_size(volume, usage.max_bytes, size, limit)
         return usage.max_bytes
 
+    async def set_labels(self, volume: VolumeId, labels: dict[str, str]) -> None:
+        """Replace the labels of a volume's quota directory. Raises NotFound if it does not exist."""
+        async with self.access(volume.filesystem) as metadata:
+            await quotas.set_labels(metadata, await quotas.get(metadata, volume.filesystem, volume.directory), labels)
+
     async def prepare_filesystem(self, volume: VolumeId, class_parameters: Parameters) -> None:
         """Create a new volume's file system if it is dedicated. Raises FailedPrecondition if the class's is missing."""
         cluster = self.cluster

@@ -18,6 +18,7 @@ from curve_csi.server.locks import OperationLocks
 from curve_csi.snapshots.catalog import SnapshotCatalog
 from curve_csi.spec import capacity, validation
 from curve_csi.spec.health import Condition, volume_condition, volume_health
+from curve_csi.spec.labels import claim_labels
 from curve_csi.spec.validation import require
 from curve_storage.errors import InvalidArgument, Unimplemented
 
@@ -49,6 +50,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                 size = await self._sources.create(content, volume, class_parameters, request.capacity_range)
             else:
                 size = await self._backend.create(volume, class_parameters, size, request.capacity_range.limit_bytes)
+            if labels := claim_labels(request.parameters):
+                await self._backend.set_labels(volume, labels)
         # The operator reads this attribute to see that a PersistentVolume still needs the file system.
         attributes = {"filesystem": class_parameters.filesystem}
         csi_volume = csi.Volume(

@@ -5,6 +5,7 @@
 - `lost_nodes` fences a failed node at the storage, and then lets Kubernetes move its pods.
 - `dead_mounts` recreates pods whose mounts were fenced.
 - `orphaned_attachments` releases volumes whose VolumeAttachment was removed by force.
+- `claim_labels` keeps the name of each volume's PVC up to date for metrics.
 
 Their inputs are the MDS's list of what each node holds (`node_inventory`), the kubelets' Leases (`kubelet_leases`) and
 other Kubernetes objects (`kube_objects`). `pod_policy` decides what happens to each pod, and performs no I/O.

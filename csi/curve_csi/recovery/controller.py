@@ -10,6 +10,7 @@ from curve_csi.kube import credentials
 from curve_csi.kube.client import KubeApi
 from curve_csi.options import Options
 from curve_csi.recovery import node_inventory
+from curve_csi.recovery.claim_labels import ClaimLabeler
 from curve_csi.recovery.dead_mounts import DeadMountRecovery
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.lost_nodes import LostNodeRecovery
@@ -29,6 +30,7 @@ class RecoveryTiming:
         lost_node_interval: The interval between checks for lost nodes.
         dead_mount_interval: The interval between checks for dead mounts and obsolete taints.
         orphan_interval: The interval between checks for attached volumes without a VolumeAttachment.
+        label_interval: The interval between checks of the labels that name the PVC of each volume.
         dead_mount_grace: How long a mount must look dead before its node is examined.
         unknown_node_timeout: How long a node that Kubernetes does not know must miss heartbeats to count as gone.
     """
@@ -38,10 +40,11 @@ class RecoveryTiming:
     orphan_interval: float = 15.0
     dead_mount_grace: float = 10.0
     unknown_node_timeout: float = 30.0
+    label_interval: float = 30.0
 
 
 class Recovery:
-    """Runs the background loops that handle lost nodes, dead mounts and orphaned volume attachments.
+    """Runs the background loops that handle lost nodes, dead mounts, orphaned attachments and outdated labels.
 
     The command-line options determine which of them run.
     """
@@ -57,6 +60,7 @@ class Recovery:
         options, cluster, objects, timing = self._options, self._cluster, self._objects, self._timing
         lost = LostNodeRecovery(cluster, objects, options.node_loss_after, options.mounts)
         dead = DeadMountRecovery(cluster, objects, timing.dead_mount_grace)
+        labeler = ClaimLabeler(cluster, options.recover)
 
         async def check_lost_nodes() -> None:
             await lost.reconcile(await node_inventory.fetch_inventory(cluster, options.node_loss_after))
@@ -64,7 +68,13 @@ class Recovery:
         async def check_dead_mounts() -> None:
             await dead.reconcile(await node_inventory.fetch_inventory(cluster, node_inventory.ONLY_UNOPENED))
 
-        loops = [_repeat("dead mounts", timing.dead_mount_interval, check_dead_mounts)]
+        async def check_labels() -> None:
+            await labeler.reconcile(await objects.persistent_volumes())
+
+        loops = [
+            _repeat("dead mounts", timing.dead_mount_interval, check_dead_mounts),
+            _repeat("claim labels", timing.label_interval, check_labels),
+        ]
         if options.node_loss_after:
             loops += [
                 _repeat("lost nodes", timing.lost_node_interval, check_lost_nodes),

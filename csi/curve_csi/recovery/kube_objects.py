@@ -62,6 +62,10 @@ class KubeObjects:
     async def leases(self) -> list[Manifest]:
         return await self._api.items(_LEASES)
 
+    async def persistent_volumes(self) -> list[Manifest]:
+        """Return all PersistentVolumes from the API server's cache, which may lag slightly."""
+        return await self._api.items("/api/v1/persistentvolumes", resourceVersion="0")
+
     async def pods_on(self, node: str, cluster: str, *, only_used: bool = False) -> list[Pod]:
         """Return the pods on a node that use Curve volumes.
 

@@ -12,10 +12,9 @@ from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
+from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import MiB
 
-CLAIM_LABEL = "csi.claim"
-"""The label of a backup that names its PVC, as NAMESPACE/NAME."""
 MANIFEST_LABEL = "csi.claim-manifest"
 RESTORED_LABEL = "csi.curve.io/restored"
 """The Kubernetes label of the snapshot objects that exist only to restore PVCs."""

@@ -19,6 +19,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
+from curve_storage.telemetry.claims import CLAIM_LABEL
 
 COMMAND = "restore-claims"
 
@@ -50,7 +51,7 @@ def render(backups: Sequence[pb.Backup], options: argparse.Namespace) -> str:
         and claims.MANIFEST_LABEL in each.labels
         and each.created_ms < before_ms
         and options.cluster_id in (None, each.cluster_id)
-        and options.namespace in (None, each.labels[claims.CLAIM_LABEL].partition("/")[0])
+        and options.namespace in (None, each.labels[CLAIM_LABEL].partition("/")[0])
     ]
     if not matching:
         raise NotFound(
@@ -64,7 +65,7 @@ def render(backups: Sequence[pb.Backup], options: argparse.Namespace) -> str:
             todo="Choose one with --cluster-id",
         )
     documents = []
-    for _, backup in sorted({each.labels[claims.CLAIM_LABEL]: each for each in matching}.items()):
+    for _, backup in sorted({each.labels[CLAIM_LABEL]: each for each in matching}.items()):
         manifests = claims.restoring_manifests(backup, _driver_for(backup, options.driver_name))
         documents.append(f"# {_describe(backup)}\n{yaml.safe_dump_all(manifests, sort_keys=False)}")
     return "---\n".join(documents)
@@ -79,7 +80,7 @@ def _driver_for(backup: pb.Backup, block_driver: str | None) -> str:
 
 def _describe(backup: pb.Backup) -> str:
     taken = datetime.fromtimestamp(backup.created_ms / 1000, UTC)
-    return f"PVC {backup.labels[claims.CLAIM_LABEL]} as of {taken:%Y-%m-%d %H:%M:%S} UTC"
+    return f"PVC {backup.labels[CLAIM_LABEL]} as of {taken:%Y-%m-%d %H:%M:%S} UTC"
 
 
 async def run(arguments: Sequence[str]) -> None:

@@ -101,6 +101,10 @@ def is_signed_by(cert: bytes, authority: Authority) -> bool:
     return is_parsable(cert) and _signed(x509.load_pem_x509_certificate(cert), authority.current.certificate)
 
 
+def expires_at(cert: bytes) -> datetime:
+    return x509.load_pem_x509_certificate(cert).not_valid_after_utc
+
+
 def issued_at(cert: bytes) -> datetime:
     """Return when the certificate was issued, correcting for the backdating."""
     return x509.load_pem_x509_certificate(cert).not_valid_before_utc + CLOCK_SKEW

@@ -36,7 +36,6 @@ MAX_DOUBT_TTLS = 2
 
 This delays other candidates only if its renewals still reach etcd.
 """
-_leader_gauge = metrics.gauge("curve_election_leader", "1 while this process is the leader")
 _won = metrics.counter("curve_election_won_total", "Times this process became the leader")
 _resumed = metrics.counter(
     "curve_election_resumed_total", "Times the leader resumed after a late renewal confirmed its etcd lease"
@@ -157,7 +156,6 @@ class EtcdElection:
     def abandon(self, reason: str) -> None:
         """Stop leading immediately, without contacting etcd. `resign` or `campaign` revokes the lease later."""
         if self._leading:
-            _leader_gauge.set(0)
             log.warning("leadership lost", name=self._name, term=self._revision, reason=reason)
         self._leading = False
         self._deadline = 0.0
@@ -226,7 +224,6 @@ class EtcdElection:
         if not self.is_leader():
             self._leading = False
             return False
-        _leader_gauge.set(1)
         _won.inc()
         return True
 

@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 from curve_storage.fuse import abi
 from curve_storage.fuse.handshake import DEFAULT_INIT_FLAGS
 from curve_storage.fuse.request import Request
+from curve_storage.fuse.statistics import SessionStatistics
 
 Buffer = bytes | bytearray | memoryview
 CompletionCallback = Callable[[Buffer, BaseException | None], None]
@@ -111,6 +112,10 @@ class Operations:
     expected_errnos: Container[int] = (errno.ENOSYS, errno.ENOENT, errno.EINTR)
     """The errno values that occur in normal operation and are neither counted nor logged."""
     handlers: Mapping[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes | int]]] = {}
+
+    def statistics_for(self, inode: int) -> SessionStatistics | None:
+        """Return the statistics of the subtree that contains an inode, if its requests are also counted there."""
+        return None
 
     async def lookup(self, request: Request, parent: int, name: bytes) -> Attributes:
         _unsupported()

@@ -451,7 +451,9 @@ class FuseSession:
         if handler is not None:
             started = self._now()
             operation = handler(self._ops, self._request(fuse_request_id), ino, body)
-            self._start_request(fuse_request_id, opcode, started, self._call(operation, fuse_request_id, started))
+            self._start_request(
+                fuse_request_id, opcode, started, self._call(operation, fuse_request_id, opcode, ino, started)
+            )
         elif opcode == abi.Opcode.INIT:
             self._init(fuse_request_id, body)
         elif opcode == abi.Opcode.INTERRUPT:
@@ -537,7 +539,10 @@ class FuseSession:
             self._handle_failure(fuse_request_id, error)
         finally:
             self._finish(fuse_request_id)
-            self.statistics.reads.record(self._now() - started, done)
+            seconds = self._now() - started
+            self.statistics.reads.record(seconds, done)
+            if (subtree := self._ops.statistics_for(ino)) is not None:
+                subtree.reads.record(seconds, done)
 
     async def _write(
         self,
@@ -558,7 +563,10 @@ class FuseSession:
         finally:
             self._release(lease)
             self._finish(fuse_request_id)
-            self.statistics.writes.record(self._now() - started, done)
+            seconds = self._now() - started
+            self.statistics.writes.record(seconds, done)
+            if (subtree := self._ops.statistics_for(ino)) is not None:
+                subtree.writes.record(seconds, done)
 
     def _release(self, lease: BufferLease) -> None:
         lease.release()
@@ -572,7 +580,7 @@ class FuseSession:
             if self._inherited:
                 self._loop.call_soon(self._continue_inherited)
 
-    async def _call(self, operation: Any, fuse_request_id: int, started: float) -> None:
+    async def _call(self, operation: Any, fuse_request_id: int, opcode: int, ino: int, started: float) -> None:
         try:
             reply = await operation
             if isinstance(reply, int):
@@ -585,7 +593,11 @@ class FuseSession:
             self._handle_failure(fuse_request_id, error)
         finally:
             self._finish(fuse_request_id)
-            self.statistics.others.record(self._now() - started, 0)
+            seconds = self._now() - started
+            self.statistics.others.record(seconds, 0)
+            self.statistics.by_opcode[opcode] = self.statistics.by_opcode.get(opcode, 0) + 1
+            if (subtree := self._ops.statistics_for(ino)) is not None:
+                subtree.others.record(seconds, 0)
 
     def _finish(self, fuse_request_id: int) -> None:
         del self._inflight[fuse_request_id]

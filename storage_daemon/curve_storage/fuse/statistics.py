@@ -39,16 +39,18 @@ class SessionStatistics:
         reads: Completed reads.
         writes: Completed writes.
         others: Completed requests of all other kinds.
+        by_opcode: The number of requests in `others`, by FUSE opcode.
         errors: The number of requests that failed with an unexpected errno.
         resent: The number of requests that the kernel resent after a takeover.
     """
 
-    __slots__ = ("errors", "others", "reads", "resent", "writes")
+    __slots__ = ("by_opcode", "errors", "others", "reads", "resent", "writes")
 
     def __init__(self) -> None:
         self.reads = RequestStatistics()
         self.writes = RequestStatistics()
         self.others = RequestStatistics()
+        self.by_opcode: dict[int, int] = {}
         self.errors = 0
         self.resent = 0
 

@@ -47,7 +47,6 @@ ETCD_RETRY_INTERVAL = 1.0
 """Seconds between attempts to read the election candidates while etcd is unreachable."""
 ERROR_LOG_INTERVAL = 10.0
 """Minimum seconds between log messages about an unreachable etcd."""
-METRICS_INTERVAL = 5.0
 SHUTDOWN_TIMEOUT = 1.5
 """Seconds to wait for background tasks and for the resignation at shutdown."""
 RETRY_PAUSE = 2.0
@@ -70,7 +69,9 @@ class MdsDaemon:
             self._etcd, ELECTION_KEY, config.name, config.advertise, config.election_ttl, clock, level=LEVEL
         )
         self._transport = WireTransport(self._keyring, clock, name=config.name, ttl=OWN_TOKEN_TTL, tls=config.tls)
-        self._metrics = MdsMetrics()
+        self._metrics = MdsMetrics(
+            lambda: self._term if self._election.is_leader() else None, lambda: not self._etcd_error
+        )
         self._term: LeaderTerm | None = None
         self._known_leader: Candidate | None = None
         self._candidates: list[Candidate] = []
@@ -155,9 +156,8 @@ class MdsDaemon:
             advertise=config.advertise,
             http=config.http,
         )
-        tasks = [
-            asyncio.create_task(work) for work in (self._lead(), self._watch_candidates(), self._collect_metrics())
-        ]
+        metrics.registry().register(self._metrics)
+        tasks = [asyncio.create_task(work) for work in (self._lead(), self._watch_candidates())]
         stopping = asyncio.create_task(self._stopping.wait())
         try:
             await asyncio.wait([*tasks, stopping], return_when=asyncio.FIRST_COMPLETED)
@@ -166,6 +166,7 @@ class MdsDaemon:
                     # These tasks exit only because of a bug. Propagate the exception.
                     task.result()
         finally:
+            metrics.registry().unregister(self._metrics)
             await self._shut_down(tasks)
             await asyncio.gather(
                 server.stop(0.2), endpoint.stop(), self._transport.close(), self._etcd.close(), relay.close()
@@ -248,7 +249,6 @@ class MdsDaemon:
         term.close()
         if self._known_leader is not None and self._known_leader.value == self._config.advertise:
             self._known_leader = None
-        self._metrics.stopped_leading()
         log.warning("no longer the MDS leader", reason=reason)
 
     def _event(self, event: str, fields: dict[str, object]) -> None:
@@ -282,9 +282,3 @@ class MdsDaemon:
                 log.info("leader changed", leader=first.name if first else "", known=first is not None)
                 leader = self._known_leader = first
             fetch_candidates = self._election.next_candidates
-
-    async def _collect_metrics(self) -> None:
-        while True:
-            await asyncio.sleep(METRICS_INTERVAL)
-            if self._term is not None:
-                self._metrics.collect(self._term)

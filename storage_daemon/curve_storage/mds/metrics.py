@@ -1,12 +1,22 @@
-"""The Prometheus metrics of the MDS."""
+"""The Prometheus metrics of the MDS. Only the leader describes the cluster, so sums over all members are correct."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable, Iterator
+from itertools import product
+
 from curve_storage.mds import health
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.scheduler_loop import NAMES
-from curve_storage.mds.view.builder import RETIRED
-from curve_storage.telemetry import metrics
+from curve_storage.mds.state.records import BLOCK, META
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.builder import build_view
+from curve_storage.mds.view.model import ClusterView
+from curve_storage.mds.view.reports import OnlineState
+from curve_storage.telemetry import claims, metrics, scraped
+from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 
 _SNAPSHOT_EVENTS = frozenset(
     {
@@ -18,66 +28,90 @@ _SNAPSHOT_EVENTS = frozenset(
         "volume_rolled_back",
     }
 )
+_KINDS = {BLOCK: "chunkserver", META: "metaserver"}
+_DISK = ("disk", "node", "zone", "kind")
+_VOLUME = claims.VOLUME_METRIC_LABELS
+
+_LEADER = scraped.gauge("curve_mds_leader", "1 if this MDS is the leader, otherwise 0")
+_ETCD_UP = scraped.gauge("curve_mds_etcd_up", "1 if etcd answers this MDS, otherwise 0")
+_HEALTH = scraped.gauge("curve_cluster_health", "1 for the cluster's current health, 0 for the others", ("state",))
+_REASON = scraped.gauge(
+    "curve_cluster_health_reason", "1 for each reason why the cluster is not healthy", ("reason", "severity")
+)
+_COPYSETS = scraped.gauge("curve_mds_copysets", "Copysets that are healthy, degraded or unavailable", ("state",))
+_LEVEL = scraped.gauge("curve_mds_feature_level", "Feature level of the cluster")
+_CLOCK = scraped.gauge("curve_clock_offset_seconds", "How far a node's clock is ahead of the cluster's", ("node",))
+_SCHEDULER = scraped.gauge("curve_scheduler_enabled", "1 if the scheduler is enabled, otherwise 0", ("scheduler",))
+_MOVES_RUNNING = scraped.gauge("curve_scheduler_moves_running", "Replica moves and leader transfers in progress")
+_REBUILD = scraped.gauge(
+    "curve_rebuild_remaining_bytes", "Estimated size of the replicas that are missing, offline or on a draining disk"
+)
+
+_POOL_CAPACITY = scraped.gauge("curve_pool_capacity_bytes", "Usable capacity after replication", ("pool",))
+_POOL_USED = scraped.gauge("curve_pool_used_bytes", "Used space on the pool's disks after replication", ("pool",))
+_POOL_ALLOCATED = scraped.gauge("curve_pool_allocated_bytes", "Space allocated to volumes, written or not", ("pool",))
+
+_SERVERS = scraped.gauge(
+    "curve_mds_chunkservers", "Chunkservers and metaservers that are online, unstable or offline", ("kind", "state")
+)
+_DISK_INFO = scraped.gauge(
+    "curve_disk_info", "1 for each disk that is not retired", (*_DISK, "address", "path", "version")
+)
+_DISK_UP = scraped.gauge("curve_disk_up", "1 if the disk is online and has not failed, otherwise 0", _DISK)
+_DISK_DRAINING = scraped.gauge("curve_disk_draining", "1 if the disk's replicas must move elsewhere", _DISK)
+_DISK_COPYSETS = scraped.gauge("curve_disk_copysets", "Copysets that have a replica on the disk", _DISK)
+_DISK_CAPACITY = scraped.gauge("curve_disk_capacity_bytes", "Capacity of the disk", _DISK)
+_DISK_USED = scraped.gauge("curve_disk_used_bytes", "Used space that the disk last reported", _DISK)
+
+_VOLUMES = scraped.gauge("curve_mds_volumes", "Number of volumes, excluding the recycle bin")
+_PROVISIONED = scraped.gauge("curve_mds_volume_size_bytes", "Sum of the sizes of all volumes")
+_SESSIONS = scraped.gauge("curve_mds_sessions", "Sessions of open volumes")
+_SHARED = scraped.gauge("curve_mds_shared_volumes", "Block volumes that are attached for sharing")
+_RECYCLED = scraped.gauge("curve_mds_recycle_bin_volumes", "Volumes in the recycle bin")
+_REMOVALS = scraped.gauge(
+    "curve_mds_removals_waiting", "Deleted volumes whose removal is blocked by unavailable chunkservers"
+)
+_VOLUME_SIZE = scraped.gauge("curve_volume_size_bytes", "Size of the volume", _VOLUME)
+_VOLUME_REPLICAS = scraped.gauge(
+    "curve_volume_healthy_replicas", "Fewest healthy replicas among the volume's copysets, if it has any", _VOLUME
+)
+_VOLUME_SNAPSHOTS = scraped.gauge("curve_volume_snapshots", "Snapshots of the volume", _VOLUME)
+_VOLUME_IOPS = scraped.gauge("curve_volume_iops_limit", "Limit on requests per second, if it is set", _VOLUME)
+_VOLUME_BANDWIDTH = scraped.gauge(
+    "curve_volume_bandwidth_limit_bytes", "Limit on bytes per second, if it is set", _VOLUME
+)
+
+_SNAPSHOTS = scraped.gauge("curve_mds_snapshots", "Snapshots of volumes, ready or hidden", ("state",))
+_SNAPSHOT_BYTES = scraped.gauge(
+    "curve_mds_snapshot_bytes", "Bytes per replica that were written on top of snapshots", ("poolset",)
+)
+_CLONES = scraped.gauge(
+    "curve_mds_dependent_volumes", "Volumes that share data with a snapshot, lazy or flattening", ("state",)
+)
+_CLEANUPS = scraped.gauge(
+    "curve_mds_snapshot_cleanups_waiting", "Volumes whose background work on snapshots or clones is blocked"
+)
 
 
-class MdsMetrics:
-    """The metrics of one MDS process.
+class MdsMetrics(ScrapeCollector):
+    """The metrics of one MDS process. `leading_term` returns None unless it is the leader."""
 
-    Only the leader updates the cluster-wide gauges. Followers report 0 for `curve_mds_leader`.
-    """
-
-    def __init__(self) -> None:
-        self._leader = metrics.gauge("curve_mds_leader", "1 if this MDS is the leader, otherwise 0")
-        self._volumes = metrics.gauge("curve_mds_volumes", "Number of volumes, excluding the recycle bin")
-        self._provisioned = metrics.gauge("curve_mds_volume_size_bytes", "Sum of the sizes of all volumes")
-        self._allocated = metrics.gauge(
-            "curve_mds_pool_allocated_bytes", "Bytes of the pool that are allocated to volumes", ("pool",)
-        )
-        self._capacity = metrics.gauge(
-            "curve_mds_pool_capacity_bytes", "Usable capacity of the pool in bytes, after replication", ("pool",)
-        )
-        self._chunkservers = metrics.gauge(
-            "curve_mds_chunkservers", "Number of chunkservers that are not retired, by state", ("state",)
-        )
-        self._copysets = metrics.gauge("curve_mds_copysets", "Copysets by state", ("state",))
-        self._running = metrics.gauge("curve_mds_operators_running", "Replica moves and leader transfers in progress")
-        self._sessions = metrics.gauge("curve_mds_sessions", "Sessions of open volumes")
-        self._shared = metrics.gauge("curve_mds_shared_volumes", "Block volumes that are attached for sharing")
+    def __init__(self, leading_term: Callable[[], LeaderTerm | None], is_etcd_up: Callable[[], bool]) -> None:
+        self._leading_term = leading_term
+        self._is_etcd_up = is_etcd_up
+        self._terms = metrics.counter("curve_mds_terms", "Times this MDS became leader")
         self._owner_changes = metrics.counter(
             "curve_mds_ownership_changes", "Times that a node became the owner of a shared block volume"
         )
-        self._recycled = metrics.gauge("curve_mds_recycle_bin_volumes", "Volumes in the recycle bin")
-        self._waiting = metrics.gauge(
-            "curve_mds_removals_waiting", "Deleted volumes whose removal is blocked by unavailable chunkservers"
-        )
-        self._level = metrics.gauge("curve_mds_feature_level", "Feature level of the cluster")
-        self._schedulers = metrics.gauge(
-            "curve_mds_scheduler_enabled", "1 if the scheduler is enabled, otherwise 0", ("scheduler",)
-        )
         self._operations = metrics.counter(
-            "curve_mds_operators", "Replica moves and leader transfers, by outcome", ("outcome",)
-        )
-        self._terms = metrics.counter("curve_mds_terms", "Times this MDS became leader")
-        self._snapshots = metrics.gauge("curve_mds_snapshots", "Snapshots of volumes, ready or hidden", ("state",))
-        self._snapshot_bytes = metrics.gauge(
-            "curve_mds_snapshot_bytes", "Bytes per replica that were written on top of snapshots", ("poolset",)
-        )
-        self._clones = metrics.gauge(
-            "curve_mds_dependent_volumes", "Volumes that share data with a snapshot, lazy or flattening", ("state",)
+            "curve_scheduler_moves", "Replica moves and leader transfers, by outcome", ("outcome",)
         )
         self._snapshot_events = metrics.counter(
             "curve_mds_snapshot_operations", "Operations on snapshots and clones, by event", ("event",)
         )
-        self._cleanups_waiting = metrics.gauge(
-            "curve_mds_snapshot_cleanups_waiting", "Volumes whose background work on snapshots or clones is blocked"
-        )
 
     def became_leader(self) -> None:
-        self._leader.set(1)
         self._terms.inc()
-
-    def stopped_leading(self) -> None:
-        self._leader.set(0)
 
     def event(self, name: str) -> None:
         """Count the events of scheduler operations, snapshots, clones and shared volumes, and ignore all others."""
@@ -88,47 +122,127 @@ class MdsMetrics:
         if name.startswith("operator_"):
             self._operations.labels(name.removeprefix("operator_")).inc()
 
-    def collect(self, term: LeaderTerm) -> None:
-        """Update the cluster-wide gauges from the state of the current term."""
+    def samples(self) -> Iterator[Sample]:
+        term = self._leading_term()
+        yield _LEADER.sample(term is not None)
+        yield _ETCD_UP.sample(self._is_etcd_up())
+        if term is None:
+            return
         context = term.context
+        yield from _sample_health(context)
+        # The records may be inconsistent with each other during a restore.
+        if context.restore_status:
+            return
         now = context.clock.monotonic()
-        self._volumes.set(sum(1 for e in context.tables.entries.values() if not e.directory and not e.deleted_ms))
-        self._shared.set(sum(1 for e in context.tables.entries.values() if e.shared))
-        self._provisioned.set(sum(context.tables.live_bytes.values()))
-        # Drop the series of pools that have been deleted.
-        self._capacity.clear()
-        self._allocated.clear()
-        for pool in context.tables.pools.values():
-            self._capacity.labels(pool.name).set(context.pool_capacity(pool))
-            self._allocated.labels(pool.name).set(context.tables.allocated_in(pool.id))
-        states = {"online": 0, "unstable": 0, "offline": 0}
-        for record in context.tables.chunkservers.values():
-            if record.admin != RETIRED:
-                states[context.monitor.online(record.id, now).name.lower()] += 1
-        for state, count in states.items():
-            self._chunkservers.labels(state).set(count)
-        counts = health.count_copysets(context)
-        self._copysets.labels("all").set(counts.total)
-        self._copysets.labels("available").set(counts.available)
-        self._copysets.labels("healthy").set(counts.healthy)
-        self._running.set(len(context.operations.running))
-        self._sessions.set(term.sessions.count())
-        self._recycled.set(len(context.tables.recycled()))
-        self._level.set(context.tables.level)
-        for name in NAMES:
-            self._schedulers.labels(name).set(context.scheduler_enabled(name))
-        self._waiting.set(len(term.garbage_collector.blocked))
-        self._collect_snapshots(term)
+        view = build_view(context.tables, context.monitor, {}, now=now, per_node=1)
+        yield from _sample_totals(term)
+        yield from _sample_snapshots(term)
+        yield from _sample_disks(context, view, now)
+        # Before the disks have reported to a new leader, all pools would look empty and all replicas lost.
+        has_reports = not context.monitor.in_grace(list(view.nodes), now)
+        yield from _sample_volumes(context, _count_healthy_replicas(context, view) if has_reports else {})
+        if has_reports:
+            yield from _sample_pools(context)
+            yield _REBUILD.sample(_estimate_rebuild_bytes(view))
 
-    def _collect_snapshots(self, term: LeaderTerm) -> None:
-        context, tables = term.context, term.context.tables
-        ready = sum(map(tables.count_snapshots, tables.snapshots))
-        self._snapshots.labels("ready").set(ready)
-        self._snapshots.labels("hidden").set(sum(map(len, tables.snapshots.values())) - ready)
-        dependent = [entry for volume in tables.layered if (entry := tables.entries[volume]).sources]
-        self._clones.labels("lazy").set(sum(not entry.flattening for entry in dependent))
-        self._clones.labels("flattening").set(sum(entry.flattening for entry in dependent))
-        self._snapshot_bytes.clear()
-        for poolset in {pool.poolset for pool in context.block_pools()}:
-            self._snapshot_bytes.labels(poolset).set(context.snapshot_bytes(poolset))
-        self._cleanups_waiting.set(len(term.snapshot_cleaner.blocked))
+
+def _sample_health(context: MdsContext) -> Iterator[Sample]:
+    reasons = health.evaluate(context)
+    for state in (health.HEALTHY, health.DEGRADED, health.UNAVAILABLE):
+        yield _HEALTH.sample(state == health.overall_health(reasons), state)
+    for code, critical in sorted({(reason.code, reason.critical) for reason in reasons}):
+        yield _REASON.sample(1, code, "critical" if critical else "warning")
+
+
+def _sample_totals(term: LeaderTerm) -> Iterator[Sample]:
+    context, tables = term.context, term.context.tables
+    yield _PROVISIONED.sample(sum(tables.live_bytes.values()))
+    yield _SESSIONS.sample(term.sessions.count())
+    yield _RECYCLED.sample(len(tables.recycled()))
+    yield _REMOVALS.sample(len(term.garbage_collector.blocked))
+    yield _LEVEL.sample(tables.level)
+    yield _MOVES_RUNNING.sample(len(context.operations.running))
+    for name in NAMES:
+        yield _SCHEDULER.sample(context.scheduler_enabled(name), name)
+    for node, offset in context.time.offsets().items():
+        yield _CLOCK.sample(offset, node)
+
+
+def _sample_pools(context: MdsContext) -> Iterator[Sample]:
+    for pool in context.tables.pools.values():
+        capacity, used = context.space_of([pool])
+        yield _POOL_CAPACITY.sample(capacity, pool.name)
+        yield _POOL_USED.sample(used, pool.name)
+        yield _POOL_ALLOCATED.sample(context.tables.allocated_in(pool.id), pool.name)
+    counts = health.count_copysets(context)
+    yield _COPYSETS.sample(counts.healthy, health.HEALTHY)
+    yield _COPYSETS.sample(counts.available - counts.healthy, health.DEGRADED)
+    yield _COPYSETS.sample(counts.total - counts.available, health.UNAVAILABLE)
+
+
+def _sample_disks(context: MdsContext, view: ClusterView, now: float) -> Iterator[Sample]:
+    counts: Counter[tuple[int, OnlineState]] = Counter()
+    for disk in view.nodes.values():
+        record, state = context.tables.chunkservers[disk.id], context.monitor.online(disk.id, now)
+        counts[record.kind, state] += 1
+        labels = disk.id, record.machine, record.zone, _KINDS[record.kind]
+        capacity, used = context.disk_usage(disk.id)
+        yield _DISK_INFO.sample(1, *labels, record.address, record.disk_path, record.version)
+        yield _DISK_UP.sample(state is OnlineState.ONLINE and not disk.failed, *labels)
+        yield _DISK_DRAINING.sample(disk.draining, *labels)
+        yield _DISK_COPYSETS.sample(view.load[disk.id], *labels)
+        yield _DISK_CAPACITY.sample(capacity, *labels)
+        if context.monitor.has_reported(disk.id):
+            yield _DISK_USED.sample(used, *labels)
+    for kind, state in product(_KINDS, OnlineState):
+        yield _SERVERS.sample(counts[kind, state], _KINDS[kind], state.name.lower())
+
+
+def _count_healthy_replicas(context: MdsContext, view: ClusterView) -> dict[CopysetKey, int]:
+    """Return how many replicas of each copyset are online, intact and up to date."""
+    counts = {key: len(record.members) for key, record in context.tables.copysets.items()}
+    for group in view.suspect_groups():
+        record = context.tables.copysets[group.key]
+        stale = context.monitor.behind(record) | context.monitor.halted(record)
+        counts[group.key] = sum(each not in stale and not view.nodes[each].failed for each in view.alive(group))
+    return counts
+
+
+def _estimate_rebuild_bytes(view: ClusterView) -> int:
+    """Estimate the bytes still to be copied. A replica counts in full until its copy is complete."""
+    remaining = 0
+    for group in view.suspect_groups():
+        intact = [view.nodes[each] for each in group.members if each in view.nodes and each not in group.lost]
+        missing = group.replicas - sum(not (disk.offline or disk.draining) for disk in intact)
+        remaining += max(0, missing) * max((disk.size_of(group) for disk in intact), default=0)
+    return remaining
+
+
+def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]) -> Iterator[Sample]:
+    tables = context.tables
+    volumes = [entry for entry in tables.entries.values() if not entry.directory and not entry.deleted_ms]
+    yield _VOLUMES.sample(len(volumes))
+    yield _SHARED.sample(sum(1 for entry in volumes if entry.shared))
+    for entry in volumes:
+        labels = entry.id, tables.path(entry), *claims.claim_of(entry.labels)
+        yield _VOLUME_SIZE.sample(entry.size, *labels)
+        yield _VOLUME_SNAPSHOTS.sample(tables.count_snapshots(entry.id), *labels)
+        if healthy_replicas and (copysets := tables.volume_copysets.get(entry.id)):
+            yield _VOLUME_REPLICAS.sample(min(healthy_replicas.get(key, 0) for key in copysets), *labels)
+        if entry.iops:
+            yield _VOLUME_IOPS.sample(entry.iops, *labels)
+        if entry.bytes_per_second:
+            yield _VOLUME_BANDWIDTH.sample(entry.bytes_per_second, *labels)
+
+
+def _sample_snapshots(term: LeaderTerm) -> Iterator[Sample]:
+    context, tables = term.context, term.context.tables
+    ready = sum(map(tables.count_snapshots, tables.snapshots))
+    yield _SNAPSHOTS.sample(ready, "ready")
+    yield _SNAPSHOTS.sample(sum(map(len, tables.snapshots.values())) - ready, "hidden")
+    dependent = [entry for volume in tables.layered if (entry := tables.entries[volume]).sources]
+    yield _CLONES.sample(sum(not entry.flattening for entry in dependent), "lazy")
+    yield _CLONES.sample(sum(entry.flattening for entry in dependent), "flattening")
+    for poolset in {pool.poolset for pool in context.block_pools()}:
+        yield _SNAPSHOT_BYTES.sample(context.snapshot_bytes(poolset), poolset)
+    yield _CLEANUPS.sample(len(term.snapshot_cleaner.blocked))

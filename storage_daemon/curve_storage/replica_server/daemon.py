@@ -51,6 +51,7 @@ from curve_storage.wire.token import Keyring, TokenVerifier
 _IO_THREADS = 4
 _POLL = 0.02
 
+_info = metrics.gauge("curve_replica_server_info", "Always 1; identifies this server's disk", ("disk", "kind"))
 log = logs.get("daemon")
 
 
@@ -224,6 +225,7 @@ class ReplicaDaemon:
     def started(self, copysets: Copysets[Any]) -> None:
         """Mark the server's startup as complete, so that it can report ready, and log how many replicas it serves."""
         self.status = ""
+        _info.labels(self.identity.chunkserver_id, self.title).set(1)
         log.info(
             "the server started and is serving its replicas",
             address=self.address, chunkserver=self.identity.chunkserver_id,

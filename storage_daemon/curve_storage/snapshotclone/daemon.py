@@ -21,6 +21,7 @@ from curve_storage.rpc.server import create_server, listen
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.manager import Manager
+from curve_storage.snapshotclone.metrics import BackupCollector
 from curve_storage.snapshotclone.repository import PREFIX, Repository, within
 from curve_storage.snapshotclone.rest_server import RestServer
 from curve_storage.snapshotclone.service import BackupsService
@@ -33,6 +34,7 @@ _RETRY_SECONDS = 2.0
 _PROBE_SECONDS = 30.0
 _METRICS_SECONDS = 2.0
 
+_leader = metrics.gauge("curve_snapshotclone_leader", "1 while this instance runs the tasks")
 _store_up = metrics.gauge("curve_snapshotclone_store_up", "1 if the last attempt to list the backup store succeeded")
 log = logs.get("snapshotclone")
 
@@ -73,6 +75,7 @@ class SnapshotCloneDaemon:
     async def run(self) -> None:
         """Serve until cancelled. Raise Unavailable if a port cannot be bound."""
         config = self._config
+        _leader.set_function(self._election.is_leader)
         async with AsyncExitStack() as stack:
             for close in (self._cluster.close, self._etcd.close, self._election.resign):
                 stack.push_async_callback(close)
@@ -105,6 +108,8 @@ class SnapshotCloneDaemon:
                 await manager.runner.resume()
                 self._manager = manager
                 background.spawn(self._expire_tasks(manager))
+                if self._repository is not None:
+                    background.spawn(BackupCollector(manager.catalog, table).run())
                 await self._election.wait_lost()
             except CurveError as error:
                 log.error("failed to load the tasks from etcd; resigning and retrying", error=str(error))

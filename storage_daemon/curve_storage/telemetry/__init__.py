@@ -3,5 +3,7 @@
 - `logs`: structured JSON logs, with rate limiting and redaction of secrets.
 - `metrics`: the process's Prometheus registry.
 - `latencies`: histograms that are cheap enough to update for every I/O request.
+- `scraped`: metrics that are computed when they are scraped.
+- `claims`: the labels that name the PVC of a series.
 - `http`: the endpoint that serves /metrics, /healthz and /readyz.
 """

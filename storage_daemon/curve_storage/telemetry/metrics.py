@@ -11,8 +11,9 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, PlatformCollector, ProcessCollector
-from prometheus_client.metrics import MetricWrapperBase
+from prometheus_client.metrics import MetricWrapperBase, disable_created_metrics
 
+from curve_storage import __version__
 from curve_storage.errors import InvalidArgument
 
 LATENCY_BUCKETS = (
@@ -21,6 +22,7 @@ LATENCY_BUCKETS = (
 """Bucket bounds in seconds, from a cached read to a stall that users notice."""
 
 _NAME = re.compile(r"^curve_[a-z][a-z0-9_]*$")
+disable_created_metrics()  # type: ignore[no-untyped-call]
 _registry = CollectorRegistry()
 ProcessCollector(registry=_registry)
 PlatformCollector(registry=_registry)
@@ -58,3 +60,6 @@ def _get_or_create(name: str, kind: type[MetricT], create: Callable[[], MetricT]
     if not isinstance(metric, kind):
         raise InvalidArgument(f"metric {name} is already registered with a different type", todo="Choose another name")
     return metric
+
+
+gauge("curve_build_info", "Always 1; the label is the version of Curve", ("version",)).labels(__version__).set(1)

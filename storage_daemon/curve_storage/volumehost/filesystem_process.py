@@ -21,6 +21,7 @@ from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts
 from curve_storage.fs.mount.mount import FilesystemMount, LostMountOperations
 from curve_storage.fs.mount.passthrough import PassthroughPolicy
+from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.proto import filesystems_pb2
 from curve_storage.telemetry import logs
@@ -91,6 +92,7 @@ class FilesystemProcess(Worker):
         session = self._start_session(self._requests or LostMountOperations(), self._on_connection_closed, _SLABS)
         if self._mount is not None and self._requests is not None:
             self._mount.attach_session(session, self._on_fenced)
+            self._mount.track_directories(self._requests)
         else:
             _log.error(
                 "mount has lost access to its file system; all I/O fails until it is unmounted", reason=str(self._lost)
@@ -149,13 +151,16 @@ class FilesystemProcess(Worker):
     def _report(self) -> dict[str, Any]:
         mount = self._mount
         lost = self._lost or (mount.lost if mount is not None else None)
+        by_opcode = self._session.statistics.by_opcode if self._session is not None else {}
         return {
             **super()._report(),
             "stalled": mount.stall.reason() if mount is not None else self._stall_reason,
             # An application may wait for a file lock indefinitely, so an old request does not indicate a stall.
             "oldest": 0.0,
             "lost": str(lost or ""),
-            "cache": mount.cache_statistics() if mount is not None else {},
+            "operations": {Opcode(opcode).name.lower(): count for opcode, count in by_opcode.items()},
+            "directories": self._requests.directories.report() if self._requests is not None else {},
+            **(mount.statistics() if mount is not None else {}),
         }
 
 

@@ -3,111 +3,149 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
-from itertools import accumulate
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.registry import Collector
-
 from curve_storage.system.kernel import supports_fuse_resend
-from curve_storage.telemetry import metrics
+from curve_storage.telemetry import claims, scraped
+from curve_storage.telemetry.scraped import Sample, ScrapeCollector, ScrapedMetric
+from curve_storage.volumehost.block.attachment import Attachment
 from curve_storage.volumehost.fs import kept_writes
+from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.host import VolumeHost
 from curve_storage.volumehost.supervisor.supervised import Health
 
-_LABELS = ("volume", "path")
+_VOLUME = claims.VOLUME_METRIC_LABELS
+_SECONDS = scraped.histogram(
+    "curve_volume_request_seconds", "Duration of block device requests", (*_VOLUME, "operation")
+)
+_BYTES = scraped.counter("curve_volume_bytes", "Bytes read and written", (*_VOLUME, "operation"))
+_THROTTLED = scraped.counter(
+    "curve_volume_throttled_seconds", "Total time that requests have waited for the volume's I/O limits", _VOLUME
+)
+_ERRORS = scraped.counter("curve_volume_errors", "Block device requests that failed", _VOLUME)
+_RESENT = scraped.counter(
+    "curve_volume_resent_requests", "Requests that were run again after a data process was replaced", _VOLUME
+)
+_INFLIGHT = scraped.gauge("curve_volume_inflight_requests", "Block device requests in progress", _VOLUME)
+_OLDEST = scraped.gauge("curve_volume_oldest_request_seconds", "Age of the oldest request in progress", _VOLUME)
+_TAKEOVERS = scraped.counter("curve_volume_takeovers", "Data processes that were replaced after they died", _VOLUME)
+_CONDITION = scraped.gauge(
+    "curve_volume_condition", "1 for the volume's current condition, 0 for the others", (*_VOLUME, "condition")
+)
+_OWNER = scraped.gauge("curve_volume_owner", "1 if this node has write ownership of a shared volume", _VOLUME)
+
+_MOUNT = ("filesystem", "mount")
+_FS_SECONDS = scraped.histogram(
+    "curve_fs_request_seconds", "Duration of FUSE requests, including waits for file locks", (*_MOUNT, "operation")
+)
+_FS_BYTES = scraped.counter("curve_fs_bytes", "Bytes read and written by FUSE requests", (*_MOUNT, "operation"))
+_FS_OPERATIONS = scraped.counter(
+    "curve_fs_operations", "FUSE requests other than reads and writes, by type", (*_MOUNT, "operation")
+)
+_FS_ERRORS = scraped.counter("curve_fs_errors", "FUSE requests that failed with an I/O error", _MOUNT)
+_FS_INFLIGHT = scraped.gauge("curve_fs_inflight_requests", "FUSE requests in progress", _MOUNT)
+_FS_CONDITION = scraped.gauge(
+    "curve_fs_mount_condition", "1 for the mount's current condition, 0 for the others", (*_MOUNT, "condition")
+)
+_CACHE_BYTES = scraped.gauge("curve_fs_cache_bytes", "Size of a mount's disk cache", _MOUNT)
+_CACHE_HITS = scraped.counter("curve_fs_cache_hits", "Reads that the disk cache has served", _MOUNT)
+_CACHE_MISSES = scraped.counter("curve_fs_cache_misses", "Cacheable reads that the disk cache could not serve", _MOUNT)
+_UNSENT_BYTES = scraped.gauge("curve_fs_unsent_bytes", "Writes that wait in staging files on this node", _MOUNT)
+_UNSENT_AGE = scraped.gauge(
+    "curve_fs_unsent_age_seconds", "Time since the last write to the oldest staging file, or 0", _MOUNT
+)
+_KEPT = scraped.gauge("curve_fs_kept_bytes", "Unsynced writes that were refused and kept aside on this node", _MOUNT)
+
+_STORE = (*_MOUNT, "store")
+_STORE_SECONDS = scraped.histogram(
+    "curve_fs_store_request_seconds", "Duration of successful requests to an object store", (*_STORE, "operation")
+)
+_STORE_BYTES = scraped.counter(
+    "curve_fs_store_bytes", "Bytes read from and written to an object store", (*_STORE, "operation")
+)
+_STORE_ERRORS = scraped.counter("curve_fs_store_errors", "Failed attempts to read or write an object", _STORE)
+
+_CLAIM = (*_MOUNT, "directory", *claims.METRIC_LABELS, "operation")
+_CLAIM_SECONDS = scraped.histogram(
+    "curve_fs_claim_request_seconds", "Duration of FUSE requests in a quota directory used within the last hour", _CLAIM
+)
+_CLAIM_BYTES = scraped.counter("curve_fs_claim_bytes", "Bytes read and written in a quota directory", _CLAIM)
+
+_OLD_KERNEL = scraped.gauge(
+    "curve_volumehost_old_kernel",
+    "1 if the kernel is older than Linux 6.9, so that requests in flight fail when a data process crashes",
+)
 
 
-class VolumeCollector(Collector):
-    """Exports per-volume metrics. Counters reset when a data process is replaced, as with any process restart."""
+class VolumeCollector(ScrapeCollector):
+    """Exports the metrics of volumes and mounts. Counters reset when a data process is replaced.
+
+    Any part of a report may be missing, because the data process may be starting or belong to an older release.
+    """
 
     def __init__(self, host: VolumeHost, kept: Path) -> None:
         self._kept = kept
         self._host = host
 
-    def collect(self) -> Iterable[Metric]:
-        return [*self._collect_volumes(), *self._collect_caches()]
-
-    def _collect_caches(self) -> Iterable[Metric]:
-        labels = ("filesystem", "mount")
-        families: dict[str, GaugeMetricFamily | CounterMetricFamily] = {
-            "used": GaugeMetricFamily("curve_fs_cache_bytes", "Size of a mount's disk cache", labels=labels),
-            "store_reads": CounterMetricFamily(
-                "curve_fs_store_reads", "Read requests of a mount to the object store", labels=labels
-            ),
-            "store_read_bytes": CounterMetricFamily(
-                "curve_fs_store_read_bytes", "Bytes that a mount has read from the object store", labels=labels
-            ),
-        }
-        for mount in self._host.mounts.by_id.values():
-            for key, family in families.items():
-                if (value := mount.report.get("cache", {}).get(key)) is not None:
-                    family.add_metric([mount.state.filesystem, mount.state.name], value)
-        return families.values()
-
-    def _collect_volumes(self) -> Iterable[Metric]:
-        seconds = HistogramMetricFamily(
-            "curve_volume_request_seconds", "Duration of block device requests", labels=(*_LABELS, "operation")
-        )
-        transferred = CounterMetricFamily(
-            "curve_volume_bytes", "Bytes read and written", labels=(*_LABELS, "operation")
-        )
-        errors = CounterMetricFamily("curve_volume_errors", "Block device requests that failed", labels=_LABELS)
-        resent = CounterMetricFamily(
-            "curve_volume_resent_requests",
-            "Requests that were run again after a data process was replaced",
-            labels=_LABELS,
-        )
-        inflight = GaugeMetricFamily(
-            "curve_volume_inflight_requests", "Block device requests in progress", labels=_LABELS
-        )
-        oldest = GaugeMetricFamily(
-            "curve_volume_oldest_request_seconds", "Age of the oldest request in progress", labels=_LABELS
-        )
-        takeovers = CounterMetricFamily(
-            "curve_volume_takeovers", "Data processes that were replaced after they died", labels=_LABELS
-        )
-        condition = GaugeMetricFamily(
-            "curve_volume_condition",
-            "1 for the volume's current condition, 0 for the others",
-            labels=(*_LABELS, "condition"),
-        )
-        owner = GaugeMetricFamily(
-            "curve_volume_owner", "1 if this node has write ownership of a shared volume, otherwise 0", labels=_LABELS
-        )
+    def samples(self) -> Iterator[Sample]:
         for attachment in self._host.attachments.values():
-            labels = [str(attachment.volume_id), attachment.path]
-            report = attachment.report
-            statistics: dict[str, Any] = report.get("statistics") or {}
-            for operation in ("reads", "writes", "others"):
-                found = statistics.get(operation)
-                if found:
-                    bounds = [*map(str, metrics.LATENCY_BUCKETS), "+Inf"]
-                    buckets = list(zip(bounds, accumulate(found["counts"]), strict=True))
-                    seconds.add_metric([*labels, operation], buckets, found["seconds"])
-                    transferred.add_metric([*labels, operation], found["bytes"])
-            errors.add_metric(labels, statistics.get("errors", 0))
-            resent.add_metric(labels, statistics.get("resent", 0))
-            inflight.add_metric(labels, report.get("inflight", 0))
-            oldest.add_metric(labels, report.get("oldest", 0.0))
-            takeovers.add_metric(labels, attachment.state.takeovers)
-            if attachment.state.shared:
-                owner.add_metric(labels, float(report.get("owner", False)))
-            present, _ = attachment.condition()
-            for one in Health:
-                condition.add_metric([*labels, one.value], float(one is present))
-        kept = GaugeMetricFamily(
-            "curve_fs_kept_bytes",
-            "Bytes of unsynced writes that were refused and kept aside on this node",
-            labels=("filesystem", "mount"),
-        )
+            yield from _sample_volume(attachment)
+        for mount in self._host.mounts.by_id.values():
+            yield from _sample_mount(mount)
         for each in kept_writes.find(self._kept):
-            kept.add_metric([each.filesystem, each.mount], each.size)
-        old_kernel = GaugeMetricFamily(
-            "curve_volumehost_old_kernel",
-            "1 if the kernel is older than Linux 6.9, so that requests in flight fail when a data process crashes",
-            value=float(not supports_fuse_resend(os.uname().release)),
-        )
-        return [seconds, transferred, errors, resent, inflight, oldest, takeovers, condition, owner, kept, old_kernel]
+            yield _KEPT.sample(each.size, each.filesystem, each.mount)
+        yield _OLD_KERNEL.sample(not supports_fuse_resend(os.uname().release))
+
+
+def _sample_requests(
+    seconds: ScrapedMetric, size: ScrapedMetric, statistics: dict[str, Any], *labels: object
+) -> Iterator[Sample]:
+    """Yield the latencies and the transferred bytes in the result of `SessionStatistics.as_dict`."""
+    for key, operation in (("reads", "read"), ("writes", "write"), ("others", "other")):
+        if found := statistics.get(key):
+            yield seconds.distribution(found["counts"], found["seconds"], *labels, operation)
+            if operation != "other":
+                yield size.sample(found["bytes"], *labels, operation)
+
+
+def _sample_volume(attachment: Attachment) -> Iterator[Sample]:
+    report = attachment.report
+    labels = attachment.volume_id, attachment.path, *attachment.claim
+    statistics = report.get("statistics") or {}
+    yield from _sample_requests(_SECONDS, _BYTES, statistics, *labels)
+    yield _THROTTLED.sample(report.get("throttled", 0.0), *labels)
+    yield _ERRORS.sample(statistics.get("errors", 0), *labels)
+    yield _RESENT.sample(statistics.get("resent", 0), *labels)
+    yield _INFLIGHT.sample(report.get("inflight", 0), *labels)
+    yield _OLDEST.sample(report.get("oldest", 0.0), *labels)
+    yield _TAKEOVERS.sample(attachment.state.takeovers, *labels)
+    if attachment.state.shared:
+        yield _OWNER.sample(report.get("owner", False), *labels)
+    present, _ = attachment.condition()
+    yield from (_CONDITION.sample(each is present, *labels, each.value) for each in Health)
+
+
+def _sample_mount(mount: FileMount) -> Iterator[Sample]:
+    report, labels = mount.report, (mount.state.filesystem, mount.state.name)
+    statistics = report.get("statistics") or {}
+    yield from _sample_requests(_FS_SECONDS, _FS_BYTES, statistics, *labels)
+    yield _FS_ERRORS.sample(statistics.get("errors", 0), *labels)
+    yield _FS_INFLIGHT.sample(report.get("inflight", 0), *labels)
+    present, _ = mount.condition()
+    yield from (_FS_CONDITION.sample(each is present, *labels, each.value) for each in Health)
+    for operation, count in report.get("operations", {}).items():
+        yield _FS_OPERATIONS.sample(count, *labels, operation)
+    if cache := report.get("cache"):
+        yield _CACHE_BYTES.sample(cache["used"], *labels)
+        yield _CACHE_HITS.sample(cache["hits"], *labels)
+        yield _CACHE_MISSES.sample(cache["misses"], *labels)
+    if unsent := report.get("unsent"):
+        yield _UNSENT_BYTES.sample(unsent["bytes"], *labels)
+        yield _UNSENT_AGE.sample(unsent["age"], *labels)
+    for store_id, store in report.get("stores", {}).items():
+        yield from _sample_requests(_STORE_SECONDS, _STORE_BYTES, store | {"others": None}, *labels, store_id)
+        yield _STORE_ERRORS.sample(store["errors"], *labels, store_id)
+    for name, directory in report.get("directories", {}).items():
+        yield from _sample_requests(_CLAIM_SECONDS, _CLAIM_BYTES, directory, *labels, name, *directory["claim"])

@@ -10,7 +10,7 @@ from curve_storage.block.attach.device import BlockDevice, FencedDevice
 from curve_storage.block.attach.nbd_server import NbdServer
 from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
 from curve_storage.errors import Cancelled, CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
-from curve_storage.telemetry import logs
+from curve_storage.telemetry import claims, logs
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.worker import lifecycle
 from curve_storage.volumehost.worker.lifecycle import DRAIN_TIMEOUT, Worker, WorkerStage
@@ -177,11 +177,14 @@ class VolumeProcess(Worker):
 
     def _report(self) -> dict[str, Any]:
         device, nbd = self._device, self._nbd
+        labels = getattr(device, "labels", None)
         return {
             **super()._report(),
             **lifecycle.io_statistics(self._session or nbd),
             # The block client learns of a rename when it renews its session. A fenced device has no path.
             "path": getattr(device, "path", ""),
+            "claim": claims.claim_of(labels) if labels is not None else None,
+            "throttled": getattr(device, "throttled_seconds", 0.0),
             "size": device.size if device is not None else self._arguments.size,
             "stalled": device.stall_reason() if device is not None else self._stall_reason,
             "fenced": isinstance(device, FencedDevice),

@@ -8,11 +8,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
-
-from curve_storage.telemetry import metrics
+from curve_storage.telemetry import metrics, scraped
+from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 from curve_storage.wire.messages import MessageType
+
+_CONNECTIONS = scraped.gauge("curve_wire_server_connections", "Open data connections")
+_INFLIGHT = scraped.gauge("curve_wire_server_inflight", "Data-plane requests in progress")
+_INFLIGHT_BYTES = scraped.gauge("curve_wire_server_inflight_bytes", "Payload of the data-plane requests in progress")
+_OVERLOADED = scraped.counter("curve_wire_server_overloaded", "Requests refused because too many were in flight")
+_VIOLATIONS = scraped.counter("curve_wire_server_violations", "Connections closed for breaking the protocol")
+_REQUESTS = scraped.counter("curve_wire_server_requests", "Requests admitted, by message type", ("type",))
 
 
 class ServerCounters(Protocol):
@@ -29,7 +34,7 @@ class ServerCounters(Protocol):
     def requests(self) -> dict[int, int]: ...
 
 
-class WireCollector(Collector):
+class WireCollector(ScrapeCollector):
     """Exports the summed counters of all running data-plane servers in this process."""
 
     def __init__(self) -> None:
@@ -43,41 +48,19 @@ class WireCollector(Collector):
         if server in self._servers:
             self._servers.remove(server)
 
-    def collect(self) -> Iterator[Metric]:
+    def samples(self) -> Iterator[Sample]:
         servers = list(self._servers)
-        for name, help_text, value in (
-            ("connections", "Open data connections", sum(server.connections for server in servers)),
-            ("inflight", "Data-plane requests in progress", sum(server.inflight for server in servers)),
-            (
-                "inflight_bytes",
-                "Payload bytes of the data-plane requests in progress",
-                sum(server.inflight_bytes for server in servers),
-            ),
-        ):
-            yield GaugeMetricFamily(f"curve_wire_server_{name}", help_text, value=value)
-        for name, help_text, value in (
-            (
-                "overloaded",
-                "Requests refused because too many were in flight",
-                sum(counters.refused for counters in servers),
-            ),
-            (
-                "violations",
-                "Connections closed for breaking the protocol",
-                sum(counters.violations for counters in servers),
-            ),
-        ):
-            yield CounterMetricFamily(f"curve_wire_server_{name}", help_text, value=value)
+        yield _CONNECTIONS.sample(sum(server.connections for server in servers))
+        yield _INFLIGHT.sample(sum(server.inflight for server in servers))
+        yield _INFLIGHT_BYTES.sample(sum(server.inflight_bytes for server in servers))
+        yield _OVERLOADED.sample(sum(server.refused for server in servers))
+        yield _VIOLATIONS.sample(sum(server.violations for server in servers))
         totals: dict[int, int] = {}
         for server in servers:
             for kind, count in server.requests().items():
                 totals[kind] = totals.get(kind, 0) + count
-        requests = CounterMetricFamily(
-            "curve_wire_server_requests", "Requests admitted, by message type", labels=["type"]
-        )
         for kind, count in sorted(totals.items()):
-            requests.add_metric([_NAMES.get(kind, str(kind))], count)
-        yield requests
+            yield _REQUESTS.sample(count, _NAMES.get(kind, kind))
 
 
 _NAMES = {int(kind): kind.name.lower() for kind in MessageType}

@@ -80,7 +80,10 @@ def test_reading_after_the_documented_warmup_needs_no_object(files: FsPlayground
         assert ("warming up: " in done.stderr) == (words == warm)
     total, layout = sum(sizes.values()) - sizes["tiny"], files.playground.layout()
     until(
-        lambda: read_metric(layout, "volumehost", "curve_fs_store_read_bytes_total", filesystem=mounted.name) == total
+        lambda: (
+            read_metric(layout, "volumehost", "curve_fs_store_bytes_total", operation="read", filesystem=mounted.name)
+            == total
+        )
     )
 
     # The next data process has nothing in memory, and any request that it makes to the store fails.

@@ -275,8 +275,9 @@ def test_volume_host_reports_statistics_and_metrics(node: Any, tmp_path: Path) -
     (address,) = node.http_addresses()
     text = urllib.request.urlopen(f"http://{address}/metrics", timeout=20).read().decode()
     assert f"curve_volumehost_old_kernel {float(not node.call('Info', pb.InfoRequest()).resend)}" in text
-    assert 'curve_volume_condition{condition="healthy",path="/v1",volume="1"} 1.0' in text
-    assert 'curve_volume_request_seconds_count{operation="writes",path="/v1",volume="1"}' in text
+    volume = 'path="/v1",persistentvolume="",persistentvolumeclaim="",volume="1"'
+    assert f'curve_volume_condition{{condition="healthy",namespace="",{volume}}} 1.0' in text
+    assert f'curve_volume_request_seconds_count{{namespace="",operation="write",{volume}}}' in text
     assert urllib.request.urlopen(f"http://{address}/readyz", timeout=20).status == 200
     node.call("Detach", pb.DetachRequest(volume_id=1))
 

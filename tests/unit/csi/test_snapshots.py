@@ -17,6 +17,7 @@ from curve_csi.spec.labels import CREATOR_LABEL
 from curve_csi.spec.validation import MAX_ID_LENGTH
 from curve_storage.errors import FailedPrecondition, Internal, InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
+from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import GiB, MiB
 
 CLUSTER = "c" * 32
@@ -144,7 +145,7 @@ async def test_backup_is_refused_if_its_volume_snapshot_was_replaced_or_already_
     with pytest.raises(FailedPrecondition, match="a/a was deleted"):
         await claims.labels_for_backup(request)
     request["csi.storage.k8s.io/volumesnapshotcontent/name"] = "snapcontent-new"
-    assert (await claims.labels_for_backup(request))[claims.CLAIM_LABEL] == "a/db"
+    assert (await claims.labels_for_backup(request))[CLAIM_LABEL] == "a/db"
     snapshot["status"]["creationTime"] = "2027-01-01T00:00:00Z"
     with pytest.raises(FailedPrecondition, match="2027-01-01"):
         await claims.labels_for_backup(request)

@@ -70,29 +70,8 @@ def _find_metrics(tree: ast.Module) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Call) and node.args:
             name = _template(node.args[0])
-            if not name.startswith("curve_") or not _METRIC_FACTORY.search(ast.unparse(node.func)):
-                continue
-            if "{}" not in name:
+            if name.startswith("curve_") and _METRIC_FACTORY.search(ast.unparse(node.func)):
                 yield name
-                continue
-            parts = list(_find_metric_table_keys(tree))
-            assert parts, f"cannot find the table of names for the metric {name}"
-            yield from (name.format(part) for part in parts)
-
-
-def _find_metric_table_keys(tree: ast.Module) -> Iterator[str]:
-    """Yield the name from each `(name, help, ...)`, `name: help` or `name: (help, ...)` in a module."""
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Dict):
-            rows = list(zip(node.keys, node.values, strict=True))
-        elif isinstance(node, ast.Tuple) and len(node.elts) > 1:
-            rows = [(node.elts[0], node.elts[1])]
-        else:
-            continue
-        for key, value in rows:
-            help_text = _template(value.elts[0] if isinstance(value, ast.Tuple) and value.elts else value)
-            if key and re.fullmatch(r"[a-z0-9_]+", _template(key)) and " " in help_text:
-                yield _template(key)
 
 
 def _find_status_words(node: ast.AST) -> Iterator[str]:

@@ -73,6 +73,12 @@ def last_success(settings: ClusterSettings, observed: ObservedCluster) -> str:
     return str(status.get("lastSuccessfulTime") or "")
 
 
+def configured_at(settings: ClusterSettings, observed: ObservedCluster) -> str:
+    """Return the time at which the backup CronJob was created, or "" if there is none."""
+    metadata = (observed.get("CronJob", _name(settings, "backup")) or {}).get("metadata") or {}
+    return str(metadata.get("creationTimestamp") or "")
+
+
 def _backup_condition(settings: ClusterSettings, observed: ObservedCluster) -> ConditionUpdate:
     """Return the BackedUp condition, based on the backup PVC and the most recent finished Job."""
     name, last = _name(settings, "backup"), last_success(settings, observed)

@@ -16,6 +16,7 @@ from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.clients.mds import MdsConnection
+from curve_operator.controllers.cluster import metrics
 from curve_operator.controllers.cluster.apply import apply_plan
 from curve_operator.controllers.cluster.observe import observe, observe_path_conflicts
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
@@ -68,7 +69,8 @@ class ClusterReconciler:
         return StatusPublisher(self.kube, self.kind, self.identity, self.is_leader, self.wall)
 
     async def close(self) -> None:
-        for connection in self._connections.values():
+        for cluster, connection in self._connections.items():
+            metrics.forget(cluster)
             await connection.close()
         self._connections.clear()
 
@@ -81,6 +83,7 @@ class ClusterReconciler:
         if resource is None:
             connection = self._connections.pop(f"{namespace}/{name}", None)
             if connection is not None:
+                metrics.forget(f"{namespace}/{name}")
                 await connection.close()
             return ReconcileResult(0, gone=True)
         return ReconcileResult(
@@ -112,7 +115,9 @@ class ClusterReconciler:
         if not self.is_leader():
             return REQUEUE_WAITING
         errors, changed = await apply_plan(self.kube, mds, settings, observed, plan, now)
-        await self._publisher.publish(resource, build_status(settings, observed, plan, layout, now, errors))
+        status = build_status(settings, observed, plan, layout, now, errors)
+        metrics.record(settings, observed, status.phase)
+        await self._publisher.publish(resource, status)
         if errors:
             return REQUEUE_WAITING
         if changed:

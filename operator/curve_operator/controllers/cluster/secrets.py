@@ -85,6 +85,15 @@ def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: date
             plan.add(IssueCertificate(authority, name, f"{settings.name}-{component}", tuple(sans), component, cause))
 
 
+def list_expiries(settings: ClusterSettings, observed: ObservedCluster) -> dict[str, datetime]:
+    """Return when each existing CA and certificate expires, by the name of its component."""
+    secrets = {"ca": settings.ca_secret, "etcd-ca": settings.etcd_ca_secret}
+    components = [names.ETCD, names.ETCD_CLIENT, *(name for name, _ in _certificates(settings, shared=True))]
+    secrets |= {component: settings.tls_secret(component) for component in components}
+    found = {role: data(observed.get("Secret", name), "tls.crt") for role, name in secrets.items()}
+    return {role: tls.expires_at(cert) for role, cert in found.items() if tls.is_parsable(cert)}
+
+
 def _certificates(settings: ClusterSettings, *, shared: bool) -> list[tuple[str, list[str]]]:
     """Return the component name and the subject alternative names of each certificate that the CA issues."""
     found: list[tuple[str, list[str]]] = [each for one in COMPONENTS for each in one.certificates(settings)]

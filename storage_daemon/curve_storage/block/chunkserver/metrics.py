@@ -4,16 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from prometheus_client.core import GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
-
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
-from curve_storage.consensus.api import ConsensusHost, Role
+from curve_storage.consensus.api import ConsensusHost
+from curve_storage.telemetry import scraped
+from curve_storage.telemetry.scraped import Sample, ScrapeCollector
+from curve_storage.units import CHUNK_SIZE
+
+_POOL_FREE = scraped.gauge("curve_chunkserver_pool_free_bytes", "Size of the free chunk files in the pool")
+_POOL_CAPACITY = scraped.gauge("curve_chunkserver_pool_capacity_bytes", "Size of all chunk files, used and free")
+_FORMATTED = scraped.gauge("curve_chunkserver_pool_format_ratio", "Fraction of the chunk pool that is preallocated")
+_DAMAGED = scraped.gauge("curve_chunkserver_copysets_damaged", "Replicas out of service until they are rebuilt")
+_HALTED = scraped.gauge(
+    "curve_chunkserver_copysets_halted", "Replicas that apply no entries until this chunkserver is upgraded"
+)
+_HIBERNATING = scraped.gauge("curve_chunkserver_copysets_hibernating", "Idle replicas whose Raft timers are suspended")
+_APPLY_LAG = scraped.gauge("curve_chunkserver_apply_lag_entries", "Committed entries not yet applied")
+_CHUNKS = scraped.gauge("curve_chunkserver_chunks", "Chunks on this disk")
+_LAYERS = scraped.gauge("curve_chunkserver_layers", "Layer files, which hold the writes after a snapshot or a clone")
+_LAYER_BYTES = scraped.gauge("curve_chunkserver_layer_bytes", "Bytes in layer files")
+_CLONED = scraped.gauge("curve_chunkserver_cloned_chunks", "Cloned chunks that still read from their source")
+_MISSING = scraped.gauge(
+    "curve_chunkserver_chunks_hollow", "Chunks that have no file on this disk and must be fetched from another replica"
+)
+_READ_ONLY = scraped.gauge("curve_chunkserver_read_only", "1 while the file system is full")
 
 
-class ChunkServerGauges(Collector):
+class ChunkServerGauges(ScrapeCollector):
     """Collects gauges for the chunk pool, the replicas and the disk."""
 
     def __init__(self, host: ConsensusHost, copysets: BlockCopysets, pool: ChunkPool, disk: DiskMonitor) -> None:
@@ -22,47 +40,23 @@ class ChunkServerGauges(Collector):
         self._pool = pool
         self._disk = disk
 
-    def describe(self) -> Iterator[Metric]:
-        return iter(())
-
-    def collect(self) -> Iterator[Metric]:
+    def samples(self) -> Iterator[Sample]:
         pool = self._pool.status()
         statuses = self._host.statuses()
         missing_chunks = sum(len(one.chunks.missing_chunks) for one in self._copysets.by_group.values())
         tables = [one.layers for one in self._copysets.by_group.values()]
         files = sum(len(one.chunks) for one in self._copysets.by_group.values())
         layers = sum(table.file_count for table in tables)
-        values: dict[str, tuple[str, float]] = {
-            "pool_free": ("Free chunk files in the pool", pool.free),
-            "pool_total": ("Chunk files, used and free", pool.total),
-            "pool_format_percent": ("Progress of preallocating the chunk pool, in percent", pool.format_percent),
-            "copysets": ("Replicas on this disk", len(statuses)),
-            "leaders": ("Copysets this chunkserver leads", sum(one.role is Role.LEADER for one in statuses)),
-            "copysets_damaged": (
-                "Replicas out of service until they are rebuilt",
-                len(self._copysets.damaged) + sum(one.corrupt for one in statuses),
-            ),
-            "copysets_halted": (
-                "Replicas that have stopped applying entries until this chunkserver is upgraded",
-                sum(bool(one.halted) for one in statuses),
-            ),
-            "copysets_hibernating": (
-                "Idle replicas whose Raft timers are suspended",
-                sum(one.hibernating for one in statuses),
-            ),
-            "apply_lag": ("Committed entries not yet applied", sum(one.commit - one.applied for one in statuses)),
-            "chunks": ("Chunks on this disk", files - layers),
-            "layers": ("Layer files, which hold the writes that follow a snapshot or a clone", layers),
-            "layer_bytes": ("Bytes in layer files", sum(table.size for table in tables)),
-            "cloned_chunks": (
-                "Cloned chunks that still read from their source",
-                sum(table.dependent_chunks for table in tables),
-            ),
-            "chunks_hollow": (
-                "Chunks that have no file on this disk and must be fetched from another replica",
-                missing_chunks,
-            ),
-            "read_only": ("1 while the file system is full", float(self._disk.read_only)),
-        }
-        for name, (text, value) in values.items():
-            yield GaugeMetricFamily(f"curve_chunkserver_{name}", text, value=value)
+        yield _POOL_FREE.sample(pool.free * CHUNK_SIZE)
+        yield _POOL_CAPACITY.sample(pool.total * CHUNK_SIZE)
+        yield _FORMATTED.sample(pool.format_percent / 100)
+        yield _DAMAGED.sample(len(self._copysets.damaged) + sum(one.corrupt for one in statuses))
+        yield _HALTED.sample(sum(bool(one.halted) for one in statuses))
+        yield _HIBERNATING.sample(sum(one.hibernating for one in statuses))
+        yield _APPLY_LAG.sample(sum(one.commit - one.applied for one in statuses))
+        yield _CHUNKS.sample(files - layers)
+        yield _LAYERS.sample(layers)
+        yield _LAYER_BYTES.sample(sum(table.size for table in tables))
+        yield _CLONED.sample(sum(table.dependent_chunks for table in tables))
+        yield _MISSING.sample(missing_chunks)
+        yield _READ_ONLY.sample(self._disk.read_only)

@@ -11,12 +11,12 @@ from curve_storage.telemetry.latencies import latencies
 _reads, _writes = latencies(
     "curve_chunkserver_io_seconds",
     "Time from receiving a chunk request to replying, by operation",
-    "op",
+    "operation",
     "read",
     "write",
 )
 _bytes: Final = metrics.counter(
-    "curve_chunkserver_io_bytes", "Payload bytes of answered requests, by operation", ("op",)
+    "curve_chunkserver_io_bytes", "Payload bytes of answered requests, by operation", ("operation",)
 )
 
 

@@ -101,6 +101,14 @@ class SharedVolume:
         return (self._session or self._volume).path
 
     @property
+    def labels(self) -> dict[str, str]:
+        return dict(self._volume.labels) if self._session is None else self._session.labels
+
+    @property
+    def throttled_seconds(self) -> float:
+        return 0.0 if self._session is None else self._session.throttled_seconds
+
+    @property
     def size(self) -> int:
         return (self._session or self._volume).size
 
@@ -275,6 +283,7 @@ class SharedVolume:
             if self.is_owner == session.read_only:
                 _log.info("ownership of a shared volume changed", volume=self.path, is_owner=not session.read_only)
             if self._session is not None:
+                session.throttled_seconds = self._session.throttled_seconds
                 self._tasks.spawn(self._session.close(grace=0.0))
             self._session, self._opened_at, self._stall_reason = session, self._cluster.clock.monotonic(), None
             self._read_only_sessions += session.read_only

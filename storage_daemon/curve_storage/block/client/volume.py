@@ -144,6 +144,10 @@ class BlockVolume:
     def path(self) -> str:
         return self._session.volume.path
 
+    @property
+    def labels(self) -> dict[str, str]:
+        return dict(self._session.volume.labels)
+
     def stall_reason(self) -> str | None:
         """Return what I/O has been waiting for, or None if no request has waited for more than a second."""
         return self._stall.reason()

@@ -47,8 +47,11 @@ class HostMetrics:
             "curve_raft_frames", "Frames of Raft messages to peers, by result (sent or unsent)", ["result"]
         )
         self.checkpoints = metrics.histogram("curve_raft_checkpoint_seconds", "Duration of state machine checkpoints")
-        self.snapshot_bytes = metrics.counter(
-            "curve_raft_snapshot_bytes", "Bytes of Raft snapshots sent or received", ["direction"]
+        self.snapshot_bytes_sent = metrics.counter(
+            "curve_rebuild_sent_bytes", "Bytes of Raft snapshots sent to rebuild or move replicas"
+        )
+        self.snapshot_bytes_received = metrics.counter(
+            "curve_rebuild_bytes", "Bytes of Raft snapshots received to rebuild or move replicas"
         )
         self.snapshots = metrics.counter(
             "curve_raft_snapshots", "Raft snapshot transfers, by direction and result", ["direction", "result"]

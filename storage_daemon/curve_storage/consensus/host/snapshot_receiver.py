@@ -139,7 +139,7 @@ class SnapshotReceiver:
                 raise
             incoming.next += 1
             incoming.touched = self._host.clock.monotonic()
-        self._host.metrics.snapshot_bytes.labels("received").inc(len(data))
+        self._host.metrics.snapshot_bytes_received.inc(len(data))
 
     def _find(self, group: int, transfer_id: int) -> _Incoming:
         incoming = self._incoming.get(group)

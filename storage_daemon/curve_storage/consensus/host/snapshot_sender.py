@@ -251,7 +251,7 @@ class SnapshotSender:
         await self._throttle(size / self._rate_multiplier(group.id, member_id))
         head = msgspec.msgpack.encode(PieceHeader(begin.group, begin.id, number, piece.name, piece.offset))
         await self._call(begin, member_id, MessageType.SNAPSHOT_PIECE, head, piece.data, held)
-        host.metrics.snapshot_bytes.labels("sent").inc(size)
+        host.metrics.snapshot_bytes_sent.inc(size)
         raft = group.raft
         if raft is None or not group.leading:
             raise Aborted("stopped sending the Raft snapshot because leadership was lost", where=f"group {group.id}")

@@ -116,6 +116,12 @@ async def set_quota(
     return reply.usage
 
 
+async def set_labels(metadata: MetadataClient, directory: QuotaDirectory, labels: dict[str, str]) -> None:
+    """Replace a quota directory's labels. Does nothing if it already has them, or has been deleted."""
+    if directory.labels != labels:
+        await metadata.execute(directory.ino, SetQuota(None, None, directory.name, labels), expected=_ABSENT)
+
+
 async def delete(cluster: Cluster, filesystem: str, name: str, *, to_trash: bool = True) -> None:
     """Delete a quota directory, even while it is in use. Does nothing if it does not exist.
 

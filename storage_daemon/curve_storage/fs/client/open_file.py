@@ -222,7 +222,9 @@ class OpenFile:
             return await self.content.read(offset, size)
         found = await cache.read(inode, offset, min(offset + size, inode.size))
         if found is not None and self.content.update_inode(None).version == inode.version:
+            cache.hits += 1
             return found
+        cache.misses += 1
         start = align_down(offset)
         data = await self.content.read(start, align_up(offset + size) - start)
         # If the version changed during the read, the data may be a mixture of both versions and must not be cached.

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError, FailedPrecondition, NoSpace, NotFound, Unavailable
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
+from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore, StoreSpace
 from curve_storage.proto import filesystems_pb2 as pb
 
@@ -47,12 +49,14 @@ class StoreSet:
 
     Attributes:
         table: The newest store table that this process knows.
+        statistics: The successful reads and writes of each store, and the number of failed ones.
     """
 
     def __init__(self, filesystem: pb.Filesystem, connect: Callable[[str], ObjectStore]) -> None:
         self.filesystem = filesystem
         self.table = StoreTable.decode(filesystem.store_table)
         self.connect = connect
+        self.statistics: defaultdict[int, SessionStatistics] = defaultdict(SessionStatistics)
         self._clients: dict[int, ObjectStore] = {}
         # Store 0 is verified when a mount is created. A restarted data process must not depend on its marker.
         self._verified = {0}
@@ -128,11 +132,15 @@ class StoreSet:
 
     async def get(self, store_id: int, name: str, offset: int, length: int) -> bytes:
         """Read a range of an object that was written to `store_id`. Raises as `ObjectStore.get`."""
+        now = asyncio.get_running_loop().time
         while True:
-            current = self.table.resolve(store_id)
+            current, started = self.table.resolve(store_id), now()
             try:
-                return await (await self._verified_client(current)).get(name, offset, length)
+                data = await (await self._verified_client(current)).get(name, offset, length)
+                self.statistics[current].reads.record(now() - started, len(data))
+                return data
             except CurveError:
+                self.statistics[current].errors += 1
                 # A drain may have finished while the request was under way.
                 if self.table.resolve(store_id) == current:
                     raise
@@ -197,10 +205,14 @@ class StoreSet:
 
     async def put(self, store_id: int, name: str, data: bytes | memoryview) -> None:
         """Store an object, as part of an attempt of `upload`. Raises as `ObjectStore.put`."""
+        now = asyncio.get_running_loop().time
+        started, size = now(), len(data)
         try:
             await (await self._verified_client(store_id)).put(name, data)
-        except Unavailable as error:
-            if self.table.writable == [store_id]:
+            self.statistics[store_id].writes.record(now() - started, size)
+        except CurveError as error:
+            self.statistics[store_id].errors += 1
+            if not isinstance(error, Unavailable) or self.table.writable == [store_id]:
                 raise
             raise _TryAnotherStoreError(error) from error
 

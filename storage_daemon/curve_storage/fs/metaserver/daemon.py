@@ -11,7 +11,7 @@ from curve_storage.feature_level import Feature
 from curve_storage.fs.metaserver import disk_full, inventory
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.kv_store import shared_cache
-from curve_storage.fs.metaserver.metrics import DeletionBacklogCollector, RequestCollector
+from curve_storage.fs.metaserver.metrics import DeletionBacklogCollector, ServerCollector
 from curve_storage.fs.metaserver.replica_store import MetadataReplicaFactory, MetaStore
 from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.metaserver.state_machine import ReplicaContext
@@ -68,7 +68,7 @@ class MetaServer:
         await daemon.replay(self.copysets)
         service.loading = False
         daemon.publish(DeletionBacklogCollector(host, self.copysets.by_group))
-        daemon.publish(RequestCollector(service.answered))
+        daemon.publish(ServerCollector(store, service.answered))
         daemon.start(disk_full.watch(host, self.copysets.by_group, disk.failed))
         daemon.start_heartbeats(self.copysets, store)
         daemon.started(self.copysets)

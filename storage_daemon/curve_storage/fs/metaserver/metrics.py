@@ -1,27 +1,37 @@
-"""A metaserver's Prometheus metrics for each partition."""
+"""A metaserver's Prometheus metrics."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
-
 from curve_storage.consensus.api import ConsensusHost, Role
 from curve_storage.errors import CurveError
 from curve_storage.fs.metadata.ops import gc
 from curve_storage.fs.metaserver.inventory import iter_partitions
+from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
+from curve_storage.telemetry import scraped
+from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 
-_GAUGES = {
-    "objects": "Objects that the object store has refused to delete",
-    "bytes": "Size of the objects that the object store has refused to delete",
-    "age_seconds": "Time since the first failed deletion of an object that still exists",
-}
+_PARTITION = ("filesystem_id", "partition")
+_BACKLOG_OBJECTS = scraped.gauge(
+    "curve_metaserver_deletion_backlog_objects", "Objects that the object store has refused to delete", _PARTITION
+)
+_BACKLOG_BYTES = scraped.gauge(
+    "curve_metaserver_deletion_backlog_bytes", "Size of the objects that the store has refused to delete", _PARTITION
+)
+_BACKLOG_AGE = scraped.gauge(
+    "curve_metaserver_deletion_backlog_age_seconds",
+    "Time since the first failed deletion of an object that still exists",
+    _PARTITION,
+)
+_REQUESTS = scraped.counter("curve_metaserver_requests_total", "Answered commands and queries", (*_PARTITION, "kind"))
+_DATABASE = scraped.gauge("curve_metaserver_database_bytes", "Size of the RocksDB tables of all replicas")
+_FULL = scraped.gauge("curve_metaserver_disk_full", "1 while the disk is too full to accept more metadata")
 
 
-class DeletionBacklogCollector(Collector):
+class DeletionBacklogCollector(ScrapeCollector):
     """Exports Prometheus gauges for the objects that the object store has refused to delete.
 
     It reports only the partitions that this metaserver leads, so that a sum over all metaservers counts each one once.
@@ -31,38 +41,28 @@ class DeletionBacklogCollector(Collector):
         self._host = host
         self._replicas = replicas
 
-    def describe(self) -> Iterator[Metric]:
-        return iter(())
-
-    def collect(self) -> Iterator[Metric]:
-        gauges = [
-            GaugeMetricFamily(f"curve_metaserver_deletion_backlog_{name}", text, labels=("filesystem_id", "partition"))
-            for name, text in _GAUGES.items()
-        ]
+    def samples(self) -> Iterator[Sample]:
         for group, replica in self._replicas.items():
             with suppress(CurveError):  # A replica that is starting or damaged must not fail the whole scrape.
                 if self._host.status(group).role is not Role.LEADER:
                     continue
                 for partition in iter_partitions(replica.kv_store):
                     backlog = gc.backlog(partition)
-                    for gauge, value in zip(gauges, (backlog.objects, backlog.size, backlog.age_seconds), strict=True):
-                        gauge.add_metric((str(partition.filesystem), str(partition.number)), value)
-        return iter(gauges)
+                    labels = partition.filesystem, partition.number
+                    yield _BACKLOG_OBJECTS.sample(backlog.objects, *labels)
+                    yield _BACKLOG_BYTES.sample(backlog.size, *labels)
+                    yield _BACKLOG_AGE.sample(backlog.age_seconds, *labels)
 
 
-class RequestCollector(Collector):
-    """Exports `MetaService.answered`, which is cheaper to update than a Prometheus counter."""
+class ServerCollector(ScrapeCollector):
+    """Exports the state of the disk and `MetaService.answered`, which is cheaper than a Prometheus counter."""
 
-    def __init__(self, answered: Mapping[tuple[int, int, str], int]) -> None:
+    def __init__(self, store: MetaStore, answered: Mapping[tuple[int, int, str], int]) -> None:
+        self._store = store
         self._answered = answered
 
-    def describe(self) -> Iterator[Metric]:
-        return iter(())
-
-    def collect(self) -> Iterator[Metric]:
-        counter = CounterMetricFamily(
-            "curve_metaserver_requests_total", "Answered requests", labels=("filesystem_id", "partition", "kind")
-        )
+    def samples(self) -> Iterator[Sample]:
         for labels, count in self._answered.items():
-            counter.add_metric([str(each) for each in labels], count)
-        yield counter
+            yield _REQUESTS.sample(count, *labels)
+        yield _DATABASE.sample(self._store.used)
+        yield _FULL.sample(self._store.full)

@@ -81,8 +81,8 @@ class MetaStore:
         except OSError as error:
             raise disk_failed(error, self._data) from error
         self.full = free < self._reserve
-        self._used = sum(each.kv_store.size() for each in self._copysets.by_group.values())
-        self.capacity = self._used + max(0, free - self._reserve)
+        self.used = sum(each.kv_store.size() for each in self._copysets.by_group.values())
+        self.capacity = self.used + max(0, free - self._reserve)
 
     def usage(self) -> DiskUsage:
         state, message = self._disk.state()
@@ -93,7 +93,7 @@ class MetaStore:
             )
         # Round the capacity to 64 MiB, so that small fluctuations do not prevent unchanged heartbeats from being
         # skipped.
-        return DiskUsage(state, message, self.capacity >> 26 << 26, self._used)
+        return DiskUsage(state, message, self.capacity >> 26 << 26, self.used)
 
     async def housekeeping(self) -> None:
         self._measure()

@@ -18,6 +18,7 @@ from curve_storage.fs.client.cache.warmer import CacheWarmer
 from curve_storage.fs.client.filesystem import Filesystem, bypasses_cache, may_write
 from curve_storage.fs.client.locks import LockManager, run_uninterrupted
 from curve_storage.fs.mount import privileges, replies
+from curve_storage.fs.mount.directory_statistics import DirectoryStatistics
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager
 from curve_storage.fs.mount.size_cache import KernelSizeCache
@@ -29,6 +30,7 @@ from curve_storage.fuse import abi, handshake
 from curve_storage.fuse.abi import Init, Opcode, SetAttr
 from curve_storage.fuse.ops import Buffer, Operations
 from curve_storage.fuse.request import Request
+from curve_storage.fuse.statistics import SessionStatistics
 
 _DOT, _DOT_DOT = 1, 2
 """The positions of "." and ".." in a directory listing."""
@@ -90,6 +92,7 @@ class FilesystemOperations(Operations):
         self._cache = cache or KernelCache(filesystem, CacheTimeouts(), inherited=False)
         self.handlers = HANDLERS
         self.granted = 0
+        self.directories = DirectoryStatistics(filesystem)
         disk_cache = filesystem.cache
         self._warmer = None if disk_cache is None else CacheWarmer(disk_cache, filesystem.metadata, filesystem.objects)
         self._passthrough = passthrough
@@ -101,9 +104,13 @@ class FilesystemOperations(Operations):
         """The (thread, directory) pairs whose lookup in a removed directory has already failed with ESTALE."""
         self._xattr_cache = NegativeXattrCache(filesystem.clock, self._cache.timeouts.attributes)
 
+    def statistics_for(self, inode: int) -> SessionStatistics | None:
+        return self.directories.find(inode)
+
     def _on_attributes_sent(self, inode: Inode) -> Inode:
         """Record that the kernel is about to receive this inode's attributes, and return the inode."""
         self._xattr_cache.on_inode(inode)
+        self.directories.on_sent(inode)
         return self._sizes.on_sent(inode)
 
     def _attribute_timeout(self, inode: Inode, since: int) -> float:
@@ -280,6 +287,7 @@ class FilesystemOperations(Operations):
         for *_, inode in found if plus else ():
             if inode.ino in self._files.files:
                 await self._files.invalidate_before_growth(inode)
+            self.directories.on_sent(inode)
             self._sizes.on_sent(inode)
         if since == self._cache.epoch:
             self._xattr_cache.on_listing((inode for *_, inode in found), requested_at)

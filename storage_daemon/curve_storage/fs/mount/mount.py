@@ -93,13 +93,20 @@ class FilesystemMount:
         """The error that has permanently stopped the mount, or None."""
         return self._metadata.calls.fatal_error
 
-    def cache_statistics(self) -> dict[str, int]:
-        """Return the size of the disk cache, and how much this process has read from the object store instead."""
-        cache = None if self._filesystem is None else self._filesystem.cache
+    def statistics(self) -> dict[str, Any]:
+        """Return the figures on the disk cache, the staged writes and the object stores for a status report."""
+        filesystem, stores = self._filesystem, self._objects.stores
+        if filesystem is None or (cache := filesystem.cache) is None:
+            return {}
+        staged = [each for file in filesystem.files.values() for each in file.staging_files]
+        now = filesystem.now()
         return {
-            "used": 0 if cache is None else cache.used,
-            "store_reads": self._objects.reads,
-            "store_read_bytes": self._objects.read_bytes,
+            "cache": {"used": cache.used, "hits": cache.hits, "misses": cache.misses},
+            "unsent": {
+                "bytes": sum(each.written for each in staged),
+                "age": max((now - each.time for each in staged if each.time), default=0) / 1e9,
+            },
+            "stores": {str(each): stores.statistics[each].as_dict() for each in stores.table.active},
         }
 
     def limit_late_writes(self, limit: float, kept_writes: KeptWriteStore) -> None:
@@ -160,6 +167,11 @@ class FilesystemMount:
         filesystem.kernel = session
         self._remote.settled = lambda: session.is_takeover_complete and filesystem.settled
         self._background.start(read_only=self._read_only)
+
+    def track_directories(self, operations: FilesystemOperations) -> None:
+        """Keep the names and PVCs in the statistics of quota directories up to date. Call it after `take_over`."""
+        assert self._filesystem is not None
+        self._filesystem.start(operations.directories.run(self._remote))
 
     async def finish(self) -> None:
         """After an unmount, flush all writes, end the session and release the mount at the MDS.

@@ -76,18 +76,17 @@ class ObjectServer:
             service.register_peers(server, self.failover.handle_peer_request)
             self._closing.push_async_callback(self.failover.close)
             self.failover.start()
-            text = "1 while this server is the active one for its volume"
-            metrics.gauge("curve_objectserver_active", text).set_function(lambda: backend.space() is not None)
+            active = metrics.gauge("curve_objectserver_active", "1 while this server is the active one for its volume")
+            active.set_function(lambda: backend.space() is not None)
         self.port = await server.start(*split_address(config.listen))
         self._closing.push_async_callback(server.stop)
-        for index, (name, text) in enumerate(
-            (
-                ("total", "Total space for objects"),
-                ("free", "Free space for objects"),
-                ("limit", "Total space for objects up to which the store can grow"),
-            )
-        ):
-            metrics.gauge(f"curve_objectserver_disk_{name}_bytes", text).set_function(partial(_space, backend, index))
+        space_gauges = (
+            metrics.gauge("curve_objectserver_disk_capacity_bytes", "Total space for objects"),
+            metrics.gauge("curve_objectserver_disk_free_bytes", "Free space for objects"),
+            metrics.gauge("curve_objectserver_disk_limit_bytes", "Capacity up to which the store can grow"),
+        )
+        for index, gauge in enumerate(space_gauges):
+            gauge.set_function(partial(_space, backend, index))
         host, port = split_address(config.http)
         http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness)
         self.http_port = await http.start()

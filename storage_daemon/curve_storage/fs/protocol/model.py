@@ -356,6 +356,8 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     """How often it has been restored from the trash."""
     origin: str = ""
     """Identifies the snapshot, backup or directory from which it was restored or cloned."""
+    labels: dict[str, str] = {}
+    """Identifies its PVC in metrics; see `telemetry.claims`."""
 
     @property
     def is_attached(self) -> bool:

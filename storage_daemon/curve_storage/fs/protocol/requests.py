@@ -575,6 +575,8 @@ class SetQuota(BaseCommand[UsageReply], tag=3):
     max_bytes: Number | None
     max_files: Number | None
     quota_dir: bytes | None = None
+    labels: dict[str, str] | None = None
+    """If given, these replace the labels of the quota directory."""
 
 
 class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):

@@ -18,7 +18,7 @@ from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.session import RENEW_INTERVAL, MaintenanceSession
 from curve_storage.fs.metadata.ops.space import AMPLE_FREE_BYTES
-from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, PartitionTotals
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, PartitionTotals, QuotaDirectory
 from curve_storage.fs.protocol.requests import SESSION_TTL, DescribePartition, ExpireTrash, ReportPartitions, SpaceReply
 from curve_storage.fs.snapshots import catalog, cleanup
 from curve_storage.fs.worker import metrics
@@ -30,6 +30,7 @@ from curve_storage.telemetry import logs
 _POLL_INTERVAL: Final = 1.0
 _URGENT_INTERVAL: Final = 0.2
 """Seconds between attempts to free space in a quota directory whose writes are about to wait for it."""
+_USAGE_INTERVAL: Final = 5.0
 _RETRY_SECONDS: Final = 2.0
 _TOTALS_TTL: Final = 3 * RENEW_INTERVAL
 """Seconds after which the totals of a partition that does not answer are no longer passed on."""
@@ -78,6 +79,7 @@ class Maintainer:
         self._readings = readings
         self._reported_totals: dict[int, PartitionTotals] | None = None
         self._unused_names: set[bytes] = set()
+        self._directories: list[QuotaDirectory] = []
         self._cluster = cluster
         self._session = session
         self._name = session.filesystem.name
@@ -105,6 +107,7 @@ class Maintainer:
                     self._repeat("partitions", RENEW_INTERVAL, self._exchange_totals),
                     self._repeat("referrals", SESSION_TTL, self._release_unused_names),
                     self._repeat("space", _POLL_INTERVAL, self._refresh_space),
+                    self._repeat("space", _USAGE_INTERVAL, self._measure_directories),
                     self._repeat("garbage", _POLL_INTERVAL, self._collect_garbage),
                     self._repeat("trash", _POLL_INTERVAL, self._expire_trash),
                     self._repeat("compaction", _POLL_INTERVAL, self._scanner.scan),
@@ -173,6 +176,11 @@ class Maintainer:
         self._urgent_scans = {quota_dir: task for quota_dir, task in self._urgent_scans.items() if not task.done()}
         for quota_dir in sorted(self._scanner.urgent - self._urgent_scans.keys()):
             self._urgent_scans[quota_dir] = self._tasks.spawn(self._scan_while_urgent(quota_dir))
+
+    async def _measure_directories(self) -> None:
+        current = await quotas.list_partition(self._session.metadata, self._partition_ino)
+        metrics.record_directories(self._name, self._directories, current)
+        self._directories = current
 
     async def _scan_while_urgent(self, quota_dir: int) -> None:
         while quota_dir in self._scanner.urgent:

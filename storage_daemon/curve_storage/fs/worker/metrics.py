@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+
 from curve_storage.fs.admin.stores import StoreStatus
-from curve_storage.fs.protocol.model import PartitionTotals
+from curve_storage.fs.protocol.model import PartitionTotals, QuotaDirectory
 from curve_storage.fs.protocol.requests import SpaceReply
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
-from curve_storage.telemetry import metrics
+from curve_storage.telemetry import claims, metrics
+from curve_storage.telemetry.scraped import printable
 
 _LABEL = "filesystem"
 
@@ -26,6 +29,14 @@ _STORES = metrics.gauge("curve_fs_stores", "Object stores, by phase", (_LABEL, "
 _STORE_UP = metrics.gauge("curve_fs_store_up", "Whether the worker can reach a store", (_LABEL, "store"))
 _STORE_USED = metrics.gauge("curve_fs_store_used_bytes", "Used space of a store, if it is known", (_LABEL, "store"))
 _THROTTLED = metrics.gauge("curve_fs_throttled_directories", "Quota directories whose writes have to wait", (_LABEL,))
+
+_CLAIM = (_LABEL, "directory", *claims.METRIC_LABELS)
+_CLAIM_GAUGES = (
+    metrics.gauge("curve_fs_claim_used_bytes", "Bytes that count towards a directory's quota", _CLAIM),
+    metrics.gauge("curve_fs_claim_quota_bytes", "A quota directory's limit on bytes, or 0 for none", _CLAIM),
+    metrics.gauge("curve_fs_claim_used_inodes", "Files and directories in a quota directory", _CLAIM),
+    metrics.gauge("curve_fs_claim_quota_inodes", "A quota directory's limit on inodes, or 0 for none", _CLAIM),
+)
 
 
 def record_space(filesystem: str, space: SpaceReply) -> None:
@@ -50,6 +61,22 @@ def record_space(filesystem: str, space: SpaceReply) -> None:
 def record_partition(filesystem: str, number: int, totals: PartitionTotals) -> None:
     """Update the gauge of one partition."""
     _PARTITION_FILES.labels(filesystem, str(number)).set(totals.files)
+
+
+def record_directories(filesystem: str, previous: list[QuotaDirectory], current: list[QuotaDirectory]) -> None:
+    """Replace the series of one partition's quota directories."""
+
+    def labels_of(directory: QuotaDirectory) -> tuple[str, ...]:
+        return filesystem, printable(os.fsdecode(directory.name)), *claims.claim_of(directory.labels)
+
+    for labels in set(map(labels_of, previous)) - set(map(labels_of, current)):
+        for gauge in _CLAIM_GAUGES:
+            gauge.remove(*labels)
+    for directory in current:
+        labels, usage = labels_of(directory), directory.usage
+        values = usage.bytes, usage.max_bytes, usage.files, usage.max_files
+        for gauge, value in zip(_CLAIM_GAUGES, values, strict=True):
+            gauge.labels(*labels).set(value)
 
 
 def record_stores(filesystem: str, table: StoreTable, statuses: dict[int, StoreStatus]) -> None:
@@ -83,5 +110,6 @@ def forget(filesystem: str) -> None:
         _STORES,
         _STORE_UP,
         _STORE_USED,
+        *_CLAIM_GAUGES,
     ):
         metric.remove_by_labels({_LABEL: filesystem})

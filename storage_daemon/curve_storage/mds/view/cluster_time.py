@@ -64,9 +64,13 @@ class ClusterClock:
             self.correction = majority_offset(offsets, servers)
         self.disputed = not enough and any(abs(offset - self.correction) > TOLERANCE for offset in offsets)
 
+    def offsets(self) -> dict[str, float]:
+        """Return the seconds by which each server's clock is ahead of the cluster's time."""
+        return {server: offset - self.correction for server, (offset, _) in self._offsets.items()}
+
     def skewed_servers(self) -> dict[str, float]:
         """Return the servers whose clock is wrong, with the seconds by which it is ahead. "" is the local machine."""
-        result = {server: offset - self.correction for server, (offset, _) in self._offsets.items()}
+        result = self.offsets()
         result[""] = -self.correction
         return {server: ahead for server, ahead in result.items() if abs(ahead) > 2 * TOLERANCE}
 

@@ -19,7 +19,7 @@ from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, FailedPrecondition, InUse, NotFound, OutOfRange, Unavailable
 from curve_storage.fuse import mount
 from curve_storage.system.mountinfo import Mount, find_topmost, mounts
-from curve_storage.telemetry import logs
+from curve_storage.telemetry import claims, logs
 from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.block import ownership
 from curve_storage.volumehost.block.loop_detach import LoopDetacher
@@ -71,6 +71,8 @@ class Attachment(SupervisedProcess):
         self.state = state
         self.path = state.path
         """The volume's current path. After a rename `state.path` keeps the old one, which names the NBD export."""
+        self.claim = claims.claim_of({})
+        """The last PVC that a data process has reported. It is kept while the volume is stalled or fenced."""
         self._context = context
         self._log = self._log.bind(volume=number)
         self._loop_detacher = LoopDetacher()
@@ -250,6 +252,7 @@ class Attachment(SupervisedProcess):
         """
         super()._observe(report)
         self.path = self.where = str(report.get("path") or self.path)
+        self.claim = report.get("claim") or self.claim
         size, fenced = int(report.get("size") or self.state.size), bool(report.get("fenced"))
         if fenced and not self.state.fenced:
             _log.error(

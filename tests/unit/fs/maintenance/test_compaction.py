@@ -261,4 +261,4 @@ async def test_cold_read_needs_one_request_after_compaction(world: Any, worker: 
     assert await before.read() == content
     await worker.compact()
     assert await after.read() == content
-    assert (before.files.objects.reads, after.files.objects.reads) == (30, 1)
+    assert [each.files.objects.stores.statistics[0].reads.total for each in (before, after)] == [30, 1]

@@ -39,6 +39,10 @@ _REPAIR_RETRY_SECONDS = 60.0
 log = logs.get("scrub")
 _scrubbed = metrics.counter("curve_chunkserver_scrubbed_bytes", "Bytes read and verified by the scrub")
 _chunks = metrics.counter("curve_chunkserver_scrubbed_chunks", "Chunks read and verified by the scrub")
+_completed = metrics.gauge(
+    "curve_scrub_last_completed_timestamp_seconds",
+    "When the scrub last had verified every chunk that was due; 0 before that, or if it is disabled",
+)
 _corruption_found = metrics.counter(
     "curve_chunkserver_scrub_damage",
     "Corruption found by the scrub: bad blocks, chunk headers, checksum tables and metadata files",
@@ -98,6 +102,8 @@ class Scrubber:
                     except Unavailable:
                         # The replica was removed in the meantime.
                         continue
+                if self._config.enabled:
+                    _completed.set(self._clock.wall())
             except DiskFailed as error:
                 self._disk.failed(error)
             self._prune_state()

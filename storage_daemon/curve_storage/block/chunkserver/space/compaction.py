@@ -33,7 +33,7 @@ log = logs.get("compaction")
 _moved = metrics.counter(
     "curve_chunkserver_compacted_bytes",
     "Bytes that this leader has copied to merge layers or to flatten clones, by operation",
-    ("op",),
+    ("operation",),
 )
 
 

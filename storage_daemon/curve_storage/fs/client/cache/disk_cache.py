@@ -64,6 +64,7 @@ class DiskCache:
     def __init__(self, directory: Path, limits: CacheLimits, owner: CacheOwner) -> None:
         directory.mkdir(mode=0o700, exist_ok=True)
         self.used = 0
+        self.hits = self.misses = 0
         self._directory = directory
         self._limits = limits
         self._owner = owner

@@ -69,14 +69,11 @@ class SliceStore:
 
     Attributes:
         healthy: Whether the most recent upload succeeded.
-        reads: The number of successful read requests to the store.
-        read_bytes: The bytes that they returned.
     """
 
     def __init__(self, stores: StoreSet, metadata: MetadataClient, stall: StallMonitor, generation: int) -> None:
         self.stores = stores
         self.healthy = False
-        self.reads = self.read_bytes = 0
         self._session = metadata.session
         self._calls = metadata.calls
         self._metadata = metadata
@@ -275,7 +272,6 @@ class SliceStore:
         )
         store = file_slice.objects.store
         data = await self._with_retries(lambda: self.stores.get(store, name, start % OBJECT_SIZE, end - start))
-        self.reads, self.read_bytes = self.reads + 1, self.read_bytes + len(data)
         if len(data) != end - start or not file_slice.objects.checksums.startswith(
             checksums_of(data), start // PIECE_SIZE * 4
         ):

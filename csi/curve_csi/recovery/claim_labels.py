@@ -1,0 +1,97 @@
+"""Copy the PVC of each PersistentVolume into the labels of its volume or quota directory, where metrics find it.
+
+CreateVolume sets the same labels. This covers volumes that are older, were provisioned manually or were bound again.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+
+from curve_csi.block import volume_id as block_id
+from curve_csi.block.backend import MDS_TIMEOUT
+from curve_csi.fs import volume_id as fs_id
+from curve_csi.fs.backend import FilesystemBackend
+from curve_csi.kube.client import Manifest
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError, NotFound
+from curve_storage.fs.admin import quotas
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.telemetry import claims
+
+_PAGE_SIZE = 500
+_Labels = dict[int | tuple[str, str], dict[str, str]]
+"""Labels by the ID of a block volume, or by the names of a file system and a directory."""
+
+
+def _is_claimed(volume: Manifest) -> bool:
+    """A released PersistentVolume still names its deleted PVC, although a new PVC may have that name."""
+    return "claimRef" in volume["spec"] and volume.get("status", {}).get("phase") not in ("Released", "Failed")
+
+
+def choose_labels(volumes: list[Manifest], drivers: Mapping[str, str], cluster_id: str) -> _Labels:
+    """Return the labels for this cluster's PersistentVolumes. If several share storage, the oldest claimed one wins."""
+
+    def rank(volume: Manifest) -> tuple[bool, str, str]:
+        return not _is_claimed(volume), volume["metadata"]["creationTimestamp"], volume["metadata"]["name"]
+
+    wanted: _Labels = {}
+    for volume in sorted((each for each in volumes if "csi" in each["spec"]), key=rank):
+        driver, handle = volume["spec"]["csi"]["driver"], volume["spec"]["csi"]["volumeHandle"]
+        claim = volume["spec"]["claimRef"] if _is_claimed(volume) else {}
+        labels = claims.labels_for(claim.get("namespace", ""), claim.get("name", ""), volume["metadata"]["name"])
+        # A manually created PersistentVolume may have a malformed handle.
+        with suppress(NotFound):
+            if driver == drivers.get("block") and (block := block_id.parse(handle)).cluster == cluster_id:
+                wanted.setdefault(block.number, labels)
+            elif driver == drivers.get("fs") and (shared := fs_id.parse(handle)).cluster in ("", cluster_id):
+                wanted.setdefault((shared.filesystem, shared.directory), labels)
+    return wanted
+
+
+class ClaimLabeler:
+    """Keeps the PVC labels up to date. `drivers` maps each driver kind ("block" or "fs") to the driver's name."""
+
+    def __init__(self, cluster: Cluster, drivers: Mapping[str, str]) -> None:
+        self._cluster = cluster
+        self._filesystems = FilesystemBackend(cluster)
+        self._drivers = drivers
+        self._previous: _Labels = {}
+
+    async def reconcile(self, volumes: list[Manifest]) -> None:
+        """Correct the labels that differ from these PersistentVolumes. Raises CurveError."""
+        current = choose_labels(volumes, self._drivers, await self._filesystems.cluster_id())
+        # Clear only what has lost its PersistentVolume, because a new volume does not have one yet.
+        wanted = self._previous = {key: claims.labels_for("", "", "") for key in self._previous} | current
+        await self._label_volumes(wanted)
+        failures = []
+        for filesystem in sorted({key[0] for key in wanted if isinstance(key, tuple)}):
+            try:
+                await self._label_directories(filesystem, wanted)
+            except CurveError as error:
+                failures.append(error)
+        if failures:
+            raise failures[0]
+        self._previous = current
+
+    async def _label_volumes(self, wanted: _Labels) -> None:
+        namespace = self._cluster.mds.namespace
+        request = mds.ListDirectoryRequest(path="/", recursive=True, limit=_PAGE_SIZE)
+        while True:
+            page = await namespace.ListDirectory(request, timeout=MDS_TIMEOUT)
+            for volume in page.entries:
+                if (labels := wanted.get(volume.id)) and claims.claim_of(labels) != claims.claim_of(volume.labels):
+                    update = mds.UpdateVolumeRequest(volume=mds.VolumeRef(id=volume.id), labels=labels)
+                    with suppress(NotFound):
+                        await namespace.UpdateVolume(update, timeout=MDS_TIMEOUT)
+            if not page.more:
+                return
+            request.start_after = page.entries[-1].path
+
+    async def _label_directories(self, filesystem: str, wanted: _Labels) -> None:
+        with suppress(NotFound):
+            async with self._filesystems.access(filesystem) as metadata:
+                for directory in await quotas.list_directories(metadata):
+                    if labels := wanted.get((filesystem, os.fsdecode(directory.name))):
+                        await quotas.set_labels(metadata, directory, labels)

@@ -1,0 +1,56 @@
+"""The Prometheus metrics of the complete backups, which only the active instance exports."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+
+from curve_storage.errors import CurveError
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.snapshotclone.catalog import Catalog
+from curve_storage.snapshotclone.tasks import TaskTable
+from curve_storage.telemetry import claims, metrics, scraped
+from curve_storage.telemetry.scraped import Sample, ScrapeCollector
+
+_POLL_SECONDS = 5.0
+_SOURCE = ("path", *claims.METRIC_LABELS)
+_COUNT = scraped.gauge("curve_backups", "Complete backups of a volume or quota directory", _SOURCE)
+_NEWEST = scraped.gauge(
+    "curve_backup_last_success_timestamp_seconds", "When the snapshot of the newest complete backup was taken", _SOURCE
+)
+
+
+class BackupCollector(ScrapeCollector):
+    """Exports the number and the age of the backups of each volume and quota directory."""
+
+    def __init__(self, catalog: Catalog, table: TaskTable) -> None:
+        self._catalog = catalog
+        self._table = table
+        self._backups: list[pb.Backup] = []
+
+    async def run(self) -> None:
+        """Export the metrics until cancelled. S3 bills for requests, so it is listed again only after a task ends."""
+        listed_after: set[tuple[str, str]] | None = None
+        metrics.registry().register(self)
+        try:
+            while True:
+                await asyncio.sleep(_POLL_SECONDS)
+                ended: set[tuple[str, str]] = {
+                    (task.id, task.kind) for task in self._table.tasks.values() if task.ended
+                }
+                if ended != listed_after:
+                    # The daemon's probe reports an unreachable store.
+                    with suppress(CurveError):
+                        self._backups, listed_after = await self._catalog.list_backups(), ended
+        finally:
+            metrics.registry().unregister(self)
+
+    def samples(self) -> Iterator[Sample]:
+        done = sorted((each for each in self._backups if each.state == pb.STATE_DONE), key=lambda each: each.created_ms)
+        counts = Counter(each.volume_path for each in done)
+        for path, newest in {each.volume_path: each for each in done}.items():
+            labels = path, *claims.claim_of({**newest.volume_labels, **newest.labels})
+            yield _COUNT.sample(counts[path], *labels)
+            yield _NEWEST.sample(newest.created_ms / 1000, *labels)
