@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from curve_operator import names
-from curve_operator.components import COMPONENTS
+from curve_operator.components import COMPONENTS, etcd
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import IssueCertificate, Plan, StoreAuthority, StoreKeyring
 from curve_operator.model.observed import ObservedCluster
@@ -88,7 +88,7 @@ def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: date
 def list_expiries(settings: ClusterSettings, observed: ObservedCluster) -> dict[str, datetime]:
     """Return when each existing CA and certificate expires, by the name of its component."""
     secrets = {"ca": settings.ca_secret, "etcd-ca": settings.etcd_ca_secret}
-    components = [names.ETCD, names.ETCD_CLIENT, *(name for name, _ in _certificates(settings, shared=True))]
+    components = [etcd.NAME, names.ETCD_CLIENT, *(name for name, _ in _certificates(settings, shared=True))]
     secrets |= {component: settings.tls_secret(component) for component in components}
     found = {role: data(observed.get("Secret", name), "tls.crt") for role, name in secrets.items()}
     return {role: tls.expires_at(cert) for role, cert in found.items() if tls.is_parsable(cert)}
