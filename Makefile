@@ -44,6 +44,10 @@ docs: setup ## Regenerate the reference pages and the performance chart in docs/
 	python docs/generate.py
 	python -m bench.harness.chart
 
+.PHONY: grafana
+grafana: setup ## Regenerate the Grafana dashboards
+	python scripts/grafana.py
+
 site: setup ## Build the documentation site in build/site; fails on broken links
 	sphinx-build --quiet --fail-on-warning --fresh-env docs build/site
 

@@ -91,6 +91,7 @@ def volume_store(
     size: int,
     allocation_unit: int = BLOCK_SIZE,
     on_started: Callable[[int], None] = lambda pid: None,
+    http: str = "127.0.0.1:0",
 ) -> Iterator[str]:
     """Run one object server on a new volume of `size` bytes that does not grow, and yield the store's location."""
     request = mds_pb2.CreateVolumeRequest(path=f"/{name}", size=size, labels={VOLUME_LABEL: name})
@@ -106,7 +107,7 @@ def volume_store(
         },
         "listen": address,
         "advertise": address,
-        "http": "127.0.0.1:0",
+        "http": http,
         "keyring": str(layout.keyring),
     }
     file, log = layout.directory / "config" / f"{name}.yaml", layout.logs / f"{name}.log"

@@ -70,6 +70,18 @@ networkPolicy:
       matchLabels: {kubernetes.io/metadata.name: monitoring}
 
 metrics:
+  # Alerts for all Curve clusters that Prometheus scrapes. They need the Prometheus Operator.
+  prometheusRule:
+    enabled: false
+    labels: {}
+    runbookUrl: ""  # The address at which your team reads docs/troubleshooting/runbooks.md.
+    # Changes by alert name: enabled, expr, for, labels and annotations.
+    overrides: {}
+  # ConfigMaps with the label grafana_dashboard, which Grafana's sidecar loads.
+  grafanaDashboards:
+    enabled: false
+    labels: {}
+    annotations: {}
   port: 8080
   podMonitor:
     enabled: false

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from curve_storage.playground import Place, Playground, PlaygroundOptions
 from curve_storage.proto import mds_pb2
+from curve_storage.telemetry import claims
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
 from e2e.chaos.disks import Disk
 from e2e.chaos.environment import CHUNKSERVERS
@@ -27,6 +28,9 @@ from tests.support.s3_server import s3_server
 POOL_SIZE = GiB
 """The size of each chunkserver. It is small, so that a test can fill it quickly."""
 LOADED_CHUNKS = 6
+CLAIM_LABELS = claims.labels_for("shop", "data", "pv-data")
+CLAIM_OPTIONS = [f"--label={key}={value}" for key, value in CLAIM_LABELS.items()]
+"""The options with which `Site.attached` creates the volume of the PVC shop/data."""
 
 
 class Site(FsPlayground):

@@ -257,7 +257,7 @@ def test_pods_without_host_access_meet_restricted_policy_and_quota_admits_their_
 
 
 def test_api_server_accepts_objects_rendered_for_every_chart_value(kubernetes: ControlPlane) -> None:
-    """PodMonitors and SnapshotMetadataServices are skipped, because other projects provide their CRDs."""
+    """Kinds whose CRDs come from other projects are skipped."""
     kubernetes.apply(*rendered("curve-csi", "first", None, "--show-only=templates/snapshot-api.yaml"))
     run(kubernetes, "wait", "--for=condition=Established", "crd", "--all")
     found = {
@@ -265,7 +265,7 @@ def test_api_server_accepts_objects_rendered_for_every_chart_value(kubernetes: C
         for chart in chart_values.NAMES
         for text in chart_values.render_each(chart, chart_values.cases(chart))
         for item in chart_values.objects(text)
-        if item["kind"] not in ("PodMonitor", "SnapshotMetadataService", "CustomResourceDefinition")
+        if item["kind"] not in ("PodMonitor", "PrometheusRule", "SnapshotMetadataService", "CustomResourceDefinition")
     }
     kubernetes.apply(*map(namespace, {item["metadata"].get("namespace", "default") for item in found.values()}))
     done = kubernetes.kubectl("create", "--dry-run=server", "--validate=strict", "-f", "-", text="\n".join(found))

@@ -25,6 +25,7 @@ _PARTITION_FILES = metrics.gauge("curve_fs_partition_files", "Files in a metadat
 _INLINE = metrics.gauge("curve_fs_inline_bytes", "Small writes that are held on the metaservers", (_LABEL,))
 _CAPACITY = metrics.gauge("curve_fs_store_capacity_bytes", "Size of the object store, if it is known", (_LABEL,))
 _FREE = metrics.gauge("curve_fs_store_free_bytes", "Free space in the object store, if it is known", (_LABEL,))
+_USE = metrics.gauge("curve_fs_store_used_ratio", "Used part of the size to which the stores can grow", (_LABEL,))
 _STORES = metrics.gauge("curve_fs_stores", "Object stores, by phase", (_LABEL, "phase"))
 _STORE_UP = metrics.gauge("curve_fs_store_up", "Whether the worker can reach a store", (_LABEL, "store"))
 _STORE_USED = metrics.gauge("curve_fs_store_used_bytes", "Used space of a store, if it is known", (_LABEL, "store"))
@@ -56,6 +57,7 @@ def record_space(filesystem: str, space: SpaceReply) -> None:
     if space.free is not None:
         _CAPACITY.labels(filesystem).set(space.capacity)
         _FREE.labels(filesystem).set(space.free)
+        _USE.labels(filesystem).set((space.capacity - space.free) / max(space.limit, space.capacity, 1))
 
 
 def record_partition(filesystem: str, number: int, totals: PartitionTotals) -> None:
@@ -104,6 +106,7 @@ def forget(filesystem: str) -> None:
         _INLINE,
         _CAPACITY,
         _FREE,
+        _USE,
         _THROTTLED,
         _PARTITION_FILES,
         MOVED,

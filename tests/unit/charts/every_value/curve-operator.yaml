@@ -50,3 +50,12 @@ crds: {enabled: false}
 image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"}
 ---
 snapshotSchedules: {enabled: false}
+---
+crds: {enabled: false}
+metrics:
+  prometheusRule:
+    enabled: true
+    labels: {release: prometheus}
+    runbookUrl: https://wiki.example.com/runbooks
+    overrides: {CurveDiskSlow: {for: 1h}}
+  grafanaDashboards: {enabled: true, labels: {team: storage}, annotations: {grafana_folder: Curve}}

@@ -1,0 +1,200 @@
+# Cases for `promtool test rules`. Each case maps series to their values, one per minute, in promtool's notation.
+# A plain number is constant. A firing case must fire within four hours, and a quiet case must never fire.
+CurveDataUnavailable:
+  firing:
+  - curve_cluster_health_reason{reason="copyset_unavailable"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="copyset_unavailable"}: 1 stale
+CurveNoMdsLeader:
+  firing:
+  - up{curve_cluster="a",component="mds"}: 0
+    curve_mds_leader{curve_cluster="b"}: 1
+  quiet:
+  - up{curve_cluster="a",component="mds"}: 1
+    curve_mds_leader{curve_cluster="a",pod="1"}: 1 0x240
+    curve_mds_leader{curve_cluster="a",pod="2"}: 0 0 1x240
+  - up{job="another-product",component="mds"}: 0
+CurveEtcdQuorumLost:
+  firing:
+  - curve_mds_etcd_up: 0
+  quiet:
+  - curve_mds_etcd_up{pod="1"}: 0
+    curve_mds_etcd_up{pod="2"}: 1
+CurveMetadataOutdated:
+  firing:
+  - curve_cluster_health_reason{reason="metadata_lost"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="metadata_restoring"}: 1 1 stale
+CurvePoolFull:
+  firing:
+  - curve_cluster_health_reason{reason="disk_full"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="pool_nearly_full"}: 1
+CurveUnrepairableBlocks:
+  firing:
+  - curve_chunkserver_blocks_unrepairable_total: 0 0 1
+  quiet:
+  - curve_chunkserver_blocks_unrepairable_total: 3 3 0 0
+CurveVolumeStalled:
+  firing:
+  - curve_volume_condition{condition="stalled"}: 1
+  quiet:
+  - curve_volume_condition{condition="stalled"}: 1 1 0
+CurveVolumeIOErrors:
+  firing:
+  - curve_volume_errors_total: 0 1x10
+  - curve_volume_condition{condition="failed"}: 1
+  quiet:
+  - curve_volume_errors_total: 5
+    curve_volume_condition{condition="failed"}: 0
+CurveMountStalled:
+  firing:
+  - curve_fs_mount_condition{condition="stalled"}: 1
+  quiet:
+  - curve_fs_mount_condition{condition="stalled"}: 1 1 0
+CurveObjectStoreUnavailable:
+  firing:
+  - curve_fs_store_errors_total: 0+5x20
+    curve_fs_store_bytes_total{operation="read"}: 100
+  - curve_fs_store_up: 0
+  quiet:
+  - curve_fs_store_errors_total: 0+5x20
+    curve_fs_store_bytes_total{operation="read"}: 0+100x20
+    curve_fs_store_up: 1
+CurveRedundancyReduced:
+  firing:
+  - curve_cluster_health_reason{reason="replica_behind"}: 1
+  - curve_disk_up: 0
+    curve_disk_copysets: 9
+  quiet:
+  - curve_disk_up: 0
+    curve_disk_copysets: 0
+  - &long-rollout
+    curve_disk_up{disk="1"}: 0x3 1x3 0x3 1x3 0x3 1x3
+    curve_disk_up{disk="2"}: 1x3 0x3 1x3 0x3 1x3 0x3 1
+    curve_disk_copysets{disk="1"}: 9
+    curve_disk_copysets{disk="2"}: 9
+    curve_cluster_health_reason{reason="chunkserver_unstable"}: 1
+CurveDiskOffline:
+  firing:
+  # The leader of the MDS changes while the alert is pending.
+  - curve_disk_up{pod="1"}: 0x3 stale
+    curve_disk_up{pod="2"}: _x4 0x3 stale
+    curve_cluster_health_reason{reason="chunkserver_unstable"}: 1
+  quiet:
+  - *long-rollout
+  - curve_disk_up: 0
+CurveDiskFailing:
+  firing:
+  - curve_cluster_health_reason{reason="disk_error"}: 1
+  - curve_chunkserver_blocks_repaired_total: 0 1x10
+  quiet:
+  - curve_chunkserver_blocks_repaired_total: 4
+CurveDiskSlow:
+  firing:
+  - &one-slow-disk
+    curve_raft_log_sync_seconds_sum{pod="1"}: 0+200x30
+    curve_raft_log_sync_seconds_sum{pod="2"}: 0+1x30
+    curve_raft_log_sync_seconds_sum{pod="3"}: 0+1x30
+    curve_raft_log_sync_seconds_count{pod="1"}: 0+1000x30
+    curve_raft_log_sync_seconds_count{pod="2"}: 0+1000x30
+    curve_raft_log_sync_seconds_count{pod="3"}: 0+1000x30
+  quiet:
+  - <<: *one-slow-disk
+    curve_raft_log_sync_seconds_sum{pod="1"}: 0+50x30
+  - <<: *one-slow-disk
+    curve_raft_log_sync_seconds_sum{pod="2"}: 0+100x30
+CurveRebuildStuck:
+  firing:
+  - curve_cluster_health_reason{reason="recovery_stuck"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="drain_stuck"}: 1x10 stale
+CurveRecoveryDisabled:
+  firing:
+  - curve_scheduler_enabled{scheduler="recover"}: 0
+  - curve_cluster_health_reason{reason="scheduler_off"}: 1
+  quiet:
+  - curve_scheduler_enabled{scheduler="level"}: 0
+CurvePoolFillingUp:
+  firing:
+  - {curve_pool_capacity_bytes: 1000, curve_pool_used_bytes: 650+0.1x240}
+  - curve_cluster_health_reason{reason="pool_nearly_full"}: 1
+  quiet:
+  - {curve_pool_capacity_bytes: 1000, curve_pool_used_bytes: 650+0.03x240}
+  - {curve_pool_capacity_bytes: 1000, curve_pool_used_bytes: 0+1x240}
+CurveFileStoreFillingUp:
+  firing:
+  - curve_fs_store_used_ratio: 0.65+0.0001x240
+  - curve_fs_store_used_ratio: 0.9x240
+  quiet:
+  - curve_fs_store_used_ratio: 0.65+0.00003x240
+  - curve_fs_store_used_ratio: 0+0.001x240
+CurveUnsentWritesOld:
+  firing:
+  - curve_fs_unsent_age_seconds: 0+60x20
+  - curve_fs_kept_bytes: 4096
+  quiet:
+  - {curve_fs_unsent_age_seconds: 30, curve_fs_kept_bytes: 0}
+CurveMaintenanceFailing:
+  firing:
+  - curve_fs_maintenance_failures_total: 0+1x90
+  quiet:
+  - curve_fs_maintenance_failures_total: 0+1x20
+CurveBackupStale:
+  firing:
+  - curve_metadata_backup_last_success_timestamp_seconds: -86400
+  - {curve_backup_last_success_timestamp_seconds: -86400, curve_backups: 2, curve_volume_size_bytes: 1}
+  - curve_backup_last_success_timestamp_seconds{persistentvolume="a"}: -86400
+    curve_backups{persistentvolume="a"}: 2
+    curve_fs_claim_used_bytes{persistentvolume="a"}: 1
+  quiet:
+  - curve_metadata_backup_last_success_timestamp_seconds: -72000
+  - {curve_backup_last_success_timestamp_seconds: -72000, curve_backups: 2, curve_volume_size_bytes: 1}
+  - {curve_backup_last_success_timestamp_seconds: -86400, curve_backups: 1, curve_volume_size_bytes: 1}
+  - {curve_backup_last_success_timestamp_seconds: -86400, curve_backups: 2, curve_fs_claim_used_bytes: 1}
+CurveBackupStoreUnavailable:
+  firing:
+  - {curve_snapshotclone_store_up: 0, curve_snapshotclone_leader: 1}
+  quiet:
+  - {curve_snapshotclone_store_up: 0 0 1, curve_snapshotclone_leader: 1}
+CurveSnapshotScheduleFailing:
+  firing:
+  - curve_operator_failing_snapshot_schedules: 1
+  quiet:
+  - curve_operator_failing_snapshot_schedules: 0
+CurveCertificateExpiring:
+  firing:
+  - curve_certificate_expiry_timestamp_seconds: 1200000
+  - curve_node_certificate_expiry_timestamp_seconds: 1200000
+  quiet:
+  - curve_certificate_expiry_timestamp_seconds: 1300000
+  - curve_node_certificate_expiry_timestamp_seconds: 0
+CurveClockSkew:
+  firing:
+  - curve_cluster_health_reason{reason="clock_wrong"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="clock_wrong"}: 1x5 stale
+CurveUpgradeStuck:
+  firing:
+  - curve_cluster_phase{phase="Updating"}: 1
+  - curve_cluster_health_reason{reason="replica_halted"}: 1
+  - curve_build_info{component="chunkserver",version="1"}: 1
+    curve_build_info{component="mds",version="2"}: 1
+  quiet:
+  - curve_cluster_phase{phase="Updating"}: 1x120
+    curve_build_info{component="chunkserver",version="1"}: 1x120
+    curve_build_info{component="mds",version="2"}: 1
+CurveOperationIncomplete:
+  firing:
+  - curve_cluster_health_reason{reason="restore_findings"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="no_pool"}: 1x20 stale
+CurveMetricsAbsent:
+  firing:
+  - up{job="another-product"}: 1
+  - up{curve_cluster="a"}: 0
+    curve_mds_leader: 1
+  quiet:
+  - up{job="another-product"}: 0
+    up{curve_cluster="a"}: 0x5 1
+    curve_mds_leader: 1
