@@ -2,7 +2,7 @@
 name: curve
 
 # The spec of the CurveCluster (see `kubectl explain curvecluster.spec`). To enable backups of volumes, set bucket,
-# endpoint and secretRef in snapShotClone.s3.
+# endpoint and secretRef in snapShotClone.s3. To run the web dashboard, set dashboard.enabled.
 spec:
   storage:
     useAllNodes: true
@@ -52,6 +52,14 @@ filesystem:
     mountOptions: []
     parameters: {}
 
+# An Ingress for the web dashboard. It is created if spec.dashboard.enabled and a host are set.
+dashboardIngress:
+  host: ""
+  # The Secret with the host's certificate. The Ingress always uses TLS. The default is <name>-dashboard-ingress.
+  tlsSecretName: ""
+  className: ""
+  annotations: {}
+
 # The name of the block driver. The file system driver's name has "fs." in place of "block.".
 driverName: block.csi.curve.io
 
@@ -75,6 +83,8 @@ networkPolicy:
   clientsFrom: []
   # The peers that may use the snapshotclone service's REST interface, in the format of a NetworkPolicy's `from`.
   restFrom: []
+  # The peers that may connect to the dashboard, such as an Ingress controller. `kubectl curve dashboard` needs none.
+  dashboardFrom: []
   # The peers that may read metrics, in the format of a NetworkPolicy's `from`. An empty list allows none.
   metricsFrom:
   - namespaceSelector:

@@ -32,11 +32,13 @@ def up(progress: Progress, disk: int, compiled: bool) -> None:
     with progress.step("make up", expected):
         box.up(extra_space=CHUNKSERVERS * disk, compiled=compiled or cached)
         installation = Installation(box, progress, disk)
+        installation.values["curve-cluster"]["spec"]["dashboard"] = {"enabled": True}
         installation.install()
         installation.await_filesystem()
         result, files = tools.concurrently(
             progress, lambda: block_volume.run(box, progress), lambda: shared_volume.run(box, progress)
         )
+        dashboard = installation.open_dashboard()
     code = "compiled" if compiled or cached else "pure Python; use `make up COMPILED=1` before you measure performance"
     processes = box.processes()
     status = installation.cluster().get("status", {})
@@ -49,6 +51,9 @@ Curve runs on {len(box.nodes())} Kubernetes nodes ({len(processes)} supervised p
   shared      a pod on each node had written to one claim after {files.ready:.1f} s; each read the files of all
   image       {code}
   total       {progress.elapsed:.0f} s
+
+Open the dashboard:
+  {dashboard}
 
 Next:
   export KUBECONFIG={box.kubeconfig}

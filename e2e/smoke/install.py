@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from curve_operator.names import DASHBOARD_AUDIENCE, dashboard_name, dashboard_viewer
 from curve_storage.units import GiB
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.images import catalog
@@ -21,6 +22,7 @@ XFS_CLASS = "curve-block-xfs"
 FILES_CLASS = "curve-fs"
 FILESYSTEM = "shared"
 CHARTS = Path(__file__).resolve().parents[2] / "charts"
+LOCAL_DASHBOARD_PORT = 8480
 HEALTHY_TIMEOUT = 300.0
 DISK = 6 * GiB
 """Bytes that each chunkserver preallocates. The first node runs two chunkservers."""
@@ -118,6 +120,20 @@ class Installation:
     def await_filesystem(self) -> None:
         """Wait for the CurveFilesystem, which becomes ready after the cluster because it stores data on a volume."""
         self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
+
+    def open_dashboard(self) -> str:
+        """Wait for the dashboard, which `values` must enable, and return a link that signs in as its viewer account."""
+        box, name = self._box, dashboard_name(CLUSTER)
+        box.wait(
+            "dashboard ready",
+            lambda: box.get("deployment", name, "-n", NAMESPACE)["status"].get("readyReplicas"),
+            HEALTHY_TIMEOUT,
+            POLL_INTERVAL,
+        )
+        port = box.forward_service(NAMESPACE, name, LOCAL_DASHBOARD_PORT)
+        options = (f"--audience={DASHBOARD_AUDIENCE}", "--duration=168h")
+        token = box.kubectl("create", "token", dashboard_viewer(CLUSTER), "-n", NAMESPACE, *options).strip()
+        return f"http://127.0.0.1:{port}/login#token={token}"
 
     def filesystem_ready(self) -> bool:
         status = self._box.get("curvefilesystem", FILESYSTEM, "-n", NAMESPACE).get("status", {})

@@ -202,6 +202,14 @@ class KubeCluster:
             spec = ProcessSpec(name, [*map(str, command)], str(log), control_plane.CGROUP, str(inside))
             SupervisorClient(self._configured_paths.control).start(spec)
 
+    def forward_service(self, namespace: str, name: str, preferred_port: int) -> int:
+        """Forward a loopback port to a Service through the last node until the cluster stops, and return it."""
+        spec = self.get("service", name, "-n", namespace)["spec"]
+        network.route_service(spec["clusterIP"], network.NodeNetwork(len(self.nodes())))
+        inside = network.control_plane_namespace()
+        control = SupervisorClient(self._configured_paths.control)
+        return control.forward(inside, spec["clusterIP"], spec["ports"][0]["port"], preferred_port)
+
     def wait(
         self,
         what: str,

@@ -31,7 +31,7 @@ def box() -> Iterator[KubeCluster]:
 
 @pytest.fixture(scope="session")
 def installation(box: KubeCluster) -> Iterator[Installation]:
-    """Provide the installation of `make up COMPILED=1 DISK_GIB=6`. An existing installation is kept afterwards."""
+    """Provide the installation of `make up COMPILED=1 DISK_GIB=6` without the dashboard. An existing one is kept."""
     made = Installation(box, Progress())
     was_there = made.has_operator()
     made.install()

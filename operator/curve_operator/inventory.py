@@ -44,7 +44,7 @@ _FIELDS = {
 RESOURCES = tuple(_FIELDS)
 
 APPLICATIONS = (names.APPLICATION, names.STORE_APPLICATION, "curve-csi", "curve-operator")
-_UNSCRAPED = ("", "etcd", "controller", "node", "snapshot-controller", "operator")
+_UNSCRAPED = ("", "etcd", "controller", "node", "snapshot-controller")
 """The components whose metrics no diagnosis uses."""
 
 
@@ -105,7 +105,7 @@ def list_subjects(records: kube.Kubernetes) -> set[tuple[str, str, str]]:
 
 
 def find_targets(pods: Iterable[Object], namespace: str) -> list[Target]:
-    """Return the running storage daemons and volume hosts, named after their pods."""
+    """Return the running storage daemons, volume hosts and operators, named after their pods."""
     return [
         Target(
             name=pod["metadata"]["name"],

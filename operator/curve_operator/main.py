@@ -1,7 +1,7 @@
 """Run the Curve operator: wait for the leader Lease, then watch and reconcile resources until the Lease is lost.
 
-`curve-operator disk ...` prepares and mounts a disk inside a chunkserver's pod, and `curve-operator hook ...` runs a
-Helm hook.
+`curve-operator disk ...` prepares and mounts a disk inside a chunkserver's pod, `curve-operator hook ...` runs a Helm
+hook, and `curve-operator dashboard ...` serves a cluster's web dashboard.
 """
 
 from __future__ import annotations
@@ -26,6 +26,10 @@ def main() -> None:
         from curve_operator.helm_hooks import main as hook_main
 
         sys.exit(hook_main(sys.argv[2:]))
+    if sys.argv[1:2] == ["dashboard"]:
+        from curve_operator.dashboard.main import main as dashboard_main
+
+        sys.exit(dashboard_main(sys.argv[2:]))
     arguments = _parser().parse_args()
     sys.exit(asyncio.run(_run(arguments)))
 

@@ -30,6 +30,10 @@ It differs from that of the cluster's daemons, so that deleting a cluster's obje
 """
 OBJECT_SERVER = "objectserver"
 FS_WORKER = "fs-worker"
+DASHBOARD = "dashboard"
+DASHBOARD_PORT = 8080
+DASHBOARD_AUDIENCE = "curve-dashboard"
+"""The audience of ServiceAccount tokens that the dashboard accepts and the API server does not."""
 ETCD_CLIENT = "etcd-client"
 """The component name of the certificate with which the MDS and the operator connect to etcd."""
 META_POOL = "fs_meta"
@@ -122,6 +126,21 @@ def metaserver_name(cluster: str, node: str, path: str) -> str:
 def worker_name(cluster: str) -> str:
     """Return the name of the maintenance worker's Deployment and ConfigMap."""
     return f"{cluster}-{FS_WORKER}"
+
+
+def dashboard_name(cluster: str) -> str:
+    """Return the name of the dashboard's Deployment, Service and ServiceAccount."""
+    return f"{cluster}-{DASHBOARD}"
+
+
+def dashboard_viewer(cluster: str) -> str:
+    """Return the name of the ServiceAccount as which administrators without a token sign in to the dashboard."""
+    return f"{dashboard_name(cluster)}-viewer"
+
+
+def backup_request(cluster: str) -> str:
+    """Return the name of the ConfigMap with which the dashboard asks the operator for a backup of the metadata."""
+    return f"{cluster}-backup-request"
 
 
 def added_store(filesystem: str, number: int) -> str:

@@ -24,7 +24,7 @@ from curve_storage.feature_level import LEVEL
 Manifest = dict[str, Any]
 NODES = [Node(f"n{index}", {}) for index in range(3)]
 MDS = MdsView(cluster_id="c-1", health="healthy", level=LEVEL)
-TEMPLATES = {"backup", "elected", "etcd", "fs-worker", "objectserver", "replicas"}
+TEMPLATES = {"backup", "dashboard", "elected", "etcd", "fs-worker", "objectserver", "replicas"}
 """The templates that contain pods. `workloads` must cover all of them."""
 
 

@@ -12,6 +12,7 @@
 {{- $stores := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-objectserver" "operator.curve.io/cluster" .Values.name)) }}
 {{- $clients = append $clients $stores }}
 {{- $own := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.name }}
+{{- $dashboard := dict "podSelector" (dict "matchLabels" (merge (dict "app.kubernetes.io/component" "dashboard") $own)) }}
 # Ports are referenced by name, because the CurveCluster sets their numbers.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -36,21 +37,25 @@ spec:
   - ports: [{port: rest}]
     from: {{- toYaml . | nindent 4 }}
   {{- end }}
+  {{- with .Values.networkPolicy.dashboardFrom }}
+  - ports: [{port: web}]
+    from: {{- toYaml . | nindent 4 }}
+  {{- end }}
   # The etcd client port is closed to the CSI pods and to the pods that run on storage disks.
   - ports: [{port: client}]
     from:
     - podSelector:
         matchLabels: {{ toJson $own }}
         matchExpressions:
-        - {key: app.kubernetes.io/component, operator: NotIn, values: [backup, chunkserver, fs-worker, metaserver, wipe]}
+        - {key: app.kubernetes.io/component, operator: NotIn, values: [backup, chunkserver, dashboard, fs-worker, metaserver, wipe]}
     - {{ toJson $operator }}
   - ports: [{port: peer}]
     from:
     - podSelector:
         matchLabels: {{ merge (dict "app.kubernetes.io/component" "etcd") $own | toJson }}
-  # The operator queries /readyz to learn why a daemon is not ready.
+  # The operator queries /readyz to learn why a daemon is not ready, and the dashboard reads /metrics.
   - ports: [{port: http}]
-    from: [{{ toJson $operator }}]
+    from: [{{ toJson $operator }}, {{ toJson $dashboard }}]
   {{- include "curve-cluster.scrapers" . | trim | nindent 2 }}
 ---
 apiVersion: networking.k8s.io/v1
@@ -72,6 +77,8 @@ spec:
         matchLabels: {{ toJson $own }}
         matchExpressions:
         - {key: app.kubernetes.io/component, operator: In, values: [fs-worker, snapshotclone]}
+  - ports: [{port: http}]
+    from: [{{ toJson $dashboard }}]
   {{- include "curve-cluster.scrapers" . | trim | nindent 2 }}
 {{- end }}
 {{- $monitor := include "curve-cluster.podMonitor" . | fromYaml }}

@@ -55,7 +55,8 @@ spec:
       app.kubernetes.io/component: keeper
   policyTypes: [Ingress, Egress]
 ---
-# Only metrics scrapers may connect, apart from the kubelet, which always can. Egress is not restricted.
+# Only metrics scrapers and the dashboard may connect, apart from the kubelet, which always can.
+# Egress is not restricted.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -68,7 +69,15 @@ spec:
     matchExpressions:
     - {key: app.kubernetes.io/component, operator: In, values: [controller, node, snapshot-controller, volumehost]}
   policyTypes: [Ingress]
-  ingress: {{- include "curve-csi.scrapers" . | trim | default "[]" | nindent 4 }}
+  ingress:
+  - ports: [{port: http}]
+    from:
+    - podSelector:
+        matchLabels:
+          app.kubernetes.io/name: curve
+          app.kubernetes.io/instance: {{ .Values.cluster.name | quote }}
+          app.kubernetes.io/component: dashboard
+  {{- include "curve-csi.scrapers" . | trim | nindent 2 }}
 {{- end }}
 {{- if .Values.metrics.podMonitor.enabled }}
 ---

@@ -12,7 +12,8 @@ spec:
 {{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
-# Only metrics scrapers may connect, apart from the kubelet, which always can. Egress is not restricted.
+# Only metrics scrapers and the dashboard may connect, apart from the kubelet, which always can.
+# Egress is not restricted.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -23,7 +24,12 @@ spec:
   podSelector:
     matchLabels: {{- include "curve-operator.selector" . | nindent 6 }}
   policyTypes: [Ingress]
-  ingress: {{- include "curve-operator.scrapers" . | trim | default "[]" | nindent 4 }}
+  ingress:
+  - ports: [{port: http}]
+    from:
+    - podSelector:
+        matchLabels: {app.kubernetes.io/name: curve, app.kubernetes.io/component: dashboard}
+  {{- include "curve-operator.scrapers" . | trim | nindent 2 }}
 {{- end }}
 {{- $monitor := include "curve-operator.podMonitor" . | fromYaml }}
 {{- if $monitor.enabled }}

@@ -731,6 +731,51 @@ spec:
                       type: string
                     maxProperties: 100
                 type: object
+              dashboard:
+                description: The web dashboard. It does not run by default
+                properties:
+                  enabled:
+                    default: false
+                    description: Whether to run the dashboard. It needs the ServiceAccount that the chart curve-cluster
+                      creates
+                    type: boolean
+                  actions:
+                    description: The changes that users can make in the dashboard.
+                    properties:
+                      enabled:
+                        default: false
+                        description: Let users make the changes that Kubernetes RBAC allows them. This gives the
+                          dashboard's pod the administrator's certificate
+                        type: boolean
+                    type: object
+                    default:
+                      enabled: false
+                  resources:
+                    type: object
+                    description: Resource requests and limits of the container
+                    x-kubernetes-preserve-unknown-fields: true
+                  placement:
+                    description: Scheduling constraints for pods.
+                    properties:
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
+                        type: string
+                    type: object
+                type: object
               monitor:
                 description: 'Deprecated and ignored: use the charts'' PodMonitors for monitoring.'
                 properties:

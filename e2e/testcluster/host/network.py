@@ -93,6 +93,11 @@ def create_node(node: NodeNetwork, all_nodes: list[NodeNetwork]) -> None:
     )
 
 
+def route_service(address: str, node: NodeNetwork) -> None:
+    """Let the control plane reach the address of a Service, which only the nodes translate."""
+    _ip(NAME, f"route replace {address}/32 via {node.address}")
+
+
 def partition(node: NodeNetwork) -> None:
     _ip(NAME, f"link set {node.veth_name} down")
 

@@ -455,6 +455,30 @@ class SnapShotClone(Daemon):
     s3_config: S3Config | None = Field(default=None, description="Deprecated: use s3")
 
 
+class DashboardActions(ApiModel):
+    """The changes that users can make in the dashboard."""
+
+    enabled: bool = Field(
+        default=False,
+        description="Let users make the changes that Kubernetes RBAC allows them. This gives the dashboard's pod the "
+        "administrator's certificate",
+    )
+
+
+class Dashboard(ApiModel):
+    """The web dashboard."""
+
+    enabled: bool = Field(
+        default=False,
+        description="Whether to run the dashboard. It needs the ServiceAccount that the chart curve-cluster creates",
+    )
+    actions: DashboardActions = DashboardActions()
+    resources: dict[str, Any] | None = Field(
+        default=None, description="Resource requests and limits of the container", json_schema_extra=opaque()
+    )
+    placement: Placement | None = None
+
+
 class Tls(ApiModel):
     """Encryption and authentication of the cluster's traffic."""
 
@@ -526,6 +550,7 @@ class _Cluster(ApiModel):
         default=None, description="The service that makes backups and copies volumes. It does not run by default"
     )
     snapshotclone: SnapshotCloneAlias | None = None
+    dashboard: Dashboard | None = Field(default=None, description="The web dashboard. It does not run by default")
     monitor: Monitor | None = None
 
 

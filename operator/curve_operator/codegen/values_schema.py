@@ -63,6 +63,9 @@ def cluster_chart() -> dict[str, Any]:
                         "storageClass": _closed({"enabled": {"type": "boolean"}, **CLASS, "name": STRING}),
                     }
                 ),
+                "dashboardIngress": _closed(
+                    {"host": STRING, "tlsSecretName": STRING, "className": STRING, "annotations": STRINGS}
+                ),
                 "priorityClassQuota": {"enum": ["auto", "always", "never"]},
                 "networkPolicy": _closed(
                     {
@@ -70,6 +73,7 @@ def cluster_chart() -> dict[str, Any]:
                         "operatorNamespace": STRING,
                         "clientsFrom": PEERS,
                         "restFrom": PEERS,
+                        "dashboardFrom": PEERS,
                         "metricsFrom": PEERS,
                     }
                 ),

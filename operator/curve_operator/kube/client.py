@@ -54,18 +54,30 @@ RESOURCES: dict[tuple[str, str], str] = {
     ("apiextensions.k8s.io/v1", "CustomResourceDefinition"): "customresourcedefinitions",
     ("apps/v1", "Deployment"): "deployments",
     ("apps/v1", "StatefulSet"): "statefulsets",
+    ("authentication.k8s.io/v1", "TokenReview"): "tokenreviews",
+    ("authorization.k8s.io/v1", "SubjectAccessReview"): "subjectaccessreviews",
     ("batch/v1", "CronJob"): "cronjobs",
     ("batch/v1", "Job"): "jobs",
     ("certificates.k8s.io/v1", "CertificateSigningRequest"): "certificatesigningrequests",
     ("coordination.k8s.io/v1", "Lease"): "leases",
     ("policy/v1", "PodDisruptionBudget"): "poddisruptionbudgets",
     ("storage.k8s.io/v1", "CSIDriver"): "csidrivers",
+    ("storage.k8s.io/v1", "StorageClass"): "storageclasses",
+    ("storage.k8s.io/v1", "VolumeAttachment"): "volumeattachments",
     (names.SNAPSHOT_API, "VolumeSnapshot"): "volumesnapshots",
     (names.SNAPSHOT_API, "VolumeSnapshotClass"): "volumesnapshotclasses",
     (names.SNAPSHOT_API, "VolumeSnapshotContent"): "volumesnapshotcontents",
     **{(names.API, each.kind): each.plural for each in kinds.ALL},
 }
-CLUSTER_SCOPED = {"certificatesigningrequests", "csidrivers", "customresourcedefinitions", "nodes", "persistentvolumes"}
+CLUSTER_SCOPED = {
+    "certificatesigningrequests",
+    "csidrivers",
+    "customresourcedefinitions",
+    "nodes",
+    "persistentvolumes",
+    "storageclasses",
+    "volumeattachments",
+}
 
 
 class KubeClient:

@@ -13,7 +13,7 @@ import typer
 from rich.console import Group
 
 from curve_operator import inventory
-from curve_operator.kubectl import bench, options, preflight, probe_pod, status, support
+from curve_operator.kubectl import bench, dashboard, options, preflight, probe_pod, status, support
 from curve_operator.kubectl.client import Kubectl
 from curve_operator.kubectl.collector import open_collector
 from curve_storage.cli import diagnosis, exits
@@ -185,6 +185,9 @@ def save_support_bundle(
     with open_collector(context.obj) as collector:
         states, files = support.gather(collector, seconds, lines)
         diagnosis.save_bundle(file, states, files, output)
+
+
+app.command("dashboard")(dashboard.open_dashboard)
 
 
 def find_forwarded(invocation: options.Invocation) -> list[str] | None:

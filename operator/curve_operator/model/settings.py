@@ -8,7 +8,7 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.api.backup import Backup
-from curve_operator.api.cluster_spec import Daemon, Pool, VolumeClaimSet
+from curve_operator.api.cluster_spec import Daemon, Dashboard, Pool, VolumeClaimSet
 
 
 @dataclass(frozen=True)
@@ -155,6 +155,14 @@ class SnapshotCloneSettings:
 
 
 @dataclass(frozen=True)
+class DashboardSettings:
+    """The settings of an enabled dashboard. Without `actions`, it is read-only."""
+
+    actions: bool
+    pods: PodOptions
+
+
+@dataclass(frozen=True)
 class ClusterSettings:
     """The resolved settings of a cluster, and the names derived from them.
 
@@ -184,6 +192,7 @@ class ClusterSettings:
     storage: StorageSettings
     metaserver: MetaserverSettings | None = None
     snapshotclone: SnapshotCloneSettings | None = None
+    dashboard: DashboardSettings | None = None
     backup: Backup | None = None
     kind: str = names.KIND
     shared_certificate: bool | None = None
@@ -253,7 +262,7 @@ class ClusterSettings:
         return list(self.etcd.external) or [self.etcd_url(member, self.etcd.client_port) for member in members]
 
 
-def options_of(daemon: Daemon, fallback: Daemon, config: dict[str, Any]) -> PodOptions:
+def options_of(daemon: Daemon | Dashboard, fallback: Daemon, config: dict[str, Any]) -> PodOptions:
     """Return a component's pod options. The `fallback` placement applies as a whole if it sets none."""
     placement = daemon.placement or fallback.placement
     return PodOptions(

@@ -46,7 +46,7 @@ class View:
         if self.cluster is None:
             raise PermissionDenied(
                 "you may see only the claims in your namespaces",
-                todo="Ask an administrator for permission to `get curveclusters`",
+                todo="Ask an administrator for permission to read the CurveCluster and to list all claims",
             )
         return self.cluster
 

@@ -21,6 +21,7 @@ SPEC = {
     "mds": {"port": 6701, "httpPort": 8200},
     "storage": {"useAllNodes": True, "directories": [{"path": "/d0"}], "port": 8201, "httpPort": 6800},
     "metaserver": {"port": 6801, "httpPort": 2380},
+    "dashboard": {"enabled": True},
     "snapShotClone": {"enable": True, "port": 5556, "dummyPort": 5555, "restUsersSecret": "users"},
 }
 EVERYONE = "every pod"
@@ -102,20 +103,24 @@ def connections(policy: Manifest, cluster: Manifest, operator: str = "storage") 
     return found
 
 
-def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
+def expected(scrapers: set[str], clients: set[str], *, operator_apart: bool = False) -> dict[str, set[str]]:
     users = {"curve-operator", "objectserver", "fs-worker", *DRIVER, *clients}
     alone = ("objectserver", "curve-operator", *(DRIVER - {"keeper", "snapshot-controller"}))
     found = {
         "etcd:client": {"etcd", "mds", "snapshotclone", "curve-operator"},
         "etcd:peer": {"etcd"},
-        **{key: {"backup", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")},
-        "snapshotclone:rpc": {"backup", *DAEMONS, *users},
+        **{
+            key: {"backup", "dashboard", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")
+        },
+        "snapshotclone:rpc": {"backup", "dashboard", *DAEMONS, *users},
         "objectserver:data": {"snapshotclone", *users},
         # Any application may ask for write ownership. The node plugin checks its token.
         "node:ownership": {EVERYONE},
         **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", "fs-worker", *DAEMONS)},
         **dict.fromkeys(("node:fs-http", "controller:fs-http", *(f"{role}:http" for role in alone)), scrapers),
     }
+    scraped = (port for port in found if port.endswith(":http") and not (operator_apart and "operator" in port))
+    found |= {port: {"dashboard", *found[port]} for port in scraped}
     return {port: inside for port, inside in found.items() if inside}
 
 
@@ -123,10 +128,11 @@ def test_each_port_is_open_only_to_peers_that_need_it() -> None:
     assert connections({}, {}) == expected({"a pod in monitoring"}, set())
 
 
-def test_rest_clients_reach_only_the_rest_port() -> None:
+@pytest.mark.parametrize(("named", "port"), [("restFrom", "snapshotclone:rest"), ("dashboardFrom", "dashboard:web")])
+def test_rest_and_dashboard_clients_reach_only_their_port(named: str, port: str) -> None:
     tools = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "tools"}}}]
-    opened = {"snapshotclone:rest": {"a pod in tools"}}
-    assert connections({}, {"restFrom": tools}) == expected({"a pod in monitoring"}, set()) | opened
+    opened = {port: {"a pod in tools"}}
+    assert connections({}, {named: tools}) == expected({"a pod in monitoring"}, set()) | opened
 
 
 @pytest.mark.parametrize("named", ["metricsFrom", "clientsFrom"])
@@ -134,4 +140,4 @@ def test_values_add_allowed_peers_and_empty_list_allows_none(named: str) -> None
     lists: dict[str, Any] = {"metricsFrom": [], "clientsFrom": []}
     lists[named] = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "tools"}}}]
     found = connections({"metricsFrom": lists["metricsFrom"]}, {**lists, "operatorNamespace": "operators"}, "operators")
-    assert found == expected(*({"a pod in tools"} if lists[each] else set() for each in lists))
+    assert found == expected(*({"a pod in tools"} if lists[each] else set() for each in lists), operator_apart=True)

@@ -36,7 +36,8 @@ def rights(items: list[dict[str, Any]]) -> dict[str, set[str]]:
 
 
 def test_no_daemon_is_privileged_when_storage_uses_directories() -> None:
-    assert rights(workloads(DIRECTORY, "storage")) == {
+    assert rights(workloads({**DIRECTORY, "dashboard": {"enabled": True}}, "storage")) == {
+        "dashboard": {"token"},
         "etcd": {"root", "folder"},
         **{role: {"root", "folder", *FILES} for role in ("chunkserver", "metaserver", "wipe")},
         **{role: set() for role in ("mds", "objectserver", "fs-worker", "backup")},

@@ -13,7 +13,7 @@ from curve_operator import names
 from curve_operator.api.backup import Backup
 from curve_operator.controllers.cluster.dependents import is_in_cluster
 from curve_operator.kube.client import KubeClient
-from curve_operator.model.actions import ConditionUpdate, Delete, Plan
+from curve_operator.model.actions import Apply, ConditionUpdate, Delete, Plan
 from curve_operator.model.observed import Manifest, ObservedCluster, pod_failure
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests
@@ -64,7 +64,32 @@ def plan_backups(settings: ClusterSettings, observed: ObservedCluster, plan: Pla
         _cron_job(settings, backup, "restore", *cluster_option, suspend=True),
     ]
     plan_objects(plan, jobs, observed.get)
+    _plan_requested_backup(settings, observed, jobs[0], plan)
     plan.conditions.append(_backup_condition(settings, observed))
+
+
+def _plan_requested_backup(
+    settings: ClusterSettings, observed: ObservedCluster, cron_job: Manifest, plan: Plan
+) -> None:
+    """Start one Job for the dashboard's request. The right to create Jobs would let the dashboard run any pod."""
+    request = observed.get("ConfigMap", names.backup_request(settings.name))
+    live = observed.get("CronJob", cron_job["metadata"]["name"])
+    if request is None or live is None:
+        return
+    name = f"{live['metadata']['name']}-{names.short_hash(request['metadata']['uid'])}"
+    if observed.get("Job", name) is not None:
+        plan.add(Delete("v1", "ConfigMap", request["metadata"]["name"], "the requested backup has started"))
+        return
+    # As the Job's controller, the CronJob records its success and eventually deletes it.
+    owner = {"apiVersion": "batch/v1", "kind": "CronJob", "controller": True}
+    metadata = {
+        "name": name,
+        "namespace": settings.namespace,
+        "labels": names.labels(settings.name, COMPONENT),
+        "ownerReferences": [{**owner, "name": live["metadata"]["name"], "uid": live["metadata"]["uid"]}],
+    }
+    job = {**cron_job["spec"]["jobTemplate"], "apiVersion": "batch/v1", "kind": "Job", "metadata": metadata}
+    plan.add(Apply(job, "a backup was requested in the dashboard"))
 
 
 def last_success(settings: ClusterSettings, observed: ObservedCluster) -> str:

@@ -10,7 +10,7 @@ from curve_operator.components import COMPONENTS
 from curve_operator.components.base import PlanContext, Progress
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
-from curve_operator.controllers.cluster import backup, deletion, etcd_ca, fs_worker
+from curve_operator.controllers.cluster import backup, dashboard, deletion, etcd_ca, fs_worker
 from curve_operator.controllers.cluster.deletion_blockers import find_deletion_blockers
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
 from curve_operator.controllers.cluster.secrets import plan_renewal, plan_secrets
@@ -90,6 +90,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
     for component in COMPONENTS:
         progress[component.NAME] = component.advance(context, plan, progress)
     fs_worker.plan_worker(settings, observed, plan)
+    dashboard.plan_dashboard(settings, observed, plan)
     backup.plan_backups(settings, observed, plan)
     zone_spread.report_spread(layout, plan)
     plan_etcd_cleanup(settings, observed, context.membership, plan)

@@ -8,6 +8,7 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.components import COMPONENTS, etcd
+from curve_operator.controllers.cluster import dashboard
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import IssueCertificate, Plan, StoreAuthority, StoreKeyring
 from curve_operator.model.observed import ObservedCluster
@@ -15,7 +16,7 @@ from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
 from curve_operator.planning import legacy_certificate
-from curve_storage.rpc.caller_identity import ADMINISTRATOR
+from curve_storage.rpc.caller_identity import ADMINISTRATOR, VIEWER
 
 
 def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
@@ -42,7 +43,7 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
     shared = legacy_certificate.is_needed(settings, observed)
     if not shared:
         _plan_node_trust_bundle(settings, observed, step, plan)
-    for component, sans in _certificates(settings, shared=shared):
+    for component, sans in _certificates(settings, observed, shared=shared):
         common_name, name = f"{settings.name}-{component}", settings.tls_secret(component)
         existing = observed.get("Secret", name)
         cert, key = data(existing, "tls.crt"), data(existing, "tls.key")
@@ -73,7 +74,7 @@ def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: date
     if authority is None or tls.expires_soon(authority.current.cert, now):
         # A new certificate cannot outlive its CA, so renewing would not help.
         return
-    for component, sans in _certificates(settings, shared=True):
+    for component, sans in _certificates(settings, observed, shared=True):
         name = settings.tls_secret(component)
         # The administrator's Secret is missing after an upgrade from 0.1.0.
         missing = name == settings.client_secret and observed.get("Secret", name) is None
@@ -88,15 +89,17 @@ def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: date
 def list_expiries(settings: ClusterSettings, observed: ObservedCluster) -> dict[str, datetime]:
     """Return when each existing CA and certificate expires, by the name of its component."""
     secrets = {"ca": settings.ca_secret, "etcd-ca": settings.etcd_ca_secret}
-    components = [etcd.NAME, names.ETCD_CLIENT, *(name for name, _ in _certificates(settings, shared=True))]
+    components = [etcd.NAME, names.ETCD_CLIENT, *(name for name, _ in _certificates(settings, observed, shared=True))]
     secrets |= {component: settings.tls_secret(component) for component in components}
     found = {role: data(observed.get("Secret", name), "tls.crt") for role, name in secrets.items()}
     return {role: tls.expires_at(cert) for role, cert in found.items() if tls.is_parsable(cert)}
 
 
-def _certificates(settings: ClusterSettings, *, shared: bool) -> list[tuple[str, list[str]]]:
+def _certificates(settings: ClusterSettings, observed: ObservedCluster, *, shared: bool) -> list[tuple[str, list[str]]]:
     """Return the component name and the subject alternative names of each certificate that the CA issues."""
     found: list[tuple[str, list[str]]] = [each for one in COMPONENTS for each in one.certificates(settings)]
+    if dashboard.should_run(settings, observed):
+        found.append((names.DASHBOARD, [VIEWER.uri]))
     return [*found, ("admin", [ADMINISTRATOR.uri]), *([("client", [])] if shared else [])]
 
 

@@ -20,7 +20,7 @@ from curve_operator.api.cluster_status import (
 )
 from curve_operator.components import COMPONENTS
 from curve_operator.components.base import SOME_MISSING, PlanContext
-from curve_operator.controllers.cluster import old_kernels
+from curve_operator.controllers.cluster import dashboard, old_kernels
 from curve_operator.controllers.cluster.backup import last_success
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.actions import ConditionUpdate, Plan
@@ -88,6 +88,7 @@ def build_status(
             *layout.notes,
             *old_kernels.notes(observed.nodes),
             *legacy_certificate.notes(settings, observed),
+            *dashboard.notes(settings, observed),
             *downgrade_guard.notes(plan.postponed),
         ],
         old_kernel_nodes=old_kernels.listed(observed.nodes),

@@ -6,6 +6,7 @@ spec:
     useAllNodes: false
     nodes: [n0, n1, n2]
     directories: [{path: /srv/disk, size: 77Gi}]
+  dashboard: {enabled: true, actions: {enabled: true}}
   snapShotClone:
     count: 3
     bytesPerSecond: 36Mi
@@ -55,12 +56,18 @@ filesystem:
     allowVolumeExpansion: false
     mountOptions: [noexec]
     parameters: {dedicated: "true"}
+dashboardIngress:
+  host: curve.example.com
+  tlsSecretName: dashboard-certificate
+  className: internal
+  annotations: {cert-manager.io/cluster-issuer: company}
 driverName: other.csi.example.com
 priorityClassQuota: always
 networkPolicy:
   enabled: true
   operatorNamespace: operators
   restFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
+  dashboardFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
   clientsFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
   metricsFrom: [{podSelector: {matchLabels: {app: scraper}}}]
 metrics:

@@ -1,0 +1,90 @@
+"""Plan the web dashboard's Deployment and Service.
+
+Nothing waits for the dashboard: if it is not ready, that appears only in the notes of the cluster's status. Its
+ServiceAccount and permissions come from the chart, so that the operator needs no right to grant permissions.
+"""
+
+from __future__ import annotations
+
+from curve_operator import names
+from curve_operator.model.actions import Delete, Plan
+from curve_operator.model.observed import ObservedCluster, component_of, pod_failure, ready_replicas
+from curve_operator.model.settings import ClusterSettings, DashboardSettings, options_of
+from curve_operator.model.spec_reader import SpecReader
+from curve_operator.planning import manifests
+from curve_operator.planning.downgrade_guard import NO_DOWNGRADE_LEVEL
+from curve_operator.planning.manifests import Manifest
+from curve_operator.planning.rollout import plan_objects
+
+REQUESTS = {"requests": {"cpu": "20m", "memory": "128Mi"}}
+
+
+def parse_spec(reader: SpecReader) -> DashboardSettings | None:
+    given = reader.spec.dashboard
+    if given is None or not given.enabled:
+        return None
+    return DashboardSettings(given.actions.enabled, options_of(given, reader.common, {}))
+
+
+def should_run(settings: ClusterSettings, observed: ObservedCluster) -> bool:
+    """Return whether the dashboard is enabled and a rollback to release 0.1.0 is ruled out.
+
+    The MDS of that release would give the dashboard's certificate full access, and its operator would not delete the
+    dashboard. The level in the status keeps the dashboard running while no MDS answers, when it is needed most.
+    """
+    level = observed.mds.level or int(observed.status.get("featureLevel") or 0)
+    return settings.dashboard is not None and level >= NO_DOWNGRADE_LEVEL
+
+
+def plan_dashboard(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> None:
+    """Plan the dashboard's objects, or their deletion. `plan_secrets` issues its certificate."""
+    if settings.dashboard is None:
+        name, secret = names.dashboard_name(settings.name), settings.tls_secret(names.DASHBOARD)
+        for api, kind, each in (("apps/v1", "Deployment", name), ("v1", "Service", name), ("v1", "Secret", secret)):
+            if observed.get(kind, each) is not None:
+                plan.add(Delete(api, kind, each, "the dashboard is disabled"))
+    elif should_run(settings, observed):
+        plan_objects(plan, [_service(settings), _workload(settings, settings.dashboard)], observed.get)
+    elif observed.status.get("poolCreated"):
+        plan.postponed.append("the dashboard starts")
+
+
+def notes(settings: ClusterSettings, observed: ObservedCluster) -> list[str]:
+    """Return a status note that says why the dashboard is not ready, or none."""
+    live = observed.get("Deployment", names.dashboard_name(settings.name))
+    if live is None or ready_replicas(live):
+        return []
+    conditions = (live.get("status") or {}).get("conditions") or ()
+    causes = [each.get("message") for each in conditions if each["type"] == "ReplicaFailure"]
+    causes += [pod_failure(pod) for pod in observed.pods if component_of(pod) == names.DASHBOARD]
+    return [f"the dashboard is not ready: {next(filter(None, causes), 'its pod is starting')}"]
+
+
+def _service(settings: ClusterSettings) -> Manifest:
+    service = manifests.service(settings, names.DASHBOARD, {"web": names.DASHBOARD_PORT})
+    # Unlike the daemons' Services, this one has an address of its own and leads only to a ready pod.
+    del service["spec"]["clusterIP"], service["spec"]["publishNotReadyAddresses"]
+    return service
+
+
+def _workload(settings: ClusterSettings, desired: DashboardSettings) -> Manifest:
+    arguments = [f"--kind={settings.kind}", f"--namespace={settings.namespace}", f"--cluster={settings.name}"]
+    if desired.actions:
+        arguments.append("--actions")
+        sources = manifests.administrator_sources(settings, settings.client_config)
+    else:
+        sources = manifests.projected_sources(
+            settings, settings.client_config, "client.yaml", names.DASHBOARD, keyring=False
+        )
+    return manifests.render(
+        settings,
+        "dashboard.yaml.j2",
+        name=names.dashboard_name(settings.name),
+        labels=names.labels(settings.name, names.DASHBOARD),
+        pods=manifests.with_quick_eviction(desired.pods),
+        image=settings.image,
+        arguments=[*arguments, f"--log-level={settings.log_level}"],
+        port=names.DASHBOARD_PORT,
+        resources=desired.pods.resources or REQUESTS,
+        sources=sources,
+    )

@@ -1,0 +1,94 @@
+"""Authenticate the dashboard's users with TokenReviews, and authorize them with SubjectAccessReviews."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from curve_operator import names
+from curve_operator.kube.client import RESOURCES, KubeClient, Manifest
+from curve_storage.dashboard.backend import Scope, User
+from curve_storage.errors import PermissionDenied, Unauthenticated
+
+MAX_CONCURRENT_REVIEWS = 16
+"""Anyone can cause reviews, so they get only some of the connections to the API server."""
+
+
+@dataclass(frozen=True)
+class Permission:
+    """An operation of the Kubernetes API. An empty namespace or name stands for all of them."""
+
+    verb: str
+    group: str
+    resource: str
+    namespace: str = ""
+    name: str = ""
+
+
+LIST_CLAIMS = Permission("list", "", "persistentvolumeclaims")
+
+
+@dataclass(frozen=True)
+class ClusterReference:
+    """The CurveCluster or Curvefs that a dashboard shows."""
+
+    kind: str
+    namespace: str
+    name: str
+
+    def permission(self, verb: str) -> Permission:
+        return Permission(verb, names.GROUP, RESOURCES[names.API, self.kind], self.namespace, self.name)
+
+
+class KubernetesAccess:
+    """Leaves all decisions about users to the API server. If it does not answer, the methods raise a CurveError."""
+
+    def __init__(self, kube: KubeClient, cluster: ClusterReference) -> None:
+        self._kube = kube
+        self._cluster = cluster
+        self._reviews = asyncio.Semaphore(MAX_CONCURRENT_REVIEWS)
+        self.sign_in_command = "kubectl curve dashboard"
+
+    async def authenticate(self, token: str) -> User:
+        """Return the owner of a token that was issued for the dashboard or for the API server."""
+        if token:
+            for audiences in ([names.DASHBOARD_AUDIENCE], []):
+                status = await self._review("authentication", "TokenReview", {"token": token, "audiences": audiences})
+                if status.get("authenticated"):
+                    user = status["user"]
+                    extra = tuple((key, tuple(values)) for key, values in (user.get("extra") or {}).items())
+                    return User(user["username"], user.get("uid", ""), tuple(user.get("groups") or ()), extra)
+        raise Unauthenticated("Kubernetes does not accept this token, which may have expired")
+
+    async def find_scope(self, user: User, namespaces: Collection[str]) -> Scope:
+        """Return the namespaces whose claims the user may list, or the whole cluster.
+
+        The cluster's pages name the claims of all namespaces, so the right to read its resource is not enough.
+        """
+        ordered = list(namespaces)
+        if await self._is_allowed(user, LIST_CLAIMS):
+            return Scope(await self._is_allowed(user, self._cluster.permission("get")), frozenset(ordered))
+        answers = await asyncio.gather(
+            *(self._is_allowed(user, replace(LIST_CLAIMS, namespace=each)) for each in ordered)
+        )
+        return Scope(namespaces=frozenset(each for each, allowed in zip(ordered, answers, strict=True) if allowed))
+
+    async def require(self, user: User, permission: Permission) -> None:
+        """Raise PermissionDenied unless the user has the permission."""
+        if not await self._is_allowed(user, permission):
+            raise PermissionDenied(
+                f"{user.name} may not {permission.verb} {permission.resource} in the namespace {permission.namespace}",
+                todo="Sign in as a user who has this permission",
+            )
+
+    async def _is_allowed(self, user: User, permission: Permission) -> bool:
+        subject = {"user": user.name, "uid": user.uid, "groups": user.groups, "extra": dict(user.extra)}
+        spec = {**subject, "resourceAttributes": asdict(permission)}
+        return bool((await self._review("authorization", "SubjectAccessReview", spec)).get("allowed"))
+
+    async def _review(self, group: str, kind: str, spec: Manifest) -> Any:
+        async with self._reviews:
+            review = {"apiVersion": f"{group}.k8s.io/v1", "kind": kind, "metadata": {}, "spec": spec}
+            return (await self._kube.create(review))["status"]

@@ -1,0 +1,116 @@
+"""Find the databases that Curve's charts have installed, and read their roles and lag from their metrics.
+
+Any tenant can give a pod these labels, so the replies are not trusted: their size and duration are limited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+import aiohttp
+
+from curve_operator import inventory, names
+from curve_operator.kube.client import Manifest
+from curve_storage.diagnosis.kube import Database, DatabaseMember
+from curve_storage.system.network import join_address
+
+Metrics = Mapping[str, float]
+
+TIMEOUT_SECONDS = 3.0
+MAX_REPLY_BYTES = 1 << 20
+_SAMPLE = re.compile(
+    r"^(patroni_(?:primary|replica|xlog_location|xlog_replayed_location)"
+    r"|mysql_(?:global_variables_read_only|heartbeat_(?:now|stored)_timestamp_seconds))(?:\{.*\})? (\S+)$",
+    re.MULTILINE,
+)
+
+
+def _describe_postgres(member: DatabaseMember, own: Metrics, everyone: Sequence[Metrics]) -> None:
+    if own.get("patroni_primary"):
+        member.role = "primary"
+    elif own.get("patroni_replica"):
+        member.role = "replica"
+        # Only a primary reports how much it has written. The members are not read at the same instant.
+        written = max(each.get("patroni_xlog_location", 0) for each in everyone)
+        if written and (replayed := own.get("patroni_xlog_replayed_location")):
+            member.lag_bytes = int(max(written - replayed, 0))
+
+
+def _describe_mysql(member: DatabaseMember, own: Metrics, _everyone: Sequence[Metrics]) -> None:
+    if (read_only := own.get("mysql_global_variables_read_only")) is not None:
+        member.role = "replica" if read_only else "primary"
+    # Unlike Seconds_Behind_Master, the age of the source's heartbeat also grows while replication is stopped.
+    now, stored = (own.get(f"mysql_heartbeat_{each}_timestamp_seconds") for each in ("now", "stored"))
+    if read_only and now and stored:
+        member.lag_seconds = max(now - stored, 0)
+
+
+@dataclass(frozen=True)
+class _Engine:
+    name: str
+    port_name: str
+    describe: Callable[[DatabaseMember, Metrics, Sequence[Metrics]], None]
+
+
+_ENGINES = {
+    "curve-postgres": _Engine("PostgreSQL", "patroni", _describe_postgres),
+    "curve-mysql": _Engine("MySQL", "metrics", _describe_mysql),
+}
+
+
+async def fetch_databases(pods: Iterable[Manifest]) -> list[Database]:
+    """Return the databases that the pods belong to. The role of a member that does not answer is unknown."""
+    releases: dict[tuple[str, str, str], list[Manifest]] = {}
+    for pod in pods:
+        labels = pod["metadata"].get("labels") or {}
+        if (chart := labels.get(names.LABEL_NAME)) in _ENGINES and _find_port(pod, _ENGINES[chart]):
+            key = (pod["metadata"]["namespace"], labels.get(names.LABEL_INSTANCE, ""), str(chart))
+            releases.setdefault(key, []).append(pod)
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)) as http:
+        return await asyncio.gather(*(_fetch_database(http, *key, releases[key]) for key in sorted(releases)))
+
+
+async def _fetch_database(
+    http: aiohttp.ClientSession, namespace: str, release: str, chart: str, pods: Sequence[Manifest]
+) -> Database:
+    engine = _ENGINES[chart]
+    database = Database(namespace=namespace, name=release, engine=engine.name)
+    everyone = await asyncio.gather(*(_fetch_metrics(http, pod, engine) for pod in pods))
+    for pod, own in zip(pods, everyone, strict=True):
+        member = DatabaseMember(
+            pod=pod["metadata"]["name"],
+            ready=inventory.is_ready(pod),
+            node=pod["spec"].get("nodeName", ""),
+            claims=inventory.claims_of(pod),
+        )
+        engine.describe(member, own, everyone)
+        database.members.append(member)
+    return database
+
+
+def _find_port(pod: Manifest, engine: _Engine) -> int:
+    """Return the port of a server's metrics, or 0 for other pods, such as those of a chart's Jobs."""
+    ports = (port for container in pod["spec"]["containers"] for port in container.get("ports") or ())
+    return next((int(port["containerPort"]) for port in ports if port.get("name") == engine.port_name), 0)
+
+
+async def _fetch_metrics(http: aiohttp.ClientSession, pod: Manifest, engine: _Engine) -> Metrics:
+    """Return the largest value of each metric of interest, or nothing if there is no valid reply."""
+    status = pod.get("status") or {}
+    # The address of a finished pod may already belong to another tenant's.
+    if status.get("phase") != "Running" or not status.get("podIP"):
+        return {}
+    url, body = f"http://{join_address(status['podIP'], _find_port(pod, engine))}/metrics", bytearray()
+    try:
+        async with http.get(url, allow_redirects=False) as reply:
+            async for part in reply.content.iter_any():
+                body += part
+                if len(body) > MAX_REPLY_BYTES:
+                    return {}
+        samples = [(name, float(value)) for name, value in _SAMPLE.findall(body.decode())]
+    except (aiohttp.ClientError, TimeoutError, ValueError):
+        return {}
+    return dict(sorted((name, value) for name, value in samples if 0 <= value < 2**63))

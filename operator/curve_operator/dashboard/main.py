@@ -1,0 +1,53 @@
+"""Serve the web dashboard of one cluster."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+
+from aiohttp import web
+
+from curve_operator import names
+from curve_operator.dashboard.access import ClusterReference, KubernetesAccess
+from curve_operator.dashboard.actions import KubernetesActions
+from curve_operator.dashboard.source import StateSource
+from curve_operator.kube.client import connect
+from curve_storage.client.config import load_client_config
+from curve_storage.dashboard.backend import Backend
+from curve_storage.dashboard.server import create_app
+from curve_storage.errors import CurveError
+from curve_storage.telemetry import logs
+
+
+async def build_app(cluster: ClusterReference, *, actions: bool) -> web.Application:
+    """Connect to Kubernetes and to the cluster, and return the dashboard. Its cleanup closes the connections."""
+    config, stack = load_client_config(), AsyncExitStack()
+    kube = await stack.enter_async_context(connect())
+    source, access = StateSource(kube, cluster.namespace, config), KubernetesAccess(kube, cluster)
+    stack.push_async_callback(source.close)
+    runner = KubernetesActions(kube, access, cluster) if actions else None
+    app = create_app(Backend(cluster.name, source.collect, access, runner))
+    app.on_cleanup.append(lambda _: stack.aclose())
+    return app
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(prog="curve-operator dashboard", description=__doc__)
+    parser.add_argument("--kind", default=names.KIND, choices=(names.KIND, names.CURVEFS_KIND))
+    parser.add_argument("--namespace", required=True)
+    parser.add_argument("--cluster", required=True)
+    parser.add_argument("--actions", action="store_true", help="let authorized users make changes")
+    parser.add_argument("--host", help="address to listen on; the default is all IPv4 and IPv6 addresses")
+    parser.add_argument("--port", type=int, default=names.DASHBOARD_PORT)
+    parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
+    given = parser.parse_args(argv)
+    logs.configure(given.log_level, names.DASHBOARD, given.cluster)
+    app = build_app(ClusterReference(given.kind, given.namespace, given.cluster), actions=given.actions)
+    try:
+        web.run_app(app, host=given.host, port=given.port, access_log=None, print=None)
+    except CurveError as error:
+        print(f"cannot start the dashboard: {error}", file=sys.stderr)
+        return 1
+    return 0

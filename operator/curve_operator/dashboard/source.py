@@ -1,0 +1,101 @@
+"""Collect the state that the dashboard shows from Kubernetes, the MDS and the daemons' metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from curve_operator import inventory, names
+from curve_operator.dashboard.databases import fetch_databases
+from curve_operator.kube.client import KubeClient, Manifest
+from curve_storage.aio.tasks import TaskSet
+from curve_storage.client.config import ClientConfig
+from curve_storage.diagnosis.collect import collect_state
+from curve_storage.diagnosis.kube import Kubernetes
+from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.samples import Target
+from curve_storage.errors import CurveError, NotFound
+from curve_storage.rpc.mds_client import MdsClient
+
+MIN_PAUSE_SECONDS = 5.0
+MAX_PAUSE_SECONDS = 60.0
+PAUSE_FACTOR = 10
+"""Between two listings, the API server is left alone for this many times as long as the first one took."""
+_OWN_KINDS = (names.KIND, names.CURVEFS_KIND, names.FILESYSTEM_KIND)
+
+
+class StateSource:
+    """Lists the Kubernetes objects in the background, so that a slow API server does not interrupt the charts."""
+
+    def __init__(self, kube: KubeClient, namespace: str, config: ClientConfig) -> None:
+        self._kube = kube
+        self._namespace = namespace
+        self._tls = config.tls
+        self._mds = MdsClient(config.mds, tls=config.tls)
+        self._tasks = TaskSet()
+        self._next_listing = 0.0
+        self._records: Kubernetes | None = None
+        self._targets: list[Target] = []
+        self._state: ClusterState | None = None
+
+    async def close(self) -> None:
+        await self._tasks.cancel_and_wait()
+        await self._mds.close()
+
+    async def collect(self) -> ClusterState:
+        if self._records is None:
+            await self._read_kubernetes()
+        elif not self._tasks and time.monotonic() >= self._next_listing:
+            self._tasks.spawn(self._read_kubernetes())
+        self._state = await collect_state(self._mds, self._tls, self._targets, self._records, previous=self._state)
+        for scrape in self._state.scrapes:
+            if scrape.target.component == "operator":
+                # The operator reports the backups and certificates of all its clusters.
+                own = f"{self._namespace}/"
+                scrape.series = [each for each in scrape.series if each.labels.get("curve_cluster", "").startswith(own)]
+        return self._state
+
+    async def _read_kubernetes(self) -> None:
+        objects: list[Manifest] = []
+        failures: dict[str, str] = {}
+
+        async def list_kind(api: str, kind: str) -> None:
+            namespace = self._namespace if kind in _OWN_KINDS else ""
+            try:
+                objects.extend(filter(None, await self._kube.list(api, kind, namespace, keep=_reduce)))
+            except NotFound:
+                # The CRD is not installed, so there are no such objects.
+                return
+            except CurveError as error:
+                failures[kind] = error.what
+
+        started = time.monotonic()
+        await asyncio.gather(*(list_kind(each.api_version, each.kind) for each in inventory.RESOURCES))
+        pause = min(max(PAUSE_FACTOR * (time.monotonic() - started), MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
+        self._next_listing = time.monotonic() + pause
+        records = inventory.convert(objects, self._namespace, failures)
+        if "Pod" in failures:
+            # The daemons most likely still run at their last addresses.
+            records.unknown["databases"] = failures["Pod"]
+        else:
+            pods = [each for each in objects if each["kind"] == "Pod"]
+            self._targets = inventory.find_targets(pods, self._namespace)
+            users = {(each.namespace, each.name) for each in records.pods}
+            records.databases = await fetch_databases(
+                pod for pod in pods if (pod["metadata"]["namespace"], pod["metadata"]["name"]) in users
+            )
+        self._records = records
+
+
+def _reduce(item: Manifest) -> Manifest:
+    """Strip the largest unused fields, and return {} for a pod that has nothing to do with storage."""
+    item["metadata"].pop("managedFields", None)
+    if item["kind"] == "Node":
+        item["status"].pop("images", None)
+    elif item["kind"] == "Pod":
+        if not (inventory.claims_of(item) or inventory.component_of(item, item["metadata"]["namespace"])):
+            return {}
+        spec = item["spec"]
+        containers = [{key: each.get(key) for key in ("name", "args", "ports")} for each in spec["containers"]]
+        item["spec"] = {"nodeName": spec.get("nodeName", ""), "volumes": spec.get("volumes"), "containers": containers}
+    return item

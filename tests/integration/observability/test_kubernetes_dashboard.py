@@ -1,0 +1,293 @@
+"""Test the dashboard with a real API server, the chart's RBAC and the volumes of a playground.
+
+Every name that belongs to the tenant "rival" contains that word, so one search finds any leak.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from aiohttp.test_utils import TestClient, TestServer
+
+from curve_operator import names
+from curve_operator.api import kinds
+from curve_operator.codegen import crd
+from curve_operator.dashboard.access import ClusterReference
+from curve_operator.dashboard.main import build_app
+from curve_operator.kubectl.client import Kubectl
+from curve_operator.kubectl.dashboard import create_token, read_own_token
+from curve_storage.dashboard import sessions
+from curve_storage.dashboard.backend import ActionKind
+from curve_storage.diagnosis import collect
+from curve_storage.errors import FailedPrecondition, PermissionDenied
+from tests.integration.observability.site import Site
+from tests.support.chart_objects import rendered
+from tests.support.control_plane import ControlPlane, program
+from tests.support.operator_pods import cluster_objects, pod_of
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(600),
+    pytest.mark.shard(
+        3,
+        "operator/curve_operator/dashboard",
+        "storage_daemon/curve_storage/dashboard",
+        "charts/curve-cluster/templates/dashboard.yaml",
+    ),
+]
+HOME = "storage"
+TENANTS = ("shop", "rival")
+OWN, FOREIGN = "shop/shop-data", "rival/rival-data"
+TENANT = """
+{apiVersion: v1, kind: ServiceAccount, metadata: {namespace: NS, name: owner}}
+---
+{apiVersion: v1, kind: ServiceAccount, metadata: {namespace: NS, name: reader}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {namespace: NS, name: NS-data}
+spec:
+  storageClassName: curve-block
+  volumeName: NS-pv
+  accessModes: [ReadWriteOnce]
+  resources: {requests: {storage: 1Gi}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {namespace: NS, name: NS-pending}
+spec: {storageClassName: NS-class, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: NS-pv}
+spec:
+  storageClassName: curve-block
+  accessModes: [ReadWriteOnce]
+  capacity: {storage: 1Gi}
+  csi: {driver: block.csi.curve.io, volumeHandle: NS, volumeAttributes: {path: /NS-volume}}
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  namespace: NS
+  name: NS-pod
+  labels: {app.kubernetes.io/name: curve-postgres, app.kubernetes.io/instance: NS-database}
+spec:
+  serviceAccountName: owner
+  containers: [{name: postgres, image: postgres, ports: [{name: patroni, containerPort: 8008}]}]
+  volumes: [{name: data, persistentVolumeClaim: {claimName: NS-data}}]
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshot
+metadata: {namespace: NS, name: NS-snapshot}
+spec: {source: {persistentVolumeClaimName: NS-data}}
+---
+apiVersion: v1
+kind: Event
+metadata: {namespace: NS, name: event}
+involvedObject: {kind: PersistentVolumeClaim, namespace: NS, name: NS-data}
+type: Warning
+message: NS-event
+"""
+SHOWN = ("data", "pending", "pod", "database", "snapshot", "event")
+
+
+def chart(actions: bool) -> list[dict[str, Any]]:
+    spec = {"dashboard": {"enabled": True, "actions": {"enabled": actions}}, "etcd": {"backup": {"volumeClaim": "b"}}}
+    return rendered("curve-cluster", HOME, {"spec": spec})
+
+
+@dataclass
+class Kubernetes:
+    """A control plane, and kubectl with an administrator's certificate."""
+
+    plane: ControlPlane
+    kubectl: Kubectl
+
+    def write_kubeconfig(self, token: str) -> Path:
+        config, path = yaml.safe_load(self.plane.kubeconfig.read_text()), self.plane.kubeconfig.with_name("by-token")
+        config["users"][0]["user"] = {"token": token}
+        path.write_text(json.dumps(config))
+        return path
+
+    def headers(self, account: str) -> dict[str, str]:
+        return {"Authorization": f"Bearer {create_token(self.kubectl, account)}"}
+
+    def bind(self, namespace: str, role: str, account: str) -> None:
+        options = (f"--clusterrole={role}", f"--serviceaccount={account.replace('/', ':')}")
+        self.kubectl.run("create", "rolebinding", role, "-n", namespace, *options)
+
+    @asynccontextmanager
+    async def dashboard(self, actions: bool) -> AsyncIterator[TestClient[Any, Any]]:
+        """Run the dashboard as the ServiceAccount of the chart."""
+        self.plane.apply(*chart(actions))
+        token = self.kubectl.run("create", "token", "curve-dashboard").strip()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("KUBECONFIG", str(self.write_kubeconfig(token)))
+            app = await build_app(ClusterReference(names.KIND, HOME, "curve"), actions=actions)
+        async with TestClient(TestServer(app)) as client:
+            yield client
+
+
+@pytest.fixture(scope="module")
+def kubernetes(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
+    plane = ControlPlane(tmp_path_factory.mktemp("plane"), controllers=["persistentvolume-binder-controller"])
+    with plane, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", str(program("kubectl").parent), prepend=":")
+        patch.setenv("CURVE_CLIENT_CONFIG", str(site.playground.directory / "client.yaml"))
+        patch.setattr(collect, "TIMEOUT_SECONDS", 60)
+        made = Kubernetes(plane, Kubectl([f"--kubeconfig={plane.kubeconfig}"], HOME))
+        plane.apply(
+            *({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in (HOME, *TENANTS)),
+            *map(crd.render, kinds.ALL),
+            *rendered("curve-csi", HOME, None, "--show-only=templates/snapshot-api.yaml"),
+        )
+        made.kubectl.run("wait", "--for=condition=Established", "crd", "--all", "--timeout=50s")
+        plane.apply(*(TENANT.replace("NS", name) for name in TENANTS))
+        made.bind("shop", "edit", "shop/owner")
+        made.bind("shop", "view", "shop/reader")
+        for name in TENANTS:
+            site.curve("volume", "create", f"/{name}-volume", "--size", "1Gi")
+            made.kubectl.run(
+                "wait", "-n", name, f"pvc/{name}-data", "--for=jsonpath={.status.phase}=Bound", "--timeout=50s"
+            )
+        yield made
+        for name in TENANTS:
+            site.delete_volume(f"/{name}-volume")
+
+
+async def crawl(client: TestClient[Any, Any], headers: dict[str, str], **query: str) -> dict[str, tuple[int, str]]:
+    """Request every route of the router, and return the status and the text or first event by method and path."""
+    session = await (await client.get("/api/v1/session", headers=headers)).json()
+    form = {**query, "csrf": session.get("csrf", ""), "size": "9Gi", "iops": "1", "bandwidth": "1Mi"}
+    routes = {
+        (route.method, route.resource.canonical.format(kind=kind))
+        for route in client.app.router.routes()
+        for kind in ActionKind
+        if route.method != "HEAD"
+    }
+    found = {}
+    for method, path in sorted(routes):
+        data = form if method == "POST" else None
+        async with client.request(
+            method, path, params=query, data=data, headers=headers, allow_redirects=False
+        ) as reply:
+            body = await (reply.content.readline() if reply.content_type == "text/event-stream" else reply.read())
+            assert reply.status != 500, path
+            found[f"{method} {path}"] = (reply.status, body.decode(errors="replace"))
+    return found
+
+
+def served(replies: dict[str, tuple[int, str]]) -> set[str]:
+    return {route for route, (status, _) in replies.items() if status == 200}
+
+
+async def test_tenant_reaches_no_other_namespace_by_any_route(kubernetes: Kubernetes) -> None:
+    async with kubernetes.dashboard(actions=True) as client:
+        # Being able to read the CurveCluster must not reveal the claims of others either.
+        kubernetes.bind(HOME, f"{HOME}.curve-dashboard-viewer", "shop/owner")
+        viewer, tenant = kubernetes.headers("curve-dashboard-viewer"), kubernetes.headers("shop/owner")
+        everything = await crawl(client, viewer, name=FOREIGN, target="disk/1")
+        assert [each for each in SHOWN if f"rival-{each}" not in str(everything)] == []
+        assert "forbidden" not in str(everything), "the chart does not grant all that the dashboard reads"
+
+        own = await crawl(client, tenant, name=OWN, target=OWN)
+        assert [each for each in SHOWN if f"shop-{each}" not in str(own)] == []
+        assert {"GET /support-bundle", "GET /nodes", "GET /api/v1/impact"} <= served(everything) - served(own)
+        for name in (OWN, FOREIGN, "rival/rival-pending", "/rival-volume", f"shop/../{FOREIGN}", "disk/1", "1"):
+            replies = await crawl(client, tenant, name=name, target=name, q=name)
+            # A page may repeat the request, so it is compared with the page for a name that does not exist.
+            ghost = name.replace("rival", "ghost")
+            for route, (status, text) in (await crawl(client, tenant, name=ghost, target=ghost, q=ghost)).items():
+                actual_status, actual = replies[route]
+                assert "rival" not in text, route
+                assert (actual_status, actual.count("rival")) == (status, text.count("ghost")), (route, name)
+
+
+async def test_access_needs_a_valid_token_and_ends_with_the_permission(
+    kubernetes: Kubernetes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sessions, "RECHECK_SECONDS", 0)
+    kubectl = kubernetes.kubectl
+    async with kubernetes.dashboard(actions=False) as client:
+        for_others = kubectl.run("create", "token", "curve-dashboard-viewer", "--audience=vault").strip()
+        for headers in ({}, *({"Authorization": f"Bearer {token}"} for token in ("", "invented", for_others))):
+            assert served(await crawl(client, headers, name=OWN)) == {"GET /healthz", "GET /login"}
+
+        with pytest.raises(FailedPrecondition, match="--service-account"):
+            read_own_token(kubectl)
+        kubeconfig = kubernetes.write_kubeconfig(kubectl.run("create", "token", "reader", "-n", "rival").strip())
+        user = Kubectl([f"--kubeconfig={kubeconfig}"], HOME)
+        headers = {"Authorization": f"Bearer {read_own_token(user)}"}
+
+        async def wait_for_status(status: int) -> None:
+            async with asyncio.timeout(60):
+                while (await client.get("/api/v1/claim", params={"name": FOREIGN}, headers=headers)).status != status:
+                    await asyncio.sleep(0.1)
+
+        kubernetes.bind("rival", "view", "rival/reader")
+        await wait_for_status(200)
+        kubectl.run("delete", "rolebinding", "view", "-n", "rival")
+        await wait_for_status(404)
+
+    kubernetes.write_kubeconfig(create_token(kubectl, "curve-dashboard-viewer"))
+    with pytest.raises(PermissionDenied, match="must be logged in"):
+        user.run("get", "--raw=/api")
+
+
+def test_read_only_pod_is_restricted_and_can_neither_write_nor_read_secrets(kubernetes: Kubernetes) -> None:
+    kubectl = kubernetes.kubectl
+    kubernetes.plane.apply(*chart(actions=False))
+    kubectl.run("label", "namespace", HOME, "pod-security.kubernetes.io/enforce=restricted")
+    objects = cluster_objects(kubectl.get("curvecluster")[0]["spec"], HOME, rounds=1)
+    service, workload = (each for each in objects if each["metadata"]["name"] == "curve-dashboard")
+    manifests = "\n".join(map(json.dumps, (service, workload, pod_of(workload))))
+    kubectl.run("create", "--dry-run=server", "-f", "-", stdin=manifests)
+
+    review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": {"namespace": HOME}}
+    ask = ("create", "--validate=false", "-f", "-", "-o", "json", f"--as=system:serviceaccount:{HOME}:curve-dashboard")
+    for rule in json.loads(kubectl.run(*ask, stdin=json.dumps(review)))["status"]["resourceRules"]:
+        assert not {"*", "secrets", "configmaps", "pods/log"} & set(rule["resources"])
+        assert set(rule["verbs"]) <= {"get", "list"} or all(each.endswith("reviews") for each in rule["resources"])
+
+
+async def test_actions_need_the_users_permission_and_are_recorded(kubernetes: Kubernetes, site: Site) -> None:
+    kubectl = kubernetes.kubectl
+    kubectl.run("create", "serviceaccount", "root")
+    kubectl.run("create", "clusterrolebinding", "root", "--clusterrole=cluster-admin", f"--serviceaccount={HOME}:root")
+    accounts = {name: kubernetes.headers(name) for name in ("root", "shop/owner", "shop/reader")}
+    async with kubernetes.dashboard(actions=True) as client:
+        accounts["viewer"] = kubernetes.headers("curve-dashboard-viewer")
+
+        async def act(account: str, kind: str, target: str = OWN, **fields: str) -> int:
+            headers = accounts[account]
+            csrf = (await (await client.get("/api/v1/session", headers=headers)).json())["csrf"]
+            form = {"target": target, "csrf": csrf, "confirmed": "1", **fields}
+            return (await client.post(f"/actions/{kind}", data=form, headers=headers, allow_redirects=False)).status
+
+        assert await act("shop/owner", "expand", FOREIGN, size="2Gi") == 404
+        for refused, allowed, kind, target, fields in (
+            ("shop/reader", "shop/owner", "expand", OWN, {"size": "2Gi"}),
+            ("shop/reader", "root", "snapshot", OWN, {"name": "by-hand"}),
+            ("shop/owner", "root", "limit", OWN, {"iops": "7654", "bandwidth": "0"}),
+            ("viewer", "root", "back-up", "", {}),
+        ):
+            assert [await act(account, kind, target, **fields) for account in (refused, allowed)] == [403, 303], kind
+
+    claim, snapshot = kubectl.get("pvc/shop-data", "volumesnapshot/by-hand", "-n", "shop")
+    assert claim["spec"]["resources"]["requests"] == {"storage": "2Gi"}
+    assert snapshot["spec"]["source"] == {"persistentVolumeClaimName": "shop-data"}
+    assert "7654" in str(site.data("volume", "show", "/shop-volume"))
+    (request,) = kubectl.get("configmaps", f"--selector={names.selector('curve')}")
+    assert request["metadata"]["name"] == names.backup_request("curve")
+    events = kubectl.get("events", "--all-namespaces", "--field-selector=reason=DashboardAction")
+    recorded = [(each["involvedObject"]["name"], each["message"].split()[0].rpartition(":")[2]) for each in events]
+    assert sorted(recorded) == [("curve", "root"), ("shop-data", "owner"), *[("shop-data", "root")] * 2]

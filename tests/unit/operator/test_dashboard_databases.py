@@ -1,0 +1,63 @@
+"""Tests for reading the roles and lag of databases from the metrics that their pods serve."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from functools import partial
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from curve_operator import names
+from curve_operator.dashboard import databases
+from curve_storage.diagnosis.kube import DatabaseMember
+
+PRIMARY = 'patroni_primary{scope="db",name="db-0"} 1\npatroni_xlog_location{scope="db",name="db-0"} 5000\n'
+STANDBY = "patroni_primary 0\npatroni_replica 1\npatroni_xlog_location 0\npatroni_xlog_replayed_location 4200\n"
+HEARTBEAT = """
+mysql_heartbeat_now_timestamp_seconds{server_id="1"} 1.7984570125e+09
+mysql_heartbeat_stored_timestamp_seconds{server_id="1"} 1.798457e+09
+"""
+
+
+@pytest.fixture(autouse=True)
+def tolerate_a_busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(databases, "TIMEOUT_SECONDS", 60)
+
+
+async def members(chart: str, port_name: str, *replies: str) -> list[DatabaseMember]:
+    """Return the members of a release that has one server for each reply, and the pod of a Job."""
+
+    async def reply(text: str, _request: web.BaseRequest) -> web.Response:
+        return web.Response(text=text)
+
+    metadata = {"namespace": "shop", "name": "db", "labels": {names.LABEL_NAME: chart, names.LABEL_INSTANCE: "db"}}
+    pod = {"metadata": metadata, "status": {"phase": "Running", "podIP": "127.0.0.1"}}
+    async with AsyncExitStack() as stack:
+        servers = [await stack.enter_async_context(RawTestServer(partial(reply, text))) for text in replies]
+        ports = [[{"name": port_name, "containerPort": server.port}] for server in servers]
+        pods = [{**pod, "spec": {"containers": [{"ports": each}]}} for each in [*ports, []]]
+        (database,) = await databases.fetch_databases(pods)
+    return database.members
+
+
+async def test_standby_lags_by_the_log_that_it_has_not_replayed() -> None:
+    found = await members("curve-postgres", "patroni", STANDBY, PRIMARY)
+    assert [(each.role, each.lag_bytes) for each in found] == [("replica", 800), ("primary", None)]
+
+
+@pytest.mark.parametrize("reply", ["", "patroni_primary yes", "patroni_xlog_location +Inf", PRIMARY * 20000], ids=len)
+async def test_role_and_lag_are_unknown_without_a_valid_reply_from_the_primary(reply: str) -> None:
+    found = await members("curve-postgres", "patroni", STANDBY, reply)
+    assert [(each.role, each.lag_bytes) for each in found] == [("replica", None), ("unknown", None)]
+
+
+async def test_mysql_replica_lags_by_the_age_of_the_heartbeat() -> None:
+    replies = [f"mysql_global_variables_read_only {value}{HEARTBEAT}" for value in (0, 1)]
+    found = await members("curve-mysql", "metrics", *replies, "mysql_up 0")
+    assert [(each.role, each.lag_seconds) for each in found] == [
+        ("primary", None),
+        ("replica", 12.5),
+        ("unknown", None),
+    ]
