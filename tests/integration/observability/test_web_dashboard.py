@@ -22,7 +22,12 @@ from tests.integration.observability.site import Site, block_load, file_load
 from tests.support.dashboard import HOSTILE, Environment
 from tests.unit.docs.documents import ROOT, blocks
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.shard(4)]
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.root,
+    pytest.mark.timeout(600),
+    pytest.mark.shard(4, "storage_daemon/curve_storage/dashboard"),
+]
 
 VOLUME = f"/{HOSTILE}"
 
