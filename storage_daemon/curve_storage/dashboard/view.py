@@ -15,8 +15,8 @@ from curve_storage.dashboard.activity import Entry
 from curve_storage.dashboard.backend import Scope
 from curve_storage.dashboard.history import History
 from curve_storage.dashboard.monitor import Monitor
+from curve_storage.diagnosis.catalog import restrict
 from curve_storage.diagnosis.explain import explain
-from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState, Volume
 from curve_storage.diagnosis.report import Explanation, Finding, Load, Rates
@@ -83,7 +83,7 @@ def create_view(monitor: Monitor, scope: Scope) -> View:
         state=state,
         outage=monitor.outage and "the cluster does not answer",
         rates=Rates(seconds=monitor.rates.seconds, total=total, claims=loads),
-        findings=derive_findings(monitor.state, monitor.before, namespaces=namespaces),
+        findings=restrict(monitor.findings, names),
         activity=[entry for entry in monitor.activity if entry.namespace in namespaces],
         histories={name: history for name, history in monitor.claim_histories.items() if name in names},
         explain=partial(explain, monitor.state, before=monitor.before, namespaces=namespaces),
@@ -92,7 +92,9 @@ def create_view(monitor: Monitor, scope: Scope) -> View:
 
 
 def _restrict_state(state: ClusterState, namespaces: frozenset[str]) -> ClusterState:
-    volumes = [volume for volume in state.volumes if volume.belongs_to(namespaces)]
+    # Loads and findings are found by name, and NAMESPACE/CLAIM can equal someone else's FILESYSTEM/DIRECTORY.
+    hidden = {volume.name for volume in state.volumes if not volume.belongs_to(namespaces)}
+    volumes = [volume for volume in state.volumes if volume.name not in hidden]
     paths = {volume.path for volume in volumes if volume.path}
     kubernetes = state.kubernetes or Kubernetes()
     return ClusterState(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 import aiohttp
@@ -28,6 +29,8 @@ TIMEOUT_SECONDS: Final = 3.0
 _BACKUPS_INTERVAL_SECONDS: Final = 20.0
 """Listing backups sends requests to an object store, which may charge for them."""
 _PAGE_ENTRIES: Final = 2000
+_PARSER: Final = ThreadPoolExecutor(1)
+"""More threads would not parse faster, and would keep the interpreter lock from the dashboard's requests."""
 
 
 async def collect_state(
@@ -54,7 +57,7 @@ async def _scrape(session: aiohttp.ClientSession, target: Target) -> Scrape:
     try:
         async with session.get(f"http://{target.address}/metrics", raise_for_status=True) as response:
             now, text = time.time(), await response.text("utf-8")
-        return Scrape(target=target, time=now, series=await asyncio.to_thread(parse, text))
+        return Scrape(target=target, time=now, series=await asyncio.wrap_future(_PARSER.submit(parse, text)))
     except (aiohttp.ClientError, OSError, ValueError) as error:
         return Scrape(target=target, time=time.time(), error=str(error) or "the request timed out")
 

@@ -111,7 +111,7 @@ async def test_tenant_sees_nothing_of_others_on_any_route(dashboard: Dashboard) 
         for path in dashboard.paths():
             for user, hidden in (("tenant", ["secret"]), ("nobody", ["secret", "shop-text", "/csi/"])):
                 status, text = await dashboard.get(user, path, name="shop/data", target="disk/1")
-                assert status in (200, 403, 404) and not any(word in text for word in hidden), (user, path, text)
+                assert status in (200, 403, 404) and not any(word in text.lower() for word in hidden), (user, path, text)
     assert (await dashboard.get("tenant", "/support-bundle"))[0] == 403
 
 
@@ -128,6 +128,12 @@ async def test_foreign_claim_looks_like_a_missing_one(dashboard: Dashboard) -> N
         names = ("secret/data", "/csi/secret", "/secret-without-claim", "shop/missing")
         ((status, _),) = {await dashboard.get("tenant", path, name=name, target=name) for name in names}
         assert status == 404
+
+
+async def test_claim_with_the_name_of_a_foreign_directory_does_not_reveal_it(dashboard: Dashboard) -> None:
+    dashboard.state.volumes.append(Volume(path="shop/data", kind="file"))
+    await dashboard.refresh()
+    assert (await dashboard.get("tenant", "/claim", name="shop/data"))[0] == 404
 
 
 async def test_open_stream_follows_changes_of_access(dashboard: Dashboard) -> None:
