@@ -16,6 +16,7 @@ from typing import TypeVar
 
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
 
 from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
@@ -45,12 +46,17 @@ def is_listening(address: str) -> bool:
         return client.connect_ex((host, int(port))) == 0
 
 
-def read_metric(layout: PlaygroundLayout, daemon: str, name: str, **labels: str) -> float:
-    """Return the sum of a daemon's samples that have this name and these labels."""
+def read_samples(layout: PlaygroundLayout, daemon: str) -> list[Sample]:
+    """Return everything that a daemon serves at /metrics."""
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with direct.open(f"http://{layout.address(f'{daemon}.http')}/metrics", timeout=TIMEOUT) as reply:
         families = text_string_to_metric_families(reply.read().decode())
-    samples = (sample for family in families for sample in family.samples)
+    return [sample for family in families for sample in family.samples]
+
+
+def read_metric(layout: PlaygroundLayout, daemon: str, name: str, **labels: str) -> float:
+    """Return the sum of a daemon's samples that have this name and these labels."""
+    samples = read_samples(layout, daemon)
     return sum(each.value for each in samples if each.name == name and labels.items() <= each.labels.items())
 
 

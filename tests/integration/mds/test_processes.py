@@ -199,6 +199,7 @@ async def test_paused_mds_leader_commits_nothing_after_resuming(
 ) -> None:
     old = await trio.leader(client)
     direct = MdsClient([old.address])
+    assert "curve_mds_volumes 0.0" in (await asyncio.to_thread(old.page, "/metrics"))[1]
     old.send(signal.SIGSTOP)
     try:
 
@@ -224,6 +225,13 @@ async def test_paused_mds_leader_commits_nothing_after_resuming(
     if "/late" in paths:
         assert not isinstance(late.exception(), CurveError)
     assert "/new" in paths
+
+    async def only_leader_describes_cluster() -> bool:
+        pages = [(await asyncio.to_thread(member.page, "/metrics"))[1] for member in trio.members]
+        markers = ("curve_mds_leader 1.0", "curve_mds_volumes", "curve_mds_feature_level", "curve_disk_up")
+        return sorted(sum(marker in page for marker in markers) for page in pages) == [0, 0, len(markers)]
+
+    await eventually(only_leader_describes_cluster)
 
 
 @pytest.mark.shard(3, "storage_daemon/curve_storage/coordination")

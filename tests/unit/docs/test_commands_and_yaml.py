@@ -52,7 +52,9 @@ def generator() -> Any:
 # ---- generated pages
 
 
-@pytest.mark.parametrize("name", ["cli.md", "kubectl-curve.md", "configuration.md", "crds.md", "chart-values.md"])
+@pytest.mark.parametrize(
+    "name", ["cli.md", "kubectl-curve.md", "configuration.md", "crds.md", "chart-values.md", "metrics.md"]
+)
 def test_generated_pages_are_current(name: str) -> None:
     files = generator().files()
     assert (ROOT / "docs" / "reference" / name).read_text() == files[name], f"{name} is out of date: run `make docs`"

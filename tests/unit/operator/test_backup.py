@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from curve_operator.clients.mds import fetch_mds_view
-from curve_operator.controllers.cluster import backup
+from curve_operator.controllers.cluster import backup, metrics
 from curve_storage.cli.backup_store import backup_name, newest_of
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2
+from curve_storage.telemetry.metrics import registry
 
 NOON, ONE, TWO = (f"2026-01-01T{hour}:00:00Z" for hour in (12, 13, 14))
 
@@ -95,3 +97,14 @@ def test_restore_job_selects_only_backups_of_its_own_cluster(backed: Any) -> Non
         newest_of([mine, other], "", "here")
     with pytest.raises(NotFound):
         newest_of([other], "c-1", "here")
+
+
+def test_backup_metric_counts_from_configuration_until_first_success(backed: Any) -> None:
+    settings, job = backed.settings, backed.objects["CronJob", "demo-backup"]
+    job["metadata"]["creationTimestamp"] = NOON
+    labels = {"curve_cluster": f"{settings.namespace}/demo"}
+    for status, expected in (({}, NOON), ({"lastSuccessfulTime": ONE}, ONE)):
+        job["status"] = status
+        metrics.record(settings, backed.observed(), "Ready")
+        value = registry().get_sample_value("curve_metadata_backup_last_success_timestamp_seconds", labels)
+        assert value == datetime.fromisoformat(expected).timestamp()

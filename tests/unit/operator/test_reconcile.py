@@ -22,6 +22,7 @@ from curve_operator.runtime import namespaces
 from curve_operator.runtime.ownership import Ownership
 from curve_operator.status.publisher import StatusPublisher
 from curve_storage.errors import Aborted, NotFound, PermissionDenied, Unavailable
+from curve_storage.telemetry.metrics import registry
 
 DIRECTORY = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
 
@@ -423,3 +424,19 @@ async def test_pvc_retained_for_another_cluster_is_observed() -> None:
     resource = {"metadata": {"name": "shared", "namespace": "a"}, "spec": {"clusterName": "later"}}
     seen = await observe(api, MdsConnection(), parse_filesystem(resource), resource, "")
     assert seen.get("PersistentVolumeClaim", "curve-objects-shared") is not None
+
+
+async def test_certificate_expiry_is_exported_until_cluster_is_gone(api: ApiInMemory) -> None:
+    def expiry(role: str) -> Any:
+        labels = {"curve_cluster": "a/demo", "role": role}
+        return registry().get_sample_value("curve_certificate_expiry_timestamp_seconds", labels)
+
+    api.cluster("a", "demo", {"storage": DIRECTORY})
+    operator = reconciler(api)
+    for _ in range(4):
+        await operator.reconcile("a", "demo")
+    assert operator.wall() < expiry("mds") < expiry("ca")
+    assert operator.wall() < expiry("etcd") < expiry("etcd-ca")
+    del api.objects[names.KIND, "a", "demo"]
+    await operator.reconcile("a", "demo")
+    assert expiry("ca") is None

@@ -77,7 +77,7 @@ class DirectoryStatistics:
                 directory.requests, directory.active_at = requests, now
             if now - directory.active_at > IDLE_SECONDS:
                 del self._directories[ino]
-            elif directory.active_at - directory.fetched_at > LABEL_TTL:
+            elif directory.active_at > directory.fetched_at and now - directory.fetched_at > LABEL_TTL:
                 with suppress(CurveError, OSError):
                     async with asyncio.timeout(_QUERY_TIMEOUT):
                         page = (await metadata.query(ino, ListQuotaDirectories(ino - 1))).quota_dirs

@@ -1,0 +1,45 @@
+"""Tests for choosing the PVC labels of volumes from their PersistentVolumes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from curve_csi.recovery.claim_labels import choose_labels
+from curve_storage.telemetry.claims import labels_for
+
+DRIVERS = {"block": "block.csi.curve.io", "fs": "fs.csi.curve.io"}
+
+
+def persistent_volume(kind: str, handle: str, claim: str, phase: str = "Bound", year: int = 2026) -> dict[str, Any]:
+    return {
+        "metadata": {"name": f"pv-{claim}", "creationTimestamp": f"{year}-01-01T00:00:00Z"},
+        "spec": {
+            "csi": {"driver": DRIVERS.get(kind, kind), "volumeHandle": handle},
+            "claimRef": {"namespace": "shop", "name": claim},
+        },
+        "status": {"phase": phase},
+    }
+
+
+@pytest.mark.parametrize(
+    ("kind", "handle"),
+    [("block", "1.other.default.1f"), ("fs", "1.other/shared/a"), ("nfs", "1.c.default.1f"), ("block", "nonsense")],
+)
+def test_foreign_and_malformed_volumes_are_ignored(kind: str, handle: str) -> None:
+    assert not choose_labels([persistent_volume(kind, handle, "db"), {"spec": {"hostPath": {}}}], DRIVERS, "c")
+
+
+def test_released_volume_has_no_claim() -> None:
+    volume = persistent_volume("block", "1.c.default.1f", "db", "Released")
+    assert choose_labels([volume], DRIVERS, "c") == {31: labels_for("", "", "pv-db")}
+
+
+def test_oldest_claimed_volume_names_a_shared_directory() -> None:
+    volumes = [
+        persistent_volume("fs", "1.c/shared/a", "deleted", "Released", 2024),
+        persistent_volume("fs", "/shared/a", "newer", year=2026),
+        persistent_volume("fs", "/shared/a", "older", year=2025),
+    ]
+    assert choose_labels(volumes, DRIVERS, "c") == {("shared", "a"): labels_for("shop", "older", "pv-older")}
