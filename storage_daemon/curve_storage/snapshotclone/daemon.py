@@ -102,14 +102,15 @@ class SnapshotCloneDaemon:
         while True:
             await self._election.campaign()
             table = TaskTable(self._etcd, FencedStore(self._etcd, self._election))
-            manager = Manager(TermContext(self._config, self._cluster, table, self._repository, self._election.term))
+            context = TermContext(self._config, self._cluster, table, self._repository, self._election.term)
+            manager = Manager(context)
             background = TaskSet()
             try:
                 await manager.runner.resume()
                 self._manager = manager
                 background.spawn(self._expire_tasks(manager))
                 if self._repository is not None:
-                    background.spawn(BackupCollector(manager.catalog, table).run())
+                    background.spawn(BackupCollector(manager.catalog, context).run())
                 await self._election.wait_lost()
             except CurveError as error:
                 log.error("failed to load the tasks from etcd; resigning and retrying", error=str(error))

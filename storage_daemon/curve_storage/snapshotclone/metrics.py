@@ -10,7 +10,7 @@ from contextlib import suppress
 from curve_storage.errors import CurveError
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone.catalog import Catalog
-from curve_storage.snapshotclone.tasks import TaskTable
+from curve_storage.snapshotclone.context import TermContext
 from curve_storage.telemetry import claims, metrics, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 
@@ -25,9 +25,9 @@ _NEWEST = scraped.gauge(
 class BackupCollector(ScrapeCollector):
     """Exports the number and the age of the backups of each volume and quota directory."""
 
-    def __init__(self, catalog: Catalog, table: TaskTable) -> None:
+    def __init__(self, catalog: Catalog, context: TermContext) -> None:
         self._catalog = catalog
-        self._table = table
+        self._context = context
         self._backups: list[pb.Backup] = []
 
     async def run(self) -> None:
@@ -38,14 +38,19 @@ class BackupCollector(ScrapeCollector):
             while True:
                 await asyncio.sleep(_POLL_SECONDS)
                 ended: set[tuple[str, str]] = {
-                    (task.id, task.kind) for task in self._table.tasks.values() if task.ended
+                    (task.id, task.kind) for task in self._context.table.tasks.values() if task.ended
                 }
                 if ended != listed_after:
                     # The daemon's probe reports an unreachable store.
                     with suppress(CurveError):
-                        self._backups, listed_after = await self._catalog.list_backups(), ended
+                        self._backups, listed_after = await self._list_own(), ended
         finally:
             metrics.registry().unregister(self)
+
+    async def _list_own(self) -> list[pb.Backup]:
+        """Leave out the backups of other clusters in the same store, whose volumes may have the same paths."""
+        cluster_id = await self._context.get_cluster_id()
+        return [each for each in await self._catalog.list_backups() if each.cluster_id == cluster_id]
 
     def samples(self) -> Iterator[Sample]:
         done = sorted((each for each in self._backups if each.state == pb.STATE_DONE), key=lambda each: each.created_ms)

@@ -25,7 +25,7 @@ EXAMPLES = ROOT / "examples"
 FILES = sorted(path for path in EXAMPLES.rglob("*.yaml") if path.parent.name != "systemd")
 HELM_VALUES = [path for path in FILES if path.parent.name in ("dashboard", "monitoring", "second-cluster")]
 # These belong to other tools. tests/unit/charts/test_umbrella.py renders the Helm values in them.
-FOREIGN = [path for path in FILES if path.parent.name in ("gitops", "kind")]
+FOREIGN = [path for path in FILES if path.parent.name in ("gitops", "kind", "prometheus")]
 MANIFESTS = [path for path in FILES if path not in HELM_VALUES + FOREIGN]
 CUSTOM_KINDS = {kind.kind: kind for kind in ALL}
 PARAMETERS = {"block.csi.curve.io": BLOCK_PARAMETERS, "fs.csi.curve.io": FS_PARAMETERS}

@@ -8,5 +8,6 @@ track what it has cached and correct it where an open or a lock requires current
 - `kernel_cache`, `size_cache`: the names, attributes and file sizes that the kernel has cached.
 - `xattr_cache`: answers extended attribute requests after a directory listing.
 - `passthrough`: lets the kernel read cached files directly.
+- `directory_statistics`: counts requests by quota directory, for the metrics of each PVC.
 - `privileges`: clears setuid, setgid and capabilities when a file changes.
 """
