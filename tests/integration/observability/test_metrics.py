@@ -25,7 +25,7 @@ from tests.integration.fs.cluster import until
 from tests.integration.observability import faults
 from tests.integration.observability.site import Site, block_load
 from tests.unit.csi.test_claim_labels import DRIVERS, persistent_volume
-from tests.unit.docs.documents import DOCS
+from tests.unit.docs.documents import ROOT
 
 pytestmark = [
     pytest.mark.etcd,
@@ -71,7 +71,7 @@ def relabel(site: Site, *rounds: list[dict[str, Any]]) -> None:
 
 def check_pages(site: Site) -> None:
     """Check that no daemon exports a series twice, or with a name or labels that differ from the reference."""
-    rows = re.findall(r"(?m)^\| `(\w+)` \| \w+ \|(.*?)\|", (DOCS / "reference/metrics.md").read_text())
+    rows = re.findall(r"(?m)^\| `(\w+)` \| \w+ \|(.*?)\|", (ROOT / "docs/reference/metrics.md").read_text())
     documented = {name: set(re.findall(r"\w+", labels)) for name, labels in rows}
     for daemon in site.metrics_addresses():
         samples = [each for each in read_samples(site.playground.layout(), daemon) if each.name.startswith("curve_")]

@@ -63,7 +63,7 @@ def test_documented_metrics_exist() -> None:
     named = {name for page in PAGES for name in pattern.findall(page.read_text())}
     named -= {"curve_storage", "curve_operator", "curve_csi"}
     assert len(named) > 25
-    assert named <= set(pattern.findall((DOCS / "reference" / "metrics.md").read_text()))
+    assert named <= set(pattern.findall((ROOT / "docs/reference/metrics.md").read_text()))
 
 
 def test_reference_lists_exactly_the_health_reasons() -> None:
