@@ -22,6 +22,7 @@ from curve_operator.api import kinds
 from curve_operator.codegen import crd
 from curve_operator.dashboard.access import ClusterReference
 from curve_operator.dashboard.main import build_app
+from curve_operator.kube.drift import first_difference
 from curve_operator.kubectl.client import Kubectl
 from curve_operator.kubectl.dashboard import create_token, read_own_token
 from curve_storage.dashboard import sessions
@@ -190,19 +191,20 @@ def served(replies: dict[str, tuple[int, str]]) -> set[str]:
     return {route for route, (status, _) in replies.items() if status == 200}
 
 
-async def test_tenant_reaches_no_other_namespace_by_any_route(kubernetes: Kubernetes) -> None:
+async def test_tenant_reaches_no_other_namespace_by_any_route(kubernetes: Kubernetes, site: Site) -> None:
+    disk = str(await asyncio.to_thread(site.disk_id, "chunkserver1"))
     async with kubernetes.dashboard(actions=True) as client:
         # Being able to read the CurveCluster must not reveal the claims of others either.
         kubernetes.bind(HOME, f"{HOME}.curve-dashboard-viewer", "shop/owner")
         viewer, tenant = kubernetes.headers("curve-dashboard-viewer"), kubernetes.headers("shop/owner")
-        everything = await crawl(client, viewer, name=FOREIGN, target="disk/1")
+        everything = await crawl(client, viewer, name=FOREIGN, target=f"disk/{disk}")
         assert [each for each in SHOWN if f"rival-{each}" not in str(everything)] == []
         assert "forbidden" not in str(everything), "the chart does not grant all that the dashboard reads"
 
         own = await crawl(client, tenant, name=OWN, target=OWN)
         assert [each for each in SHOWN if f"shop-{each}" not in str(own)] == []
         assert {"GET /support-bundle", "GET /nodes", "GET /api/v1/impact"} <= served(everything) - served(own)
-        for name in (OWN, FOREIGN, "rival/rival-pending", "/rival-volume", f"shop/../{FOREIGN}", "disk/1", "1"):
+        for name in (OWN, FOREIGN, "rival/rival-pending", "/rival-volume", f"shop/../{FOREIGN}", f"disk/{disk}", disk):
             replies = await crawl(client, tenant, name=name, target=name, q=name)
             # A page may repeat the request, so it is compared with the page for a name that does not exist.
             ghost = name.replace("rival", "ghost")
@@ -248,9 +250,11 @@ def test_read_only_pod_is_restricted_and_can_neither_write_nor_read_secrets(kube
     kubernetes.plane.apply(*chart(actions=False))
     kubectl.run("label", "namespace", HOME, "pod-security.kubernetes.io/enforce=restricted")
     objects = cluster_objects(kubectl.get("curvecluster")[0]["spec"], HOME, rounds=1)
-    service, workload = (each for each in objects if each["metadata"]["name"] == "curve-dashboard")
-    manifests = "\n".join(map(json.dumps, (service, workload, pod_of(workload))))
-    kubectl.run("create", "--dry-run=server", "-f", "-", stdin=manifests)
+    service, workload = ({**each, "status": {}} for each in objects if each["metadata"]["name"] == "curve-dashboard")
+    for each in (service, workload, pod_of(workload)):
+        stored = json.loads(kubectl.run("create", "--dry-run=server", "-f", "-", "-o", "json", stdin=json.dumps(each)))
+        # A difference would make the operator apply the object in every reconcile.
+        assert each["kind"] == "Pod" or not first_difference(each, stored)
 
     review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": {"namespace": HOME}}
     ask = ("create", "--validate=false", "-f", "-", "-o", "json", f"--as=system:serviceaccount:{HOME}:curve-dashboard")
@@ -285,7 +289,7 @@ async def test_actions_need_the_users_permission_and_are_recorded(kubernetes: Ku
     claim, snapshot = kubectl.get("pvc/shop-data", "volumesnapshot/by-hand", "-n", "shop")
     assert claim["spec"]["resources"]["requests"] == {"storage": "2Gi"}
     assert snapshot["spec"]["source"] == {"persistentVolumeClaimName": "shop-data"}
-    assert "7654" in str(site.data("volume", "show", "/shop-volume"))
+    assert "7654" in str(await asyncio.to_thread(site.data, "volume", "show", "/shop-volume"))
     (request,) = kubectl.get("configmaps", f"--selector={names.selector('curve')}")
     assert request["metadata"]["name"] == names.backup_request("curve")
     events = kubectl.get("events", "--all-namespaces", "--field-selector=reason=DashboardAction")
