@@ -261,6 +261,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
     for flag in ("--stdin", "--watch", "--ignore-daemonsets", "--delete-emptydir-data", "--overwrite", "--follow"):
         parser.add_argument(flag, action="store_true")
     for option in (
+        "--audience",
         "--from",
         "--for",
         "--timeout",
@@ -292,8 +293,8 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         if rest[0] == "curve":
             check_curve(rest[1:])
     for file in filter(None, (options.f, options.patch_file)):
-        # The reader generates claims.yaml.
-        assert (ROOT / file).is_file() or file == "claims.yaml"
+        # The reader generates these two.
+        assert (ROOT / file).is_file() or file in ("claims.yaml", "rbac.yaml")
     objects = chart_objects()
     for word in options.rest:
         kind, slash, name = word.partition("/")
@@ -355,20 +356,22 @@ def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
         assert (ROOT / words[2] / "Chart.yaml").exists()
         return
     parser = argparse.ArgumentParser(exit_on_error=False)
-    parser.add_argument("verb", choices=["install", "upgrade", "rollback", "test", "uninstall"])
+    parser.add_argument("verb", choices=["install", "upgrade", "rollback", "template", "test", "uninstall"])
     parser.add_argument("release")
     parser.add_argument("chart", nargs="?")
     parser.add_argument("-n", dest="namespace", required=True)
     parser.add_argument("--set", action="append", default=[])
     parser.add_argument("--values", action="append", default=[])
     parser.add_argument("--timeout")
+    parser.add_argument("-s")
     for flag in ("--install", "--create-namespace", "--reset-then-reuse-values"):
         parser.add_argument(flag, action="store_true")
     options = parser.parse_args(words)
-    if options.verb not in ("install", "upgrade"):
+    if options.verb not in ("install", "template", "upgrade"):
         assert (ROOT / "charts" / options.release / "Chart.yaml").exists()
         return
     assert all((ROOT / file).is_file() for file in options.values if "/" in file)
+    assert not options.s or (ROOT / options.chart / options.s).is_file()
     values = chart_values(ROOT / options.chart)
     for setting in options.set:
         assert deep(values, setting.partition("=")[0]), f"{options.chart} has no value {setting}"
