@@ -44,6 +44,10 @@ docs: setup ## Regenerate the reference pages and the performance chart in docs/
 	python docs/generate.py
 	python -m bench.harness.chart
 
+.PHONY: grafana
+grafana: setup ## Regenerate the Grafana dashboards
+	python scripts/grafana.py
+
 site: setup ## Build the documentation site in build/site; fails on broken links
 	sphinx-build --quiet --fail-on-warning --fresh-env docs build/site
 
@@ -73,7 +77,7 @@ images: setup ## Build the container images of the test cluster, with the compil
 
 compiled: build/compiled/ready ## Compile the data path with mypyc into build/compiled (for PYTHONPATH)
 
-build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -name '*.py')
+build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -type f -not -name '*.pyc')
 	@echo "compiled: C extensions of the hot modules (2 to 5 minutes the first time, then only what has changed)"
 	@python -m e2e.testcluster.images.wheel build/compiled
 	@touch $@
@@ -103,7 +107,7 @@ up: setup ## Start a local Kubernetes cluster, install Curve and run the smoke t
 down: setup ## Tear down the local Kubernetes cluster
 	python -m e2e.smoke down
 
-.PHONY: kind arm64-wheels
+.PHONY: kind arm64-wheels macos-wheels
 kind: ## Install Curve on a new kind cluster and test it; needs Docker, kind and Helm (untested by the project)
 	@for tool in docker kind helm; do command -v $$tool > /dev/null || { echo "kind: install $$tool first"; exit 2; }; done
 	docker build --target curve -t curve:0.2.0 .
@@ -117,6 +121,10 @@ arm64-wheels: setup ## Check that every locked runtime package has a wheel for a
 	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-deps --target build/arm64 \
 		--only-binary :all: --python-version 3.11 $(foreach glibc,17 24 26 27 28 31 34 36,--platform manylinux_2_$(glibc)_aarch64) \
 		--platform manylinux2014_aarch64 -r requirements.runtime.lock
+
+macos-wheels: setup ## Check that the kubectl plugin installs on macOS (Apple silicon) without a compiler
+	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-deps --target build/macos \
+		--only-binary :all: --python-version 3.14 --platform macosx_14_0_arm64 -r requirements.runtime.lock
 
 lifecycle: setup ## Run administrative operations under load and report I/O stalls; EVENTS="upgrade drain-2" selects some
 	python -m e2e.lifecycle $(EVENTS)
@@ -160,6 +168,13 @@ bench-stalls: tools ## Measure I/O stalls when a chunkserver, an MDS or a data p
 
 bench-footprint: tools ## Measure chunkserver memory and the idle CPU usage of a cluster
 	python -m bench.block.footprint
+
+.PHONY: bench-dashboard screenshots
+bench-dashboard: tools ## Measure the dashboard's response times and memory with 1,000 volumes and a day of history
+	python -m bench.dashboard
+
+screenshots: tools ## Save every dashboard page in build/screenshots, and update the picture in the README
+	unshare --mount python -m tests.integration.observability.screenshots
 
 bench-kubernetes: setup ## Measure PVC binding and pod startup times on the cluster from `make up`
 	python -m bench.kubernetes

@@ -16,6 +16,7 @@ from typing import TypeVar
 
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
 
 from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
@@ -45,12 +46,17 @@ def is_listening(address: str) -> bool:
         return client.connect_ex((host, int(port))) == 0
 
 
-def read_metric(layout: PlaygroundLayout, daemon: str, name: str, **labels: str) -> float:
-    """Return the sum of a daemon's samples that have this name and these labels."""
+def read_samples(layout: PlaygroundLayout, daemon: str) -> list[Sample]:
+    """Return everything that a daemon serves at /metrics."""
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with direct.open(f"http://{layout.address(f'{daemon}.http')}/metrics", timeout=TIMEOUT) as reply:
         families = text_string_to_metric_families(reply.read().decode())
-    samples = (sample for family in families for sample in family.samples)
+    return [sample for family in families for sample in family.samples]
+
+
+def read_metric(layout: PlaygroundLayout, daemon: str, name: str, **labels: str) -> float:
+    """Return the sum of a daemon's samples that have this name and these labels."""
+    samples = read_samples(layout, daemon)
     return sum(each.value for each in samples if each.name == name and labels.items() <= each.labels.items())
 
 
@@ -91,6 +97,7 @@ def volume_store(
     size: int,
     allocation_unit: int = BLOCK_SIZE,
     on_started: Callable[[int], None] = lambda pid: None,
+    http: str = "127.0.0.1:0",
 ) -> Iterator[str]:
     """Run one object server on a new volume of `size` bytes that does not grow, and yield the store's location."""
     request = mds_pb2.CreateVolumeRequest(path=f"/{name}", size=size, labels={VOLUME_LABEL: name})
@@ -106,7 +113,7 @@ def volume_store(
         },
         "listen": address,
         "advertise": address,
-        "http": "127.0.0.1:0",
+        "http": http,
         "keyring": str(layout.keyring),
     }
     file, log = layout.directory / "config" / f"{name}.yaml", layout.logs / f"{name}.log"

@@ -55,7 +55,8 @@ spec:
       app.kubernetes.io/component: keeper
   policyTypes: [Ingress, Egress]
 ---
-# Only metrics scrapers may connect, apart from the kubelet, which always can. Egress is not restricted.
+# Only metrics scrapers and the dashboard may connect, apart from the kubelet, which always can.
+# Egress is not restricted.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -68,7 +69,15 @@ spec:
     matchExpressions:
     - {key: app.kubernetes.io/component, operator: In, values: [controller, node, snapshot-controller, volumehost]}
   policyTypes: [Ingress]
-  ingress: {{- include "curve-csi.scrapers" . | trim | default "[]" | nindent 4 }}
+  ingress:
+  - ports: [{port: http}]
+    from:
+    - podSelector:
+        matchLabels:
+          app.kubernetes.io/name: curve
+          app.kubernetes.io/instance: {{ .Values.cluster.name | quote }}
+          app.kubernetes.io/component: dashboard
+  {{- include "curve-csi.scrapers" . | trim | nindent 2 }}
 {{- end }}
 {{- if .Values.metrics.podMonitor.enabled }}
 ---
@@ -84,8 +93,14 @@ spec:
   selector:
     matchLabels: {{- include "curve-csi.selector" . | nindent 6 }}
   podMetricsEndpoints:
-  - port: http
-    interval: {{ .Values.metrics.podMonitor.interval }}
-  - port: fs-http
-    interval: {{ .Values.metrics.podMonitor.interval }}
+  {{- range include "curve-csi.metricsPorts" . | splitList " " }}
+  - port: {{ . }}
+    interval: {{ $.Values.metrics.podMonitor.interval }}
+    # The label namespace of a series describes a PVC, not the pod that reports on it.
+    honorLabels: true
+    relabelings:
+    - {targetLabel: curve_cluster, replacement: "{{ $.Release.Namespace }}/{{ $.Values.cluster.name }}"}
+    - {targetLabel: component, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]}
+    - {targetLabel: node, sourceLabels: [__meta_kubernetes_pod_node_name]}
+  {{- end }}
 {{- end }}

@@ -14,6 +14,8 @@ import pytest
 import typer
 import yaml
 
+from curve_operator.kubectl import main as plugin
+from curve_operator.kubectl import options as plugin_options
 from curve_storage import config
 from curve_storage.cli import main as cli
 from tests.unit.docs import documents
@@ -23,6 +25,7 @@ GENERATOR = ROOT / "docs" / "generate.py"
 CRD = ROOT / "crds" / "operator.curve.io_curveclusters.yaml"
 
 CURVE = typer.main.get_command(cli.app)
+PLUGIN: Any = typer.main.get_command(plugin.app)
 COMMANDS = documents.all_commands()
 BLOCKS = [block for page in PAGES for block in documents.blocks(page)]
 LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
@@ -30,7 +33,7 @@ LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
 SYSTEM = {
     ".", "base64", "blockdev", "cat", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
     "git", "head", "install", "mkdir", "mkfs.ext4", "mount", "pre-commit", "printf", "resize2fs", "sha256sum",
-    "systemctl", "umount", "useradd",
+    "systemctl", "umount", "useradd", "pipx",
 }  # fmt: skip
 
 
@@ -49,7 +52,9 @@ def generator() -> Any:
 # ---- generated pages
 
 
-@pytest.mark.parametrize("name", ["cli.md", "configuration.md", "crds.md", "chart-values.md"])
+@pytest.mark.parametrize(
+    "name", ["cli.md", "kubectl-curve.md", "configuration.md", "crds.md", "chart-values.md", "metrics.md"]
+)
 def test_generated_pages_are_current(name: str) -> None:
     files = generator().files()
     assert (ROOT / "docs" / "reference" / name).read_text() == files[name], f"{name} is out of date: run `make docs`"
@@ -85,9 +90,8 @@ def test_pages_call_only_known_programs() -> None:
     assert not unknown
 
 
-def check_curve(words: tuple[str, ...]) -> None:
+def check_curve(words: tuple[str, ...], program: Any = CURVE) -> None:
     """Parse a `curve` command line, raising typer's usage error if it is invalid."""
-    program: Any = CURVE
     context = program.make_context("curve", list(words), resilient_parsing=False)
     while hasattr(context.command, "commands"):
         rest = [*context._protected_args, *context.args]
@@ -258,6 +262,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
     for flag in ("--stdin", "--watch", "--ignore-daemonsets", "--delete-emptydir-data", "--overwrite", "--follow"):
         parser.add_argument(flag, action="store_true")
     for option in (
+        "--audience",
         "--from",
         "--for",
         "--timeout",
@@ -289,8 +294,8 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         if rest[0] == "curve":
             check_curve(rest[1:])
     for file in filter(None, (options.f, options.patch_file)):
-        # The reader generates claims.yaml.
-        assert (ROOT / file).is_file() or file == "claims.yaml"
+        # The reader generates these two.
+        assert (ROOT / file).is_file() or file in ("claims.yaml", "rbac.yaml")
     objects = chart_objects()
     for word in options.rest:
         kind, slash, name = word.partition("/")
@@ -308,7 +313,14 @@ def check_kubectl(words: tuple[str, ...]) -> None:
 
 @pytest.mark.parametrize("command", of("kubectl"), ids=str)
 def test_kubectl_commands_parse_and_name_existing_objects(command: Command) -> None:
-    check_kubectl(command.words)
+    if command.words[1:2] != ("curve",):
+        check_kubectl(command.words)
+        return
+    invocation = plugin_options.parse(command.words[2:])
+    if forwarded := plugin.find_forwarded(invocation):
+        check_curve(tuple(forwarded))
+    elif len(invocation.arguments) > 1 or not command.mention:
+        check_curve(tuple(invocation.arguments), PLUGIN)
 
 
 def deep(values: dict[str, Any], key: str) -> bool:
@@ -345,21 +357,23 @@ def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
         assert (ROOT / words[2] / "Chart.yaml").exists()
         return
     parser = argparse.ArgumentParser(exit_on_error=False)
-    parser.add_argument("verb", choices=["install", "upgrade", "rollback", "test", "uninstall"])
+    parser.add_argument("verb", choices=["install", "upgrade", "rollback", "template", "test", "uninstall"])
     parser.add_argument("release")
     parser.add_argument("chart", nargs="?")
     parser.add_argument("-n", dest="namespace", required=True)
     parser.add_argument("--set", action="append", default=[])
     parser.add_argument("--values", action="append", default=[])
     parser.add_argument("--timeout")
+    parser.add_argument("-s")
     for flag in ("--install", "--create-namespace", "--reset-then-reuse-values"):
         parser.add_argument(flag, action="store_true")
     options = parser.parse_args(words)
-    if options.verb not in ("install", "upgrade"):
+    if options.verb not in ("install", "template", "upgrade"):
         installed = {other.words[2] for other in of("helm") if other.words[1] == "install"}
         assert options.release in installed or (ROOT / "charts" / options.release / "Chart.yaml").exists()
         return
     assert all((ROOT / file).is_file() for file in options.values if "/" in file)
+    assert not options.s or (ROOT / options.chart / options.s).is_file()
     values = chart_values(ROOT / options.chart)
     for setting in options.set:
         # The user chooses the keys of these maps.

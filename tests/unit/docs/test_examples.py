@@ -23,10 +23,10 @@ from tests.unit.docs.test_commands_and_yaml import chart_values, cluster_schema,
 EXAMPLES = ROOT / "examples"
 # test_systemd_units.py checks the daemons' configuration files.
 FILES = sorted(path for path in EXAMPLES.rglob("*.yaml") if path.parent.name != "systemd")
-HELM_VALUES = [path for path in FILES if path.parent.name == "second-cluster"]
+HELM_VALUES = [path for path in FILES if path.parent.name in ("dashboard", "monitoring", "second-cluster")]
 # These belong to other tools. tests/unit/charts/test_umbrella.py renders the Helm values in them, and
 # e2e/tests/cloudnative_pg.py applies those of CloudNativePG.
-FOREIGN = [path for path in FILES if path.parent.name in ("gitops", "kind", "cloudnative-pg")]
+FOREIGN = [path for path in FILES if path.parent.name in ("gitops", "kind", "cloudnative-pg", "prometheus")]
 MANIFESTS = [path for path in FILES if path not in HELM_VALUES + FOREIGN]
 CUSTOM_KINDS = {kind.kind: kind for kind in ALL}
 PARAMETERS = {"block.csi.curve.io": BLOCK_PARAMETERS, "fs.csi.curve.io": FS_PARAMETERS}
@@ -75,6 +75,9 @@ def test_example_manifest_is_valid(path: Path) -> None:
         # e2e/tests/test_shared_disk.py applies these.
         elif item["kind"] in ("Lease", "Role", "RoleBinding", "Service", "ServiceAccount", "StatefulSet"):
             continue
+        # tests/integration/operator/test_kubectl_plugin.py applies these.
+        elif item["kind"].endswith(("Role", "RoleBinding")):
+            assert item["apiVersion"] == "rbac.authorization.k8s.io/v1"
         # tests/integration/csi/test_snapshots.py applies these to an API server.
         elif item["kind"] not in ("VolumeSnapshot", "VolumeGroupSnapshot"):
             check_custom_resource(item)

@@ -9,5 +9,6 @@ track what it has cached and correct it where an open or a lock requires current
 - `retries`: recognizes the kernel's retry of a request that was failed with ESTALE.
 - `xattr_cache`: answers extended attribute requests after a directory listing.
 - `passthrough`: lets the kernel read cached files directly.
+- `directory_statistics`: counts requests by quota directory, for the metrics of each PVC.
 - `privileges`: clears setuid, setgid and capabilities when a file changes.
 """

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+
 from curve_storage.fs.admin.stores import StoreStatus
-from curve_storage.fs.protocol.model import PartitionTotals
+from curve_storage.fs.protocol.model import PartitionTotals, QuotaDirectory
 from curve_storage.fs.protocol.requests import SpaceReply
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
-from curve_storage.telemetry import metrics
+from curve_storage.telemetry import claims, metrics
+from curve_storage.telemetry.scraped import printable
 
 _LABEL = "filesystem"
 
@@ -22,10 +25,19 @@ _PARTITION_FILES = metrics.gauge("curve_fs_partition_files", "Files in a metadat
 _INLINE = metrics.gauge("curve_fs_inline_bytes", "Small writes that are held on the metaservers", (_LABEL,))
 _CAPACITY = metrics.gauge("curve_fs_store_capacity_bytes", "Size of the object store, if it is known", (_LABEL,))
 _FREE = metrics.gauge("curve_fs_store_free_bytes", "Free space in the object store, if it is known", (_LABEL,))
+_USE = metrics.gauge("curve_fs_store_used_ratio", "Used part of the size to which the stores can grow", (_LABEL,))
 _STORES = metrics.gauge("curve_fs_stores", "Object stores, by phase", (_LABEL, "phase"))
 _STORE_UP = metrics.gauge("curve_fs_store_up", "Whether the worker can reach a store", (_LABEL, "store"))
 _STORE_USED = metrics.gauge("curve_fs_store_used_bytes", "Used space of a store, if it is known", (_LABEL, "store"))
 _THROTTLED = metrics.gauge("curve_fs_throttled_directories", "Quota directories whose writes have to wait", (_LABEL,))
+
+_CLAIM = (_LABEL, "directory", *claims.METRIC_LABELS)
+_CLAIM_GAUGES = (
+    metrics.gauge("curve_fs_claim_used_bytes", "Bytes that count towards a directory's quota", _CLAIM),
+    metrics.gauge("curve_fs_claim_quota_bytes", "A quota directory's limit on bytes, or 0 for none", _CLAIM),
+    metrics.gauge("curve_fs_claim_used_inodes", "Files and directories in a quota directory", _CLAIM),
+    metrics.gauge("curve_fs_claim_quota_inodes", "A quota directory's limit on inodes, or 0 for none", _CLAIM),
+)
 
 
 def record_space(filesystem: str, space: SpaceReply) -> None:
@@ -45,11 +57,28 @@ def record_space(filesystem: str, space: SpaceReply) -> None:
     if space.free is not None:
         _CAPACITY.labels(filesystem).set(space.capacity)
         _FREE.labels(filesystem).set(space.free)
+        _USE.labels(filesystem).set((space.capacity - space.free) / max(space.limit, space.capacity, 1))
 
 
 def record_partition(filesystem: str, number: int, totals: PartitionTotals) -> None:
     """Update the gauge of one partition."""
     _PARTITION_FILES.labels(filesystem, str(number)).set(totals.files)
+
+
+def record_directories(filesystem: str, previous: list[QuotaDirectory], current: list[QuotaDirectory]) -> None:
+    """Replace the series of one partition's quota directories."""
+
+    def labels_of(directory: QuotaDirectory) -> tuple[str, ...]:
+        return filesystem, printable(os.fsdecode(directory.name)), *claims.claim_of(directory.labels)
+
+    for labels in set(map(labels_of, previous)) - set(map(labels_of, current)):
+        for gauge in _CLAIM_GAUGES:
+            gauge.remove(*labels)
+    for directory in current:
+        labels, usage = labels_of(directory), directory.usage
+        values = usage.bytes, usage.max_bytes, usage.files, usage.max_files
+        for gauge, value in zip(_CLAIM_GAUGES, values, strict=True):
+            gauge.labels(*labels).set(value)
 
 
 def record_stores(filesystem: str, table: StoreTable, statuses: dict[int, StoreStatus]) -> None:
@@ -77,11 +106,13 @@ def forget(filesystem: str) -> None:
         _INLINE,
         _CAPACITY,
         _FREE,
+        _USE,
         _THROTTLED,
         _PARTITION_FILES,
         MOVED,
         _STORES,
         _STORE_UP,
         _STORE_USED,
+        *_CLAIM_GAUGES,
     ):
         metric.remove_by_labels({_LABEL: filesystem})
