@@ -309,4 +309,4 @@ def _bytes(quantity: str | None) -> int:
     # The library is slow to import, and most commands of the plugin do not need it.
     from kubernetes.utils.quantity import parse_quantity
 
-    return int(parse_quantity(quantity or 0))
+    return int(parse_quantity(quantity or 0))  # type: ignore[no-untyped-call]

@@ -111,7 +111,11 @@ async def test_tenant_sees_nothing_of_others_on_any_route(dashboard: Dashboard) 
         for path in dashboard.paths():
             for user, hidden in (("tenant", ["secret"]), ("nobody", ["secret", "shop-text", "/csi/"])):
                 status, text = await dashboard.get(user, path, name="shop/data", target="disk/1")
-                assert status in (200, 403, 404) and not any(word in text.lower() for word in hidden), (user, path, text)
+                assert status in (200, 403, 404) and not any(word in text.lower() for word in hidden), (
+                    user,
+                    path,
+                    text,
+                )
     assert (await dashboard.get("tenant", "/support-bundle"))[0] == 403
 
 

@@ -26,7 +26,9 @@ class RetryTracker:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         data = path.read_bytes()
         slots = _SLOT.iter_unpack(data[: len(data) - len(data) % _SLOT.size])
-        self._threads = {thread: (refused, retry) for thread, refused, retry in slots if thread}
+        self._threads: dict[int, tuple[int, int]] = {
+            thread: (refused, retry) for thread, refused, retry in slots if thread
+        }
         self._resolved: dict[int, int] = {}
         """The inode that each thread has last looked up between its refusal and its retry."""
 
