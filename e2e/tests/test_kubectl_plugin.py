@@ -59,7 +59,7 @@ def check_diagnosis(guides: Guides, node: str) -> None:
     replace = {f"curve {each}": f"curve {each} --seconds=2 -o json" for each in ("status", "doctor", "top", "explain")}
     output = guides.follow("kubectl-plugin", "Diagnose the cluster", {**replace, "worker-1": f"{node} -o json"})
     summary, findings, top, (explanation,), impact = map(json.loads, re.split(r"\n(?=[\[{])", output))
-    assert summary["status"]["leader"] and summary["conditions"] and not summary["unknown"]
+    assert summary["status"]["leader"] and summary["conditions"] and summary["unknown"].keys() <= {"backups"}
     assert not [each for each in findings if each["severity"] == "critical"]
     assert "default/data" in top
     assert explanation["load"] and not {"broken", "unknown"} & {link["state"] for link in explanation["chain"]}

@@ -6,6 +6,7 @@ The bundle reads no Secret or ConfigMap. This module covers credentials that wer
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import Any
 
 from curve_operator import names
@@ -42,6 +43,8 @@ class Redactor:
         """Remember the credentials in `objects`, to remove them wherever else they appear."""
         self._credentials: set[str] = set()
         self.redact_object(objects)
+        # The labels of metrics repeat thousands of times.
+        self._redact_string = cache(self.redact_text)
 
     def redact_object(self, value: Any, key: str = "") -> Any:
         """Return a copy of JSON data without environment values, foreign annotations and credentials."""
@@ -68,7 +71,7 @@ class Redactor:
             return {name: self.redact_strings(each) for name, each in value.items()}
         if isinstance(value, list):
             return [self.redact_strings(each) for each in value]
-        return self.redact_text(value) if isinstance(value, str) else value
+        return self._redact_string(value) if isinstance(value, str) else value
 
     def redact_text(self, text: str) -> str:
         """Remove the remembered credentials, and anything that has the form of a key, token or password."""

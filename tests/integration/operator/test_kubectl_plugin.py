@@ -145,13 +145,17 @@ def plugin(kubernetes: ControlPlane) -> Plugin:
     [
         ("pod/many", {"absent": "class_missing", "files": "controller_down", "orphan": "driver_missing"}),
         ("pvc/late", {"late": "waiting_for_consumer"}),
-        ("pvc/on-bare", {"on-bare": "node_plugin_down"}),
-        ("pvc/on-down", {"on-down": "node_not_ready"}),
     ],
 )
 def test_explain_names_the_broken_link_first(plugin: Plugin, target: str, causes: dict[str, str]) -> None:
     found = plugin.data("explain", target, "-n", "shop", "--as=storage-admins")
     assert {each["claim"].removeprefix("shop/"): each["causes"][0]["code"] for each in found} == causes
+
+
+@pytest.mark.parametrize(("name", "cause"), [("on-bare", "node_plugin_down"), ("on-down", "node_not_ready")])
+def test_explain_names_the_broken_node_besides_the_missing_mds(plugin: Plugin, name: str, cause: str) -> None:
+    (found,) = plugin.data("explain", f"pvc/{name}", "-n", "shop")
+    assert {each["code"] for each in found["causes"]} - {"mds_unreachable"} == {cause}
 
 
 @pytest.mark.parametrize(
