@@ -70,7 +70,9 @@ def check_forwarding(plugin: Plugin, guides: Guides, node: str, directory: Path)
     assert "/csi/pvc-" in guides.follow("kubectl-plugin", "Run other commands", {"worker-1": node})
     backup = (directory / "metadata.db").read_bytes()
     assert hashlib.sha256(backup[:-32]).digest() == backup[-32:]
-    assert "from_stdin" in plugin.error("volume", "list", "--config=/dev/stdin", stdin=b"{mds: [a:1], from_stdin: 1}", status=2)
+    assert "from_stdin" in plugin.error(
+        "volume", "list", "--config=/dev/stdin", stdin=b"{mds: [a:1], from_stdin: 1}", status=2
+    )
     assert "/absent" in plugin.error("volume", "show", "/absent", status=3)
 
 

@@ -17,6 +17,7 @@ from curve_storage.diagnosis.kube import Condition
 from curve_storage.diagnosis.model import ClusterState, Status
 from curve_storage.diagnosis.rates import measure
 from curve_storage.diagnosis.report import Load
+from curve_storage.units import format_size
 
 
 class Summary(Struct, kw_only=True):
@@ -69,7 +70,7 @@ def render(summary: Summary) -> Group:
     else:
         rows += [("health", "unknown"), ("", summary.unknown["status"])]
     if load := summary.load:
-        rows.append(("load", f"{load.iops:.0f} IOPS, {size(int(load.read_bytes + load.write_bytes))}/s"))
+        rows.append(("load", f"{load.iops:.0f} IOPS, {format_size(load.read_bytes + load.write_bytes)}/s"))
     if summary.rebuild_remaining_bytes:
         left = summary.rebuild_remaining_seconds
         estimate = "" if left is None else f", about {timedelta(seconds=round(left))}"

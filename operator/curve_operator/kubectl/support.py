@@ -48,7 +48,9 @@ def gather(collector: Collector, seconds: float, lines: int) -> tuple[list[Clust
         ),
         ((name, redactor.redact_text(text)) for name, text in read_texts()),
     )
-    redacted = msgspec.convert(redactor.redact_strings(msgspec.to_builtins(states)), list[ClusterState])
+    redacted = msgspec.convert(
+        redactor.redact_strings(msgspec.to_builtins(states, builtin_types=(bytes,))), list[ClusterState]
+    )
     return redacted, ((name, text.encode()) for name, text in files)
 
 
