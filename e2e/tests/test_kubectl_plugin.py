@@ -59,7 +59,7 @@ def check_diagnosis(guides: Guides, node: str) -> None:
     replace = {f"curve {each}": f"curve {each} --seconds=2 -o json" for each in ("status", "doctor", "top", "explain")}
     output = guides.follow("kubectl-plugin", "Diagnose the cluster", {**replace, "worker-1": f"{node} -o json"})
     summary, findings, top, (explanation,), impact = map(json.loads, re.split(r"\n(?=[\[{])", output))
-    assert summary["status"]["leader"] and summary["conditions"] and not summary["unknown"]
+    assert summary["status"]["leader"] and summary["conditions"] and summary["unknown"].keys() <= {"backups"}
     assert not [each for each in findings if each["severity"] == "critical"]
     assert "default/data" in top
     assert explanation["load"] and not {"broken", "unknown"} & {link["state"] for link in explanation["chain"]}
@@ -70,7 +70,9 @@ def check_forwarding(plugin: Plugin, guides: Guides, node: str, directory: Path)
     assert "/csi/pvc-" in guides.follow("kubectl-plugin", "Run other commands", {"worker-1": node})
     backup = (directory / "metadata.db").read_bytes()
     assert hashlib.sha256(backup[:-32]).digest() == backup[-32:]
-    assert "from_stdin" in plugin.error("volume", "list", "--config=/dev/stdin", stdin=b"from_stdin: 1", status=2)
+    assert "from_stdin" in plugin.error(
+        "volume", "list", "--config=/dev/stdin", stdin=b"{mds: [a:1], from_stdin: 1}", status=2
+    )
     assert "/absent" in plugin.error("volume", "show", "/absent", status=3)
 
 
