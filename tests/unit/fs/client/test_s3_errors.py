@@ -44,6 +44,7 @@ class Handler(BaseHTTPRequestHandler):
             assert self.headers["x-amz-checksum-crc64nvme"]
             status, code = self.server.reply_to_unsigned or (status, code)
         elif "x-amz-checksum-crc64nvme" in self.headers:
+            assert "x-amz-checksum-crc64nvme" in self.headers["Authorization"], "Amazon S3 refuses unsigned headers"
             status, code = self.server.reply_to_wrong_crc or (status, code)
         body = f"<Error><Code>{code}</Code></Error>".encode() if code else b"x"
         self.send_response(status)
