@@ -6,7 +6,6 @@ import asyncio
 import math
 import mmap
 import os
-import shutil
 import tempfile
 import time
 from collections.abc import Iterator
@@ -23,7 +22,7 @@ from tests.unit.docs.documents import ROOT
 OUTPUT = ROOT / "build" / "screenshots"
 VOLUMES = {"/shop/orders-db": 3, "/shop/search-index": 2, "/analytics/events": 4}
 """The size of each volume, in GiB."""
-CHART_SECONDS = 70
+CHART_SECONDS = 55
 
 
 @contextmanager
@@ -61,8 +60,10 @@ def loaded_playground() -> Iterator[FsPlayground]:
 
 
 async def save_pages(site: FsPlayground, link: str) -> None:
+    charts_filled = time.monotonic() + CHART_SECONDS
     async with signed_in(link) as page:
-        await asyncio.sleep(CHART_SECONDS)
+        await asyncio.sleep(charts_filled - time.monotonic())
+        await page.screenshot(path=ROOT / "docs" / "images" / "dashboard.png", full_page=True)
         for name, address in page_addresses("/shop/orders-db").items():
             await page.goto(address)
             async for theme in each_theme(page):
@@ -76,7 +77,6 @@ async def save_pages(site: FsPlayground, link: str) -> None:
 def main() -> None:
     with loaded_playground() as site, running_dashboard(site) as link:
         asyncio.run(save_pages(site, link))
-    shutil.copyfile(OUTPUT / "overview-light.png", ROOT / "docs" / "images" / "dashboard.png")
 
 
 if __name__ == "__main__":

@@ -46,17 +46,18 @@ def files_and_snapshot(site: Site, link: str) -> Iterator[None]:
         site.curve("snapshot", "delete", f"{VOLUME}@{HOSTILE}")
 
 
-async def check_accessibility(page: Page) -> None:
+async def check_accessibility(page: Page, **options: object) -> None:
     # Preloading would fetch the style sheets again, which only experimental rules need.
-    results = await Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
+    results = await Axe().run(page, options={"resultTypes": ["violations"], "preload": False, **options})
     serious = [each for each in results.response["violations"] if each["impact"] in ("serious", "critical")]
     assert not serious, f"{page.url}: {results.generate_report()}"
 
 
 async def check_page(page: Page) -> None:
     assert await page.locator("main img, main b").count() == 0, "a name was interpreted as HTML"
-    async for _ in each_theme(page):
-        await check_accessibility(page)
+    async for theme in each_theme(page):
+        await check_accessibility(page, **({"runOnly": ["cat.color"]} if theme == "dark" else {}))
+    print(f"checked {page.url}", flush=True)
 
 
 @pytest.mark.usefixtures("files_and_snapshot")
