@@ -120,6 +120,7 @@ def _overview(view: View, query: Query) -> Data:
     data: Data = {
         "findings": _paginate(view.findings, query),
         "claims": len(rows),
+        "claims_affected": len({name for finding in view.findings for name in finding.claims}),
         "claims_in_use": sum(1 for volume in state.volumes if volume.nodes),
         "provisioned": sum(volume.size for volume in state.volumes),
         "busiest": sorted(rows, key=_CLAIM_ORDERS["iops"])[:BUSIEST_CLAIMS],

@@ -41,7 +41,7 @@ async def signed_in(link: str) -> AsyncIterator[Page]:
         async_playwright() as playwright,
         await playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"]) as browser,
     ):
-        page = await browser.new_page(base_url=origin, viewport={"width": 1440, "height": 940}, locale="en-GB")
+        page = await browser.new_page(base_url=origin, viewport={"width": 1440, "height": 1000}, locale="en-GB")
         page.set_default_timeout(TIMEOUT_MILLISECONDS)
         page.on("console", lambda message: message.type == "error" and problems.append(message))
         page.on("pageerror", lambda error: problems.append(error))

@@ -98,7 +98,7 @@ async def test_every_page_shows_the_playground_and_is_accessible(link: str) -> N
 
 async def test_killed_chunkserver_appears_within_ten_seconds_without_a_reload(site: Site, link: str) -> None:
     async with signed_in(link) as page:
-        finding = page.locator(".findings li").filter(has_text="chunkserver2").first
+        finding = page.locator("[data-code=metrics_unreachable]").filter(has_text="chunkserver2").first
         await expect(page.locator(".chart canvas")).to_have_count(3)
         await expect(finding).to_be_hidden()
         await page.evaluate("window.firstChart = document.querySelector('canvas')")
