@@ -67,7 +67,7 @@ def create_view(monitor: Monitor, scope: Scope) -> View:
             findings=monitor.findings,
             activity=list(monitor.activity),
             histories=monitor.claim_histories,
-            explain=partial(explain, monitor.state, before=monitor.before),
+            explain=partial(explain, monitor.state, before=monitor.before, rates=monitor.rates),
             cluster=monitor,
         )
     namespaces = scope.namespaces - {""}
@@ -86,7 +86,7 @@ def create_view(monitor: Monitor, scope: Scope) -> View:
         findings=restrict(monitor.findings, names),
         activity=[entry for entry in monitor.activity if entry.namespace in namespaces],
         histories={name: history for name, history in monitor.claim_histories.items() if name in names},
-        explain=partial(explain, monitor.state, before=monitor.before, namespaces=namespaces),
+        explain=partial(explain, monitor.state, before=monitor.before, rates=monitor.rates, namespaces=namespaces),
         cluster=None,
     )
 

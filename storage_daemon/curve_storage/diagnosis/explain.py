@@ -12,7 +12,7 @@ from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.latency import NOTICEABLE_SECONDS, divide_latency, find_slowdowns
 from curve_storage.diagnosis.model import BLOCK, ClusterState, Volume
 from curve_storage.diagnosis.rates import disk_ids, measure
-from curve_storage.diagnosis.report import Explanation, Link, format_names
+from curve_storage.diagnosis.report import Explanation, Link, Rates, format_names
 from curve_storage.errors import NotFound, Unavailable
 from curve_storage.units import format_size
 
@@ -24,16 +24,23 @@ _LINKS: Final = (
 
 
 def explain(
-    state: ClusterState, name: str, before: ClusterState | None = None, *, namespaces: Collection[str] | None = None
+    state: ClusterState,
+    name: str,
+    before: ClusterState | None = None,
+    *,
+    namespaces: Collection[str] | None = None,
+    rates: Rates | None = None,
 ) -> Explanation:
     """Explain the claim with this `Volume.name` or path. The other arguments are as for `derive_findings`.
+
+    A caller that has already measured the `rates` between the two states can pass them.
 
     Raises:
         NotFound: There is no such claim, or it belongs to another tenant.
         Unavailable: The claim was not found, but the list of claims is incomplete.
     """
     volume = _find_volume(state, name, namespaces)
-    rates = measure(before or state, state)
+    rates = rates or measure(before or state, state)
     layers = divide_latency(state, before or state, volume, rates)
     found = [*derive_findings(state, before), *find_slowdowns(state, volume, rates, layers)]
     causes = merge(
