@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
 import time
 from functools import partial
 from pathlib import Path
@@ -145,10 +146,13 @@ def test_claims_that_share_a_mount_have_their_own_series(site: Site) -> None:
         check_pages(site)
 
         relabel(site, [persistent_volume("fs", handles["small"], "rebound")])
-        with (mounted.one / "pv-large/file").open("r+b", 0) as file, faults.unreachable_object_store(site):
-            file.write(bytes(MiB))
+        with faults.unreachable_object_store(site):
+            # If this process had the file open, the next S3 server would inherit it and block in closing it.
+            target = f"of={mounted.one}/pv-large/file"
+            writer = subprocess.Popen(["dd", "if=/dev/zero", target, "bs=1M", "count=1", "conv=notrunc"])
             until(lambda: host("curve_fs_unsent_bytes") == MiB and host("curve_fs_unsent_age_seconds") > 1)
             until(lambda: host("curve_fs_store_errors_total"))
+        assert writer.wait(120) == 0
         until(lambda: not host("curve_fs_unsent_bytes"))
         until(lambda: worker("curve_fs_claim_used_bytes", **claim("rebound")) == MiB)
         assert not worker("curve_fs_claim_used_bytes", **claim("small"))
