@@ -47,6 +47,11 @@ APPLICATIONS = (names.APPLICATION, names.STORE_APPLICATION, "curve-csi", "curve-
 _UNSCRAPED = ("", "etcd", "controller", "node", "snapshot-controller")
 """The components whose metrics no diagnosis uses."""
 
+# Kubernetes lets a tenant store sizes, times and event texts that are too large to format.
+_MAX_BYTES = 2**63 - 1
+_MAX_SECONDS = 2**37
+_MAX_EVENT_LENGTH = 4096
+
 
 def convert(objects: Iterable[Object], namespace: str, failures: Mapping[str, str] | None = None) -> kube.Kubernetes:
     """Return the records of the objects that concern one Curve cluster.
@@ -86,7 +91,7 @@ def convert(objects: Iterable[Object], namespace: str, failures: Mapping[str, st
         unknown={field: failures[resource.kind] for resource, field in _FIELDS.items() if resource.kind in failures},
     )
     subjects = list_subjects(records)
-    events = sorted(map(_event, by_kind["Event"]), key=lambda event: event.time)
+    events = sorted(map(_event, filter(_is_in_subjects_namespace, by_kind["Event"])), key=lambda event: event.time)
     records.events = [
         each for each in events if each.namespace == namespace or (each.kind, each.namespace, each.name) in subjects
     ]
@@ -261,6 +266,11 @@ def _node(item: Object) -> kube.Node:
     )
 
 
+def _is_in_subjects_namespace(event: Object) -> bool:
+    """Return False for an event that a tenant may have forged about an object in another namespace."""
+    return event["involvedObject"].get("namespace", "") in ("", event["metadata"].get("namespace"))
+
+
 def _event(item: Object) -> kube.Event:
     subject = item["involvedObject"]
     latest = _dig(item, "series", "lastObservedTime") or item.get("lastTimestamp") or item.get("eventTime")
@@ -268,8 +278,8 @@ def _event(item: Object) -> kube.Event:
         kind=subject.get("kind", ""),
         namespace=subject.get("namespace", ""),
         name=subject.get("name", ""),
-        reason=item.get("reason", ""),
-        message=item.get("message", ""),
+        reason=item.get("reason", "")[:_MAX_EVENT_LENGTH],
+        message=item.get("message", "")[:_MAX_EVENT_LENGTH],
         warning=item.get("type") == "Warning",
         time=_seconds(latest or item["metadata"].get("creationTimestamp")),
     )
@@ -302,11 +312,16 @@ def _dig(value: Any, *keys: str) -> Any:
 
 
 def _seconds(timestamp: str | None) -> float:
-    return datetime.fromisoformat(timestamp).timestamp() if timestamp else 0.0
+    """Return a Unix time, or 0 if the timestamp is absent or out of range."""
+    try:
+        seconds = datetime.fromisoformat(timestamp or "").timestamp()
+    except ValueError:
+        return 0.0
+    return seconds if 0 <= seconds <= _MAX_SECONDS else 0.0
 
 
 def _bytes(quantity: str | None) -> int:
     # The library is slow to import, and most commands of the plugin do not need it.
     from kubernetes.utils.quantity import parse_quantity
 
-    return int(parse_quantity(quantity or 0))  # type: ignore[no-untyped-call]
+    return int(min(parse_quantity(quantity or 0), _MAX_BYTES))  # type: ignore[no-untyped-call]

@@ -32,7 +32,7 @@ class StateSource:
         self._namespace = namespace
         self._tls = config.tls
         self._mds = MdsClient(config.mds, tls=config.tls)
-        self._tasks = TaskSet()
+        self._tasks = TaskSet(self._on_listing_done)
         self._next_listing = 0.0
         self._records: Kubernetes | None = None
         self._targets: list[Target] = []
@@ -54,6 +54,11 @@ class StateSource:
                 own = f"{self._namespace}/"
                 scrape.series = [each for each in scrape.series if each.labels.get("curve_cluster", "").startswith(own)]
         return self._state
+
+    def _on_listing_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and task.exception():
+            # The next collection lists again and reports the error, instead of showing old objects as current.
+            self._records = None
 
     async def _read_kubernetes(self) -> None:
         objects: list[Manifest] = []

@@ -5,32 +5,11 @@ The bundle reads no Secret or ConfigMap. This module covers credentials that wer
 
 from __future__ import annotations
 
-import re
-from functools import cache
 from typing import Any
 
 from curve_operator import names
+from curve_storage.diagnosis.redaction import REDACTED, SENSITIVE_NAME, redact_text
 
-REDACTED = "REDACTED"
-
-_NAME = (
-    r"(?:password|passwd|secret|token|credentials?|signature|authorization|"
-    r"(?:access|secret|private|api)[_-]?key(?:[_-]?id)?|\b[as]k)"
-)
-_SENSITIVE_NAME = re.compile(rf"{_NAME}$", re.IGNORECASE)
-_SENSITIVE_TEXT = [
-    re.compile(pattern, re.DOTALL)
-    for pattern in (
-        # The first group of each pattern is kept.
-        r"()-----BEGIN [A-Z ]+-----.*?(?:-----END [A-Z ]+-----|\Z)",
-        r"()\beyJ[\w-]+\.[\w-]+\.[\w-]*",
-        r"()\b(?:AKIA|ASIA)[A-Z0-9]{16}\b",
-        r"(://)[^/\s@]+(?=@)",
-        r"\b(Bearer |Basic )[\w.~+/=-]+",
-        rf"""(?i)({_NAME}\\?["']? ?[=:>] ?\\?["'])[^"'\n]+""",
-        rf"""(?i)({_NAME} ?[=:>] ?)[^\s"'\\&<]+""",
-    )
-]
 _KEPT_ANNOTATIONS = (f"{names.GROUP}/", "pv.kubernetes.io/", "volume.kubernetes.io/", "storageclass.kubernetes.io/")
 _MIN_CREDENTIAL_LENGTH = 6
 """Shorter values are not removed from texts, where they would match ordinary words."""
@@ -40,11 +19,14 @@ class Redactor:
     """Redacts objects and texts."""
 
     def __init__(self, objects: list[dict[str, Any]]) -> None:
-        """Remember the credentials in `objects`, to remove them wherever else they appear."""
-        self._credentials: set[str] = set()
+        """Remember the credentials in `objects`, to remove them wherever else they appear.
+
+        Pass no objects of tenants, who could otherwise erase any word from the logs.
+        """
+        self._seen: set[str] = set()
+        self._credentials: frozenset[str] = frozenset()
         self.redact_object(objects)
-        # The labels of metrics repeat thousands of times.
-        self._redact_string = cache(self.redact_text)
+        self._credentials = frozenset(self._seen)
 
     def redact_object(self, value: Any, key: str = "") -> Any:
         """Return a copy of JSON data without environment values, foreign annotations and credentials."""
@@ -62,27 +44,15 @@ class Redactor:
             return {name: self.redact_object(each, name) for name, each in value.items() if name != "managedFields"}
         if isinstance(value, str) and value:
             self._remember(key, value)
-            return REDACTED if _SENSITIVE_NAME.search(key) else self.redact_text(value)
+            return REDACTED if SENSITIVE_NAME.search(key) else self.redact_text(value)
         return value
-
-    def redact_strings(self, value: Any) -> Any:
-        """Return a copy of JSON data in which `redact_text` has been applied to every string."""
-        if isinstance(value, dict):
-            return {name: self.redact_strings(each) for name, each in value.items()}
-        if isinstance(value, list):
-            return [self.redact_strings(each) for each in value]
-        return self._redact_string(value) if isinstance(value, str) else value
 
     def redact_text(self, text: str) -> str:
         """Remove the remembered credentials, and anything that has the form of a key, token or password."""
-        for credential in sorted(self._credentials, key=len, reverse=True):
-            text = text.replace(credential, REDACTED)
-        for pattern in _SENSITIVE_TEXT:
-            text = pattern.sub(rf"\1{REDACTED}", text)
-        return text
+        return redact_text(text, self._credentials)
 
     def _remember(self, name: str, value: str) -> None:
         # A field such as `restUsersSecret` holds only the name of a Secret, which other objects may share.
         is_reference = name.endswith("Secret")
-        if _SENSITIVE_NAME.search(name) and not is_reference and len(value) >= _MIN_CREDENTIAL_LENGTH:
-            self._credentials.add(value)
+        if SENSITIVE_NAME.search(name) and not is_reference and len(value) >= _MIN_CREDENTIAL_LENGTH:
+            self._seen.add(value)

@@ -8,13 +8,12 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Any
 
-import msgspec
-
 from curve_operator import inventory, names
 from curve_operator.kubectl import proxy
 from curve_operator.kubectl.collector import Collector
 from curve_operator.kubectl.redaction import Redactor
 from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.redaction import redact_states
 from curve_storage.errors import CurveError
 
 _WORKLOADS = {
@@ -32,7 +31,8 @@ def gather(collector: Collector, seconds: float, lines: int) -> tuple[list[Clust
     states = collector.sample(seconds)
     problems: list[str] = []
     objects = _select_objects(collector) + asyncio.run(_list_workloads(collector, problems))
-    redactor = Redactor(objects)
+    trusted = (None, "", collector.kubectl.namespace)
+    redactor = Redactor([each for each in objects if each["metadata"].get("namespace") in trusted])
 
     def read_texts() -> Iterator[tuple[str, str]]:
         for pod in objects:
@@ -48,10 +48,7 @@ def gather(collector: Collector, seconds: float, lines: int) -> tuple[list[Clust
         ),
         ((name, redactor.redact_text(text)) for name, text in read_texts()),
     )
-    redacted = msgspec.convert(
-        redactor.redact_strings(msgspec.to_builtins(states, builtin_types=(bytes,))), list[ClusterState]
-    )
-    return redacted, ((name, text.encode()) for name, text in files)
+    return redact_states(states, redactor.redact_text), ((name, text.encode()) for name, text in files)
 
 
 def _path(item: dict[str, Any]) -> str:

@@ -4,7 +4,7 @@
 - `collect`, `convert`, `assemble`: read the state from the MDS and from the daemons' metrics.
 - `rates`, `rules`, `findings`, `latency`, `explain`, `impact`: pure functions of one or two states.
 - `report`, `catalog`: their results, and the fixed texts of the findings.
-- `render`, `bundle`: terminal output and support bundles.
+- `render`, `bundle`, `redaction`: terminal output and support bundles.
 
 Nothing in this package depends on Linux, because `kubectl curve` runs it on the administrator's computer.
 """

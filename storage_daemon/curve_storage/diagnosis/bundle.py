@@ -1,7 +1,7 @@
 """Write and read support bundles, which are gzip-compressed tar archives.
 
 A bundle contains consecutive states of the cluster, the findings that follow from them, and any other files that the
-caller adds. A state has no field for keys, tokens or the options of object stores.
+caller adds. A state has no field for keys, tokens or the options of object stores, and its texts are redacted.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgspec
 
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.model import ClusterState
+from curve_storage.diagnosis.redaction import redact_states
 from curve_storage.errors import InvalidArgument
 
 _STATES: Final = "states.json"
@@ -35,6 +36,7 @@ def decode_state(data: bytes | str) -> ClusterState:
 
 def write_bundle(file: BinaryIO, states: Sequence[ClusterState], files: Iterable[tuple[str, bytes]] = ()) -> None:
     """Write a bundle with at least one state, oldest first, and with further files as (name, contents)."""
+    states = redact_states(states)
     findings = msgspec.json.format(msgspec.json.encode(derive_findings(states[-1], states[0])))
     with tarfile.open(fileobj=file, mode="w:gz", compresslevel=3) as archive:
         for name, data in chain([(_STATES, msgspec.json.encode(list(states))), ("findings.json", findings)], files):

@@ -111,7 +111,7 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
 
     claim = next((c for c in state.kubernetes.claims if c.key == volume.name), None) if state.kubernetes else None
     if claim:
-        yield link("claim", claim.phase, "claims", "pods")
+        yield link("claim", claim.phase, "claims", "pods", "nodes", "events", "drivers")
         if claim.phase == "Pending":
             yield link("class", claim.storage_class, "classes")
             return
@@ -124,9 +124,13 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
     if volume.nodes and not volume.store:
         yield link("data process", "running", is_known=_find_reporting_nodes(state, volume) >= set(volume.nodes))
     replicas = f"{volume.healthy_replicas} of {volume.replicas} are healthy" if volume.replicas else "no data yet"
-    yield link("replicas", replicas, "replica_sets")
+    yield link("replicas", replicas, "replica_sets", "disks", is_known=not state.replica_doubt)
     if disks := {disk.id for disk in state.disks_of(volume)}:
         yield link("disks", f"{len(disks)} are in use", is_known=disks <= set(disk_ids(state).values()))
+    # Only the maintenance worker reports whether a quota is used up.
+    is_unmeasured = volume.filesystem and not volume.path.endswith("/") and volume.used is None
+    if is_unmeasured and not state.values("curve_fs_data_bytes", filesystem=volume.filesystem):
+        yield link("space", "", is_known=False)
 
 
 def _find_reporting_nodes(state: ClusterState, volume: Volume) -> set[str]:

@@ -22,6 +22,8 @@ def assess_impact(state: ClusterState, target: str) -> Impact:
     for part in ("disks", "replica_sets", "volumes", "filesystems"):
         if part in state.unknown:
             raise Unavailable(f"cannot assess the impact of {target}: {state.unknown[part]}")
+    if state.replica_doubt:
+        raise Unavailable(f"cannot assess the impact of {target}: {state.replica_doubt}")
     lost = {disk.id: disk for disk in state.disks if name == (disk.node if kind == "node" else str(disk.id))}
     attached = [volume.name for volume in state.volumes if kind == "node" and name in volume.nodes]
     nodes = [f"node/{node.name}" for node in state.kubernetes.nodes] if state.kubernetes else []

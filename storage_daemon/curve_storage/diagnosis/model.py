@@ -17,6 +17,7 @@ BLOCK: Final = "block"
 FILE: Final = "file"
 NO_BACKUP_SERVICE: Final = "the snapshotclone service is not running"
 """Why the backups are unknown in a cluster that may simply not use them."""
+_UNINFORMED_REASONS: Final = ("collecting_reports", "metadata_lost", "metadata_outdated", "metadata_restoring")
 
 
 class Reason(Struct, kw_only=True):
@@ -232,6 +233,12 @@ class ClusterState(Struct, kw_only=True):
     scrapes: list[Scrape] = []
     kubernetes: Kubernetes | None = None
     unknown: dict[str, str] = {}
+
+    @property
+    def replica_doubt(self) -> str:
+        """Why the MDS does not know the replicas' health, or "". A new leader assumes that silent disks are online."""
+        reasons = self.status.reasons if self.status else []
+        return next((each.message for each in reasons if each.code in _UNINFORMED_REASONS), "")
 
     def select(self, metric: str) -> Iterator[tuple[Scrape, Series, float]]:
         """Yield every value of a metric, with its origin and its labels."""
