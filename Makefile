@@ -121,7 +121,10 @@ arm64-wheels: setup ## Check that every locked runtime package has a wheel for a
 lifecycle: setup ## Run administrative operations under load and report I/O stalls; EVENTS="upgrade drain-2" selects some
 	python -m e2e.lifecycle $(EVENTS)
 
-.PHONY: cloudnative-pg bench-databases
+.PHONY: test-databases cloudnative-pg bench-databases
+test-databases: tools ## Test the database charts, the shared disk and CloudNativePG on the local Kubernetes cluster
+	pytest -q e2e/tests/test_databases.py e2e/tests/test_shared_disk.py e2e/tests/cloudnative_pg.py
+
 cloudnative-pg: tools ## Compile CloudNativePG, and test its backup and recovery on the local Kubernetes cluster
 	pytest -q e2e/tests/cloudnative_pg.py
 

@@ -1,6 +1,6 @@
 """The charts curve-mysql and curve-postgres with real servers, by the commands of their guides.
 
-The classes have the same number of shards as the other long end-to-end tests, so a shard contains only one of them.
+Each class takes minutes, so a shard contains at most one of them. `make test-databases` runs them all.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.support.guides import Guides
 pytestmark = [pytest.mark.box, pytest.mark.timeout(1200)]
 
 REGISTRY = "registry.example.com"
-COMMON_VALUES = "localhost --set storage.size=2Gi,resources.requests.cpu=50m,resources.requests.memory=128Mi"
+COMMON_VALUES = "localhost --set storage.size=2Gi,resources.requests.cpu=200m,resources.requests.memory=128Mi"
 MYSQL_VALUES = {REGISTRY: COMMON_VALUES}
 POSTGRES_VALUES = {
     REGISTRY: f"{COMMON_VALUES},resources.limits.cpu=2 --set 'failover.priorities={{1,2,3}}'"
@@ -89,7 +89,7 @@ def switch_over(postgres: Patroni, guides: Guides, candidate: str) -> None:
     assert postgres.primary() == candidate, printed
 
 
-@pytest.mark.shard(8, "charts/curve-mysql")
+@pytest.mark.shard(16, "charts/curve-mysql")
 class TestMySql:
     def test_replica_on_another_node_follows_the_source(self, mysql: MySql, guides: Guides) -> None:
         assert_own_node_and_volume(mysql, 2)
@@ -199,7 +199,7 @@ class TestMySql:
         assert mysql.checksums("mysql-replica-1") == mysql.checksums(mysql.source)
 
 
-@pytest.mark.shard(8, "charts/curve-postgres")
+@pytest.mark.shard(16, "charts/curve-postgres")
 class TestPostgres:
     def test_one_command_and_the_metrics_show_roles_lag_and_lsn(self, postgres: Patroni, guides: Guides) -> None:
         assert_own_node_and_volume(postgres, 3)
@@ -216,8 +216,10 @@ class TestPostgres:
             return Counter(postgres.application_sql(service, "SELECT inet_server_addr();\n\\connect\n" * 30).split())
 
         assert count_connections("pg") == {postgres.address(postgres.primary()): 30}
+        standbys = set(map(postgres.address, postgres.standbys()))
+        postgres.box.wait("both standbys serve reads", lambda: standbys <= set(count_connections("pg-read")))
         reads = count_connections("pg-read")
-        assert set(reads) == set(map(postgres.address, postgres.standbys()))
+        assert set(reads) == standbys
         print(f"PostgreSQL: the standbys received {' and '.join(map(str, reads.values()))} of 30 read connections")
 
     def test_read_rate_is_measured_with_one_and_two_standbys(self, box: KubeCluster, postgres: Patroni) -> None:
@@ -283,8 +285,22 @@ class TestPostgres:
         finally:
             guides.follow("postgresql", "Uninstall", {"pg": "restored"})
 
+    def test_commits_wait_before_the_first_standby_has_joined(self, box: KubeCluster, guides: Guides) -> None:
+        box.provide_images(Patroni.image)
+        # Only one member fits on the only node that is allowed.
+        one_node = rf"members=2 --set 'nodeSelector.kubernetes\.io/hostname={box.nodes()[0].name}'"
+        alone = Patroni(box, "alone")
+        try:
+            guides.follow("postgresql", replace={"pg": "alone", "=3": "=1", REGISTRY: f"{COMMON_VALUES},{one_node}"})
+            box.wait("primary elected", alone.primary, every=1)
+            Workload(box).run(alone.primary(), "sh", "-c", "psql -c 'CREATE TABLE early ()' > /dev/null 2>&1 &")
+            waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+            box.wait("commit waits for a standby", lambda: alone.sql(alone.primary(), waiting), every=1)
+        finally:
+            guides.follow("postgresql", "Uninstall", {"pg": "alone"})
 
-@pytest.mark.shard(8, "charts/curve-database", "e2e/databases")
+
+@pytest.mark.shard(16, "charts/curve-database", "e2e/databases")
 class TestPowerCut:
     def test_no_acknowledged_commit_is_lost_with_the_node_of_both_primaries(
         self, box: KubeCluster, installation: Installation, guides: Guides, mysql: MySql, postgres: Patroni

@@ -33,7 +33,9 @@ resume_after_torn_log() {
 # The directory gets its final name only when it is complete, so an interrupted initialization starts again.
 if [ ! -e $data ]; then
   rm -rf $data.new
-  mariadb-install-db --datadir=$data.new --skip-log-bin --skip-test-db --skip-name-resolve --auth-root-socket-user=root
+  # One sync at the end replaces hundreds.
+  mariadb-install-db --datadir=$data.new --debug-no-sync --skip-log-bin --skip-test-db --skip-name-resolve \
+    --auth-root-socket-user=root
   sync --file-system /data
   mv --no-target-directory $data.new $data
   sync /data

@@ -2,3 +2,8 @@
 \getenv password APP_PASSWORD
 CREATE ROLE app LOGIN PASSWORD :'password';
 CREATE DATABASE app OWNER app;
+
+-- In quorum mode, Patroni sets no valid synchronous_standby_names until the first standby has joined. This default makes
+-- commits wait from the start. Patroni's own setting overrides it.
+COPY (SELECT $$synchronous_standby_names = '*'$$) TO PROGRAM 'cat >> postgresql.base.conf';
+SELECT pg_reload_conf();
