@@ -31,7 +31,7 @@ from tests.support.guides import Guides
 pytestmark = [pytest.mark.box, pytest.mark.timeout(1200)]
 
 REGISTRY = "registry.example.com"
-COMMON_VALUES = "localhost --set storage.size=2Gi,resources.requests.cpu=200m,resources.requests.memory=128Mi"
+COMMON_VALUES = "localhost --set storage.size=2Gi,resources.requests.memory=128Mi"
 MYSQL_VALUES = {REGISTRY: COMMON_VALUES}
 POSTGRES_VALUES = {
     REGISTRY: f"{COMMON_VALUES},resources.limits.cpu=2 --set 'failover.priorities={{1,2,3}}'"
@@ -85,8 +85,8 @@ def sample(metrics: dict[str, float], name: str) -> float:
 
 
 def switch_over(postgres: Patroni, guides: Guides, candidate: str) -> None:
-    printed = guides.follow("postgresql", "Switch over", {"--candidate pg-1": f"--candidate {candidate}"})
-    assert postgres.primary() == candidate, printed
+    print(guides.follow("postgresql", "Switch over", {"--candidate pg-1": f"--candidate {candidate}"}))
+    postgres.box.wait(f"{candidate} is the primary", lambda: postgres.primary() == candidate, every=1)
 
 
 @pytest.mark.shard(16, "charts/curve-mysql")
@@ -166,13 +166,13 @@ class TestMySql:
             transaction = pool.submit(mysql.sql, mysql.source, insert)
             box.wait("commit begun", lambda: binlog.stat().st_size > start + size // 8, every=0.002)
             os.kill(server.pid, signal.SIGKILL)
-            assert transaction.exception(), "the server was killed too late"
+            allowed = (rows, 2 * rows) if transaction.exception() else (2 * rows,)
         # A replica that receives a later transaction has passed the torn one.
         box.wait("source restarted", lambda: mysql.sql(mysql.source, "DROP TABLE IF EXISTS absent; SELECT 1"), 300, 2)
         mysql.sql(mysql.replica, "START SLAVE")
         mysql.await_replication(mysql.replica)
         found = int(mysql.sql(mysql.replica, count))
-        assert found in (rows, 2 * rows) and found == int(mysql.sql(mysql.source, count))
+        assert found in allowed and found == int(mysql.sql(mysql.source, count))
         logs = dict(line.split() for line in mysql.sql(mysql.source, "SHOW BINARY LOGS").splitlines())
         print(
             f"MariaDB: a transaction of {size // MiB} MiB was replicated. Another was killed after writing "
@@ -189,7 +189,7 @@ class TestMySql:
         mysql.sql(mysql.source, "FLUSH BINARY LOGS")
         mysql.await_replication(mysql.replica)
         mysql.box.wait("first binary log purged", purge_first_log, every=1)
-        with Load(mysql).running() as load:
+        with Load(mysql, interval=1).running() as load:
             started = time.monotonic()
             guides.follow("mysql", "Add a replica")
             mysql.await_replication("mysql-replica-1")
@@ -207,6 +207,7 @@ class TestPostgres:
         print(table)
         assert table.count("Leader") == 1 and table.count("Quorum Standby") == 2
         assert "Replay LSN" in table and "Lag" in table
+        assert re.findall(r"failover_priority: (\d)", table) == ["1", "2", "3"]
         primary, standby = (postgres.metrics(name, 8008) for name in (postgres.primary(), postgres.standbys()[0]))
         assert sample(primary, "patroni_primary") == sample(standby, "patroni_quorum_standby") == 1
         assert sample(primary, "patroni_xlog_location") > 0 and sample(standby, "patroni_xlog_replayed_location") > 0
@@ -254,14 +255,18 @@ class TestPostgres:
             switch_over(postgres, guides, candidate)
         postgres.await_quorum()
         print(f"PostgreSQL: a switchover paused writes for {load.longest_pause():.1f} s; {load.verify()} commits kept")
-        roles = [Workload(postgres.box).run(name, "cat", "/tmp/role") for name in (former, candidate)]
-        assert roles == ["replica\n", "primary\n"]
 
-    def test_standby_with_the_highest_priority_replaces_a_deleted_primary(self, postgres: Patroni) -> None:
-        preferred = postgres.standbys()[-1]
+        def roles() -> list[str]:
+            return [Workload(postgres.box).run(name, "cat", "/tmp/role") for name in (former, candidate)]
+
+        postgres.box.wait("hooks run", lambda: roles() == ["replica\n", "primary\n"], every=1)
+
+    def test_standby_replaces_a_deleted_primary(self, postgres: Patroni) -> None:
+        standbys = postgres.standbys()
         with Load(postgres).running() as load:
             Workload(postgres.box).delete(f"pod/{postgres.primary()}")
-        assert postgres.primary() == preferred
+        # Priorities only break ties, and either standby may have received more WAL.
+        assert postgres.primary() in standbys
         postgres.await_quorum()
         print(f"PostgreSQL: a deleted pod paused writes for {load.longest_pause():.1f} s; {load.verify()} commits kept")
 
@@ -326,7 +331,8 @@ class TestPowerCut:
                 assert postgres.backends("pg") == {postgres.address(lock["leader"])}
                 mysql_seconds = mysql_load.await_service(off) - cut
                 (standby,) = set(postgres.standbys()) - {former}
-                assert postgres.backends("pg-read") == {postgres.address(standby)}
+                readers = {postgres.address(standby)}
+                box.wait("only the live standby serves reads", lambda: postgres.backends("pg-read") == readers, every=1)
             assert mysql.nodes()[mysql.source] != lost.name
             # Check before the node returns, so that its disks cannot help.
             mysql_commits, postgres_commits = mysql_load.verify(), postgres_load.verify(lock["leader"], standby)

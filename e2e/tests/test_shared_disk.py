@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -77,7 +78,7 @@ def test_postgresql_fails_over_from_a_running_writer_without_losing_a_commit(
 
         began = time.monotonic()
         box.wait("a new writer", is_serving, 180, every=1)
-        print(f"{writer()} took over from {former} after {time.monotonic() - began:.0f} s")
+        print(f"PostgreSQL: {writer()} took over the shared disk from {former} in {time.monotonic() - began:.0f} s")
         return writer()
 
     box.provide_images(dockerfile.POSTGRES)
@@ -91,7 +92,7 @@ def test_postgresql_fails_over_from_a_running_writer_without_losing_a_commit(
     workload.run(first, "sh", "-c", "kill -STOP $(cat /run/member.pid)")
     second = await_writer_after(first)
     assert sql(first, "insert into ledger values (-1)").startswith("failed")
-    assert any(text in workload.logs(first) for text in ("Input/output error", "Read-only file system"))
+    box.wait("storage error logged", lambda: re.search("Input/output error|Read-only file", workload.logs(first)))
     workload.run(first, "sh", "-c", "kill -CONT $(cat /run/member.pid)")
 
     (third,) = PODS - {first, second}

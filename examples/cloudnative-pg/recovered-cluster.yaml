@@ -6,6 +6,8 @@ metadata:
 spec:
   instances: 1
   imageName: registry.example.com/curve-postgres:15
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
   storage:
     storageClass: curve-block-xfs
     size: 20Gi

@@ -97,6 +97,8 @@ spec:
           exec: {command: [pg_isready, --host=127.0.0.1]}
           periodSeconds: 3
           timeoutSeconds: 5
+        resources:
+          requests: {cpu: 100m, memory: 256Mi}
         volumeDevices:
         - {name: disk, devicePath: /dev/shared}
         volumeMounts:
