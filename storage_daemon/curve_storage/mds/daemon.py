@@ -14,7 +14,7 @@ from curve_storage.coordination import snapshot
 from curve_storage.coordination.election import Candidate, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
-from curve_storage.errors import CurveError, NotLeader
+from curve_storage.errors import Aborted, CurveError, DeadlineExceeded, NotLeader, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api.authorization import AuthorizationInterceptor
 from curve_storage.mds.api.backup_locator import BackupLocatorService
@@ -210,7 +210,9 @@ class MdsDaemon:
                 self._candidates = self._candidates or await self._election.candidates()
             except CurveError as error:
                 term.close()
-                self._load_error = "" if isinstance(error, NotLeader) else f"cannot lead: {error}"
+                # Only a later term clears this error, so an outage of etcd would leave a standby unready forever.
+                is_transient = isinstance(error, (Unavailable, Aborted, DeadlineExceeded))
+                self._load_error = "" if is_transient else f"cannot lead: {error}"
                 log.error(
                     "elected as leader but failed to load the metadata; resigning and retrying",
                     error=str(error),

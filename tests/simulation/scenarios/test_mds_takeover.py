@@ -1,0 +1,35 @@
+"""Test the readiness of an MDS that was elected but could not load the metadata."""
+
+from __future__ import annotations
+
+import pytest
+
+from curve_storage.errors import Aborted, Corruption, CurveError, Unavailable
+from curve_storage.mds.leader_term import LeaderTerm
+from tests.simulation.cluster.world import World
+from tests.simulation.runtime.patches import simulated
+
+
+@pytest.mark.parametrize(("error", "ready"), [(Unavailable, 2), (Aborted, 2), (Corruption, 1)])
+def test_only_a_lasting_error_keeps_a_standby_unready(
+    monkeypatch: pytest.MonkeyPatch, error: type[CurveError], ready: int
+) -> None:
+    start, failures = LeaderTerm.start, [error("injected")]
+
+    async def fail_once(term: LeaderTerm) -> int:
+        if failures:
+            raise failures.pop()
+        return await start(term)
+
+    monkeypatch.setattr(LeaderTerm, "start", fail_once)
+    world = World(5)
+    with simulated(world):
+        try:
+            for process in world.processes():
+                process.start()
+            while world.scheduler.time < 10:
+                world.step()
+            assert not failures
+            assert [machine.daemon.ready() for machine in world.mds].count(None) == ready
+        finally:
+            world.dispose([])
