@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,11 +19,7 @@ from tests.unit.docs.documents import ROOT
 
 PODS = {f"shared-pg-{number}" for number in range(3)}
 COMMITS = 50
-pytestmark = [
-    pytest.mark.box,
-    pytest.mark.timeout(1500),
-    pytest.mark.shard(8, "examples/shared-disk", "csi/curve_csi/block/ownership_api.py"),
-]
+pytestmark = [pytest.mark.box, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture
@@ -55,11 +52,13 @@ def adapted_examples() -> dict[str, str]:
     }
 
 
+@pytest.mark.shard(4, "examples/shared-disk", "csi/curve_csi/block/ownership_api.py")
 def test_unprivileged_pod_fences_the_former_owner(workload: Workload, guides: Guides) -> None:
     assert guides.follow("share-a-block-volume", replace=adapted_examples()).count("acquired") == 2
     assert guides.follow("share-a-block-volume", "Verify").split() == ["refused", "first"]
 
 
+@pytest.mark.shard(16, "examples/shared-disk")
 def test_postgresql_fails_over_from_a_running_writer_without_losing_a_commit(
     box: KubeCluster, workload: Workload, guides: Guides
 ) -> None:
@@ -79,7 +78,7 @@ def test_postgresql_fails_over_from_a_running_writer_without_losing_a_commit(
 
         began = time.monotonic()
         box.wait("a new writer", is_serving, 180, every=1)
-        print(f"{writer()} took over from {former} after {time.monotonic() - began:.0f} s")
+        print(f"PostgreSQL: {writer()} took over the shared disk from {former} in {time.monotonic() - began:.0f} s")
         return writer()
 
     box.provide_images(dockerfile.POSTGRES)
@@ -93,7 +92,7 @@ def test_postgresql_fails_over_from_a_running_writer_without_losing_a_commit(
     workload.run(first, "sh", "-c", "kill -STOP $(cat /run/member.pid)")
     second = await_writer_after(first)
     assert sql(first, "insert into ledger values (-1)").startswith("failed")
-    assert any(text in workload.logs(first) for text in ("Input/output error", "Read-only file system"))
+    box.wait("storage error logged", lambda: re.search("Input/output error|Read-only file", workload.logs(first)))
     workload.run(first, "sh", "-c", "kill -CONT $(cat /run/member.pid)")
 
     (third,) = PODS - {first, second}
