@@ -14,6 +14,7 @@ import pytest
 from curve_operator.pki import authority as tls
 from curve_storage.client import node_certificate
 from curve_storage.config import TlsFiles
+from curve_storage.diagnosis.collect import collect_state
 from curve_storage.errors import CurveError, Fenced, PermissionDenied, Unauthenticated, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api.authorization import RULES
@@ -36,6 +37,7 @@ pytestmark = [
 NAMES = {
     "mds": [SERVER_NAME, "curve:administrator"],
     "admin": ["curve:administrator"],
+    "viewer": ["curve:viewer"],
     "chunkserver": [SERVER_NAME],
     "a": ["curve:node:a"],
     "b": ["curve:node:b"],
@@ -89,6 +91,8 @@ async def test_each_certificate_role_is_limited_to_its_own_methods_and_resources
     await calls_by_role(trio, clients)
     await volumes(trio, clients)
     await volumes_of_object_servers(clients)
+    state = await collect_state(clients["viewer"], certificates["viewer"], [])
+    assert state.volumes and state.replica_sets and state.unknown.keys() == {"backups", "scrapes"}
     await storage.stop()
     # File systems require the chunkservers to report the current feature level.
     for each in storage.chunkservers:
@@ -118,6 +122,8 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         # Wait until the standby knows the leader.
         await asyncio.sleep(0.2)
     open_to = {
+        "viewer": "GetStatus GetLeader GetPlacement Locate List ListDirectory ListRecycleBin ListPools ListServers "
+        "ListChunkServers ListCopysets",
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment DeallocateSegment GetCopysets Admin/GetLeader "
         "AcquireVolume ClaimVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush",
         "chunkserver": "RegisterChunkServer Report Admin/GetStatus Admin/GetLeader GetCopysets ListPools ExtendVolume "

@@ -48,11 +48,12 @@ def certify(directory: Path, *names: str) -> TlsFiles:
     [
         (["curve:administrator"], NotLeader),
         (["curve:node:n1"], PermissionDenied),
+        (["curve:viewer"], PermissionDenied),
         ([SERVER_NAME], PermissionDenied),
         ([], Unauthenticated),
     ],
 )
-async def test_every_call_needs_an_administrator(tmp_path: Path, names: list[str], error: type[CurveError]) -> None:
+async def test_calls_are_authorized_by_role(tmp_path: Path, names: list[str], error: type[CurveError]) -> None:
     def stand_by() -> NoReturn:
         raise NotLeader("not active")
 
@@ -64,7 +65,7 @@ async def test_every_call_needs_an_administrator(tmp_path: Path, names: list[str
     service = backups_pb2.DESCRIPTOR.services_by_name["Backups"]
     try:
         for method in service.methods:
-            with pytest.raises(error):
+            with pytest.raises(NotLeader if (names, method.name) == (["curve:viewer"], "List") else error):
                 await client.call_instance(address, f"/{service.full_name}/{method.name}", b"", 30)
     finally:
         await client.close()

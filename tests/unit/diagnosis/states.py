@@ -1,0 +1,50 @@
+"""Build the states of a small cluster, in which shop/data and rival/secret share disks, and far/away does not."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from curve_storage.diagnosis.assemble import assemble
+from curve_storage.diagnosis.kube import Kubernetes
+from curve_storage.diagnosis.model import ClusterState, Disk, Pool, ReplicaSet, Status, Volume
+from curve_storage.diagnosis.samples import Scrape, Target, parse
+
+
+def scrape(name: str, time: float, text: str) -> Scrape:
+    return Scrape(target=Target(name=name, node="n1"), time=time, series=parse(text))
+
+
+def cluster(
+    time: float = 0,
+    *,
+    io: dict[int, tuple[float, float]] | None = None,
+    sync: dict[int, float] | None = None,
+    extra: str = "",
+    kubernetes: Kubernetes | None = None,
+    **fields: Any,
+) -> ClusterState:
+    """Return the state after `time` seconds. `io` has IOPS and latency by volume, and `sync` the latency by disk."""
+    host = extra + "\n"
+    for volume, (iops, latency) in ({1: (10, 0.002)} | (io or {})).items():
+        host += f'curve_volume_condition{{condition="healthy",volume="{volume}"}} 1\n'
+        host += f'curve_volume_request_seconds_count{{operation="write",volume="{volume}"}} {iops * time}\n'
+        host += f'curve_volume_request_seconds_sum{{operation="write",volume="{volume}"}} {iops * time * latency}\n'
+    scrapes = [scrape("host", time, host)]
+    for disk in range(1, 7):
+        text, seconds = f'curve_replica_server_info{{disk="{disk}"}} 1\n', 5 * time * (sync or {}).get(disk, 0.001)
+        for name, labels in (("curve_raft_log_sync", ""), ("curve_chunkserver_io", '{operation="write"}')):
+            text += f"{name}_seconds_count{labels} {5 * time}\n{name}_seconds_sum{labels} {seconds}\n"
+        scrapes.append(scrape(f"chunkserver{disk}", time, text))
+    defaults = {
+        "status": Status(),
+        "pools": [Pool(id=1, name="default")],
+        "largest_volume": {"default": 100},
+        "disks": [Disk(id=n, node=f"n{n}", zone=f"z{n % 3}", capacity=100, used=30, copysets=1) for n in range(1, 7)],
+        "replica_sets": [ReplicaSet(pool=1, disks=each, healthy=each) for each in ((1, 2, 3), (4, 5, 6))],
+        "volumes": [
+            Volume(id=1, path="/a", namespace="shop", claim="data", nodes=["n1"], placement=b"\1"),
+            Volume(id=2, path="/secret", namespace="rival", claim="secret", placement=b"\1"),
+            Volume(id=3, path="/c", namespace="far", claim="away", placement=b"\2"),
+        ],
+    }
+    return assemble(ClusterState(time=time, **(defaults | fields)), scrapes, kubernetes)

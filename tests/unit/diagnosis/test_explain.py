@@ -1,0 +1,111 @@
+"""Tests for the ranking of causes, for missing facts, and for what tenants see."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.diagnosis import kube
+from curve_storage.diagnosis.assemble import without_mds
+from curve_storage.diagnosis.catalog import entries, make_finding
+from curve_storage.diagnosis.explain import explain
+from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.model import Reason, Status
+from curve_storage.errors import NotFound, Unavailable
+from tests.unit.diagnosis.states import cluster
+from tests.unit.docs.documents import ROOT
+
+NOISY = {1: (10, 0.05), 2: (500, 0.05)}
+STALLED = 'curve_volume_condition{condition="stalled",volume="1"} 1\ncurve_volume_oldest_request_seconds{volume="1"} 20'
+
+
+def reason(code: str, disk: int = 1) -> Status:
+    return Status(reasons=[Reason(code=code, message="mentions rival/secret", disk=disk)])
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"),
+    [
+        ({}, "healthy"),
+        ({"io": NOISY}, "slow noisy_neighbor"),
+        ({"io": {2: (5000, 0.002)}}, "healthy"),
+        ({"io": {1: (10, 0.05), 3: (500, 0.05)}}, "healthy"),
+        ({"io": {1: (500, 0.2), 2: (500, 0.2)}}, "slow high_latency"),
+        ({"io": NOISY, "sync": {2: 0.2}}, "slow disk_slow noisy_neighbor"),
+        ({"sync": {2: 0.2}}, "degraded disk_slow"),
+        ({"sync": {5: 0.2}}, "healthy"),
+        ({"sync": {2: 0.02}}, "healthy"),
+        ({"io": {1: (4, 0.22)}, "sync": dict.fromkeys(range(7), 0.2)}, "slow disk_slow"),
+        ({"status": reason("chunkserver_offline", 4)}, "healthy"),
+        ({"status": reason("chunkserver_offline"), "io": NOISY}, "slow noisy_neighbor chunkserver_offline"),
+        ({"status": reason("disk_full")}, "degraded disk_full"),
+        ({"status": reason("disk_full"), "extra": STALLED}, "stuck disk_full volume_stalled"),
+        ({"extra": STALLED}, "stuck network_partition volume_stalled"),
+        ({"extra": STALLED, "unknown": {"replica_sets": "timeout"}}, "stuck volume_stalled"),
+        ({"extra": 'curve_volume_condition{condition="fenced",volume="1"} 1'}, "stuck volume_fenced"),
+        ({"unknown": {"replica_sets": "timeout"}}, "unknown"),
+    ],
+)
+def test_verdict_and_order_of_causes(facts: dict[str, Any], expected: str) -> None:
+    found = explain(cluster(10, **facts), "shop/data", cluster(0, **facts))
+    assert [found.verdict, *(cause.code for cause in found.causes)] == expected.split()
+    assert sum(found.layers.values()) == pytest.approx(found.load.latency)
+
+
+def test_short_stall_is_not_a_finding() -> None:
+    assert derive_findings(cluster(10, extra=STALLED.splitlines()[0]), cluster(0)) == []
+
+
+def test_tenant_learns_the_causes_but_not_the_names_of_neighbors() -> None:
+    before, state = (cluster(time, io=NOISY, status=reason("disk_full")) for time in (0, 10))
+    assert "rival/secret runs 500 IOPS" in explain(state, "shop/data", before).causes[0].evidence
+    found = explain(state, "shop/data", before, namespaces={"shop"})
+    findings = derive_findings(state, before, namespaces={"shop"})
+    assert found.causes[0].code == "noisy_neighbor"
+    assert [(each.code, each.claims) for each in findings] == [("disk_full", ["shop/data"])]
+    assert not re.search("rival|secret", repr((found, findings)))
+    assert derive_findings(state, before, namespaces={"far"}) == derive_findings(state, before, namespaces=()) == []
+    for name in ("rival/secret", "/secret"):
+        with pytest.raises(NotFound):
+            explain(state, name, namespaces={"shop"})
+
+
+def test_kubernetes_overrides_the_outdated_labels_of_a_volume() -> None:
+    claims = [kube.Claim(namespace="new", name="owner", phase="Bound", path="/a")]
+    state = cluster(kubernetes=kube.Kubernetes(claims=claims))
+    assert [volume.name for volume in state.volumes] == ["/c", "/secret", "new/owner"]
+
+
+@pytest.mark.parametrize(
+    ("unknown", "code"), [({}, "class_missing"), ({"classes": "forbidden"}, "claim_pending")], ids=["read", "unread"]
+)
+def test_only_a_list_that_was_read_proves_that_something_is_missing(unknown: dict[str, str], code: str) -> None:
+    claims = [kube.Claim(namespace="shop", name="new", storage_class="fast")]
+    state = cluster(kubernetes=kube.Kubernetes(claims=claims, unknown=unknown))
+    assert [cause.code for cause in explain(state, "shop/new").causes] == [code]
+    assert ("incomplete" in [each.code for each in derive_findings(state)]) == bool(unknown)
+
+
+def test_volume_is_not_reported_as_missing_without_an_mds() -> None:
+    with pytest.raises(Unavailable, match="refused"):
+        explain(without_mds(0, "refused"), "/a")
+
+
+def test_reason_of_a_newer_mds_keeps_its_severity() -> None:
+    (found,) = derive_findings(cluster(status=Status(reasons=[Reason(code="new", message="text", critical=True)])))
+    assert (found.severity, found.evidence) == ("critical", "text")
+
+
+def test_catalog_covers_every_health_reason() -> None:
+    codes = re.findall(r"(?m)^`(\w+)`$", (ROOT / "docs/reference/health-reasons.md").read_text())
+    assert codes and set(codes) <= entries().keys()
+
+
+def test_every_runbook_exists() -> None:
+    for code in entries():
+        page, _, anchor = make_finding(code, "", "").runbook.partition("#")
+        headings = re.findall(r"(?m)^#+ (.*)", Path(ROOT, "docs", page).read_text())
+        assert anchor in ["", *(re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") for each in headings)], code
