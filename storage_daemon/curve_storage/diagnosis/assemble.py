@@ -96,7 +96,8 @@ def _join_claims(volumes: list[Volume], kubernetes: Kubernetes) -> Iterator[Volu
     claimed = set()
     for claim in kubernetes.claims:
         pods = pods_by_claim.get(claim.key, [])
-        volume = by_path.get(claim.path) or by_label.get(claim.persistent_volume)
+        # The path in a PersistentVolume is outdated after the volume has been renamed.
+        volume = by_label.get(claim.persistent_volume) or by_path.get(claim.path)
         if volume is None:
             volume = Volume(path=claim.path)
             volume.kind = FILE if volume.filesystem or claim.storage_class in file_classes else BLOCK

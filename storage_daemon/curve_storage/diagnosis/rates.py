@@ -52,7 +52,7 @@ class _Meter:
     def __init__(self) -> None:
         self.load = Load()
         self.hits = self.misses = 0.0
-        self._buckets: dict[float, float] = defaultdict(float)
+        self._sums: dict[str, float] = defaultdict(float)
 
     def add(self, operation: str, rates: Mapping[str, float], histogram: str, transferred: str) -> None:
         load, count = self.load, rates.get(f"{histogram}_count", 0.0)
@@ -67,10 +67,9 @@ class _Meter:
             load.write_bytes += rates.get(transferred, 0.0)
         if operation != "other":
             self.count(operation, count)
-        prefix = f"{histogram}_bucket:"
+        sums = self._sums
         for name, rate in rates.items():
-            if name.startswith(prefix):
-                self._buckets[float(name[len(prefix) :])] += rate
+            sums[name] += rate
 
     def count(self, operation: str, rate: float) -> None:
         if rate:
@@ -80,15 +79,19 @@ class _Meter:
         load = self.load
         if load.iops:
             load.latency = load.queue_depth / load.iops
-            load.p50, load.p99 = self._quantile(0.5), self._quantile(0.99)
+            buckets: dict[float, float] = defaultdict(float)
+            for name, rate in self._sums.items():
+                if bound := name.partition(":")[2]:
+                    buckets[float(bound)] += rate
+            load.p50, load.p99 = self._quantile(buckets, 0.5), self._quantile(buckets, 0.99)
         if self.hits or self.misses:
             load.cache_hit_ratio = self.hits / (self.hits + self.misses)
         return load
 
-    def _quantile(self, fraction: float) -> float | None:
+    def _quantile(self, buckets: Mapping[float, float], fraction: float) -> float | None:
         """Interpolate within the cumulative buckets, as Prometheus does."""
         rank, lower, below = fraction * self.load.iops, 0.0, 0.0
-        for bound, count in sorted(self._buckets.items()):
+        for bound, count in sorted(buckets.items()):
             if count >= rank:
                 return lower if math.isinf(bound) else lower + (bound - lower) * (rank - below) / (count - below)
             lower, below = bound, count

@@ -44,7 +44,7 @@ def collect(site: Site) -> ClusterState:
 def wait_for_cause(site: Site, code: str, verdict: str | None, name: str = VOLUME) -> Explanation:
     """Sample until the first cause is `code` twice in a row. An empty code waits for I/O without any cause."""
     states = deque([collect(site)], maxlen=8)
-    deadline, matches, found = time.monotonic() + 90, 0, None
+    deadline, matches, found = time.monotonic() + 35, 0, None
     while matches < 2:
         assert time.monotonic() < deadline, found
         # The volume host refreshes its metrics once a second.
@@ -69,19 +69,28 @@ def writing(device: Path, chunk: int, size: int) -> Iterator[None]:
             yield
 
 
-@pytest.fixture
-def device(site: Site) -> Iterator[Path]:
-    """Attach a lightly loaded volume, for which `explain` finds no cause before the test begins."""
-    with site.attached(VOLUME) as path, block_load(path):
-        wait_for_cause(site, "", "healthy")
+@pytest.fixture(scope="module")
+def idle_device(site: Site) -> Iterator[Path]:
+    with site.attached(VOLUME) as path:
         yield path
+
+
+@pytest.fixture
+def device(site: Site, idle_device: Path) -> Iterator[Path]:
+    """Put a light load on the volume, and check that `explain` finds no cause before the fault is injected."""
+    with block_load(idle_device):
+        wait_for_cause(site, "", "healthy")
+        yield idle_device
 
 
 @sharded
 def test_throttle(site: Site, device: Path) -> None:
-    site.curve("volume", "throttle", VOLUME, "--iops", 3)
-    found = wait_for_cause(site, "throttled", "slow")
-    assert "3 IOPS" in found.causes[0].evidence
+    site.curve("volume", "throttle", VOLUME, "--iops", 2)
+    try:
+        found = wait_for_cause(site, "throttled", "slow")
+    finally:
+        site.curve("volume", "throttle", VOLUME, "--iops", 0)
+    assert "2 IOPS" in found.causes[0].evidence
 
 
 @sharded
