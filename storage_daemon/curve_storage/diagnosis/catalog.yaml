@@ -300,6 +300,14 @@ backup_failed:
   summary: The latest backup of a volume has failed.
   remedy: Remove the cause, and repeat the backup.
   runbook: how-to/back-up-volumes.md
+backup_stale:
+  summary: The latest backup of the cluster's metadata is old.
+  remedy: Check the backup schedule and the condition BackedUp of the CurveCluster.
+  runbook: CurveBackupStale
+certificate_expiring:
+  summary: A certificate expires soon.
+  remedy: Read the operator's log to find out why it has not been renewed.
+  runbook: CurveCertificateExpiring
 snapshot_failed:
   own: true
   summary: A snapshot could not be taken.

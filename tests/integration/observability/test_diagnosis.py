@@ -25,7 +25,7 @@ from curve_storage.errors import NotFound
 from curve_storage.units import CHUNK_SIZE, KiB
 from tests.integration.fs.cluster import KEYS, until
 from tests.integration.observability import faults, network_faults
-from tests.integration.observability.site import LOADED_CHUNKS, Site, _repeated, block_load, file_load
+from tests.integration.observability.site import LOADED_CHUNKS, Site, block_load, file_load, repeated
 from tests.unit.docs import documents
 
 pytestmark = [pytest.mark.root, pytest.mark.etcd, pytest.mark.timeout(400)]
@@ -65,7 +65,7 @@ def writing(device: Path, chunk: int, size: int) -> Iterator[None]:
     """Keep rewriting the start of one chunk without a pause."""
     with open(os.open(device, os.O_RDWR | os.O_DIRECT), "r+b", 0) as file, mmap.mmap(-1, size) as data:
         data.write(os.urandom(size))
-        with _repeated(lambda _: os.pwritev(file.fileno(), [data], chunk * CHUNK_SIZE), 0):
+        with repeated(lambda _: os.pwritev(file.fileno(), [data], chunk * CHUNK_SIZE), 0):
             yield
 
 

@@ -99,6 +99,24 @@ def test_reason_of_a_newer_mds_keeps_its_severity() -> None:
     assert (found.severity, found.evidence) == ("critical", "text")
 
 
+@pytest.mark.parametrize(
+    ("name", "days", "codes"), [("own", 1, []), ("own", 2, ["backup_stale", "certificate_expiring"]), ("other", 2, [])]
+)
+def test_old_backup_and_expiring_certificate(name: str, days: int, codes: list[str]) -> None:
+    ready = kube.Condition(kind="CurveCluster", namespace="own", name="c", type="Ready", status="True")
+    extra = f'curve_metadata_backup_last_success_timestamp_seconds{{curve_cluster="{name}/c"}} 0\n'
+    extra += f'curve_certificate_expiry_timestamp_seconds{{curve_cluster="{name}/c",role="ca"}} {15 * 86400}'
+    state = cluster(days * 86400, extra=extra, kubernetes=kube.Kubernetes(conditions=[ready]))
+    assert [each.code for each in derive_findings(state)] == codes
+
+
+def test_every_metric_that_the_package_names_exists() -> None:
+    source = "".join(path.read_text() for path in (ROOT / "storage_daemon/curve_storage/diagnosis").rglob("*.py"))
+    reference = (ROOT / "docs/reference/metrics.md").read_text()
+    names = re.findall(r'"(curve_\w+?)(?:_count|_sum)?"', source)
+    assert names and [name for name in names if name not in reference] == []
+
+
 def test_catalog_covers_every_health_reason() -> None:
     codes = re.findall(r"(?m)^`(\w+)`$", (ROOT / "docs/reference/health-reasons.md").read_text())
     assert codes and set(codes) <= entries().keys()

@@ -19,6 +19,8 @@ _SLOW_SYNC_FACTOR: Final = 5
 _MIN_SYNC_TOTAL_SECONDS: Final = 1.0
 """Less time than this in syncs is too little evidence, because every disk pauses occasionally."""
 _OLD_UNSENT_SECONDS: Final = 300.0
+_STALE_BACKUP_HOURS: Final = 26
+_EXPIRING_DAYS: Final = 14
 _FULL_QUOTA_FRACTION: Final = 0.99
 _FULL_STORE_FRACTION: Final = 0.95
 
@@ -29,6 +31,7 @@ def check_metrics(state: ClusterState, before: ClusterState) -> Iterator[Finding
     yield from _check_slow_disks(state, before)
     yield from _check_stores(state, before)
     yield from _check_quotas(state)
+    yield from _check_ages(state)
     for scrape, _, blocks in state.select("curve_chunkserver_blocks_unrepairable_total"):
         if blocks:
             evidence = f"{scrape.target.name} has found {blocks:.0f} such blocks since it started"
@@ -130,3 +133,16 @@ def _check_quotas(state: ClusterState) -> Iterator[Finding]:
             quota = series.values.get(f"curve_fs_claim_quota_{unit}")
             if quota and used >= _FULL_QUOTA_FRACTION * quota and (name := names.get(directory_path(series.labels))):
                 yield claim_finding("quota_exceeded", name, f"{used:,.0f} of {quota:,.0f} {unit} are used")
+
+
+def _check_ages(state: ClusterState) -> Iterator[Finding]:
+    # The operator also exports the series of its other clusters.
+    conditions = state.kubernetes.conditions if state.kubernetes else []
+    for name in {f"{each.namespace}/{each.name}" for each in conditions if each.kind == "CurveCluster"}:
+        backups = state.values("curve_metadata_backup_last_success_timestamp_seconds", curve_cluster=name)
+        if backups and (hours := (state.time - max(backups)) / 3600) > _STALE_BACKUP_HOURS:
+            yield make_finding("backup_stale", "cluster", f"no backup has succeeded for {hours:.0f} hours")
+        for _, series, expiry in state.select("curve_certificate_expiry_timestamp_seconds"):
+            if series.labels["curve_cluster"] == name and (days := (expiry - state.time) / 86400) < _EXPIRING_DAYS:
+                evidence = f"the certificate {series.labels['role']} has {max(days, 0):.0f} days left"
+                yield make_finding("certificate_expiring", "cluster", evidence)
