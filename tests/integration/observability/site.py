@@ -7,6 +7,7 @@ import itertools
 import mmap
 import os
 import shutil
+import subprocess
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
@@ -148,9 +149,9 @@ def file_load(writer: Path, reader: Path, pause: float = 1.0) -> Iterator[None]:
     """Write a file to the object store in one mount and read it in another after each pause of so many seconds."""
 
     def step(_number: int) -> None:
-        with (writer / "load").open("wb", 0) as file:
-            file.write(os.urandom(256 * KiB))
-            os.fsync(file.fileno())
+        # If this process had the file open, each new child would block in closing it while the store is down.
+        options = ["if=/dev/urandom", f"bs={256 * KiB}", "count=1", "conv=fsync", "status=none"]
+        subprocess.run(["dd", f"of={writer}/load", *options], check=True)
         (reader / "load").read_bytes()
 
     with repeated(step, pause):
