@@ -22,7 +22,7 @@ from tests.unit.docs.documents import ROOT
 OUTPUT = ROOT / "build" / "screenshots"
 VOLUMES = {"/shop/orders-db": 3, "/shop/search-index": 2, "/analytics/events": 4}
 """The size of each volume, in GiB."""
-CHART_SECONDS = 55
+CHART_SECONDS = 120
 
 
 @contextmanager
