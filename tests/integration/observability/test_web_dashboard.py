@@ -56,7 +56,7 @@ async def check_accessibility(page: Page, **options: object) -> None:
 async def check_page(page: Page) -> None:
     assert await page.locator("main img, main b").count() == 0, "a name was interpreted as HTML"
     async for theme in each_theme(page):
-        await check_accessibility(page, **({"runOnly": ["cat.color"]} if theme == "dark" else {}))
+        await check_accessibility(page, **({"runOnly": ["color-contrast"]} if theme == "dark" else {}))
     print(f"checked {page.url}", flush=True)
 
 
