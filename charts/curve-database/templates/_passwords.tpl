@@ -9,7 +9,7 @@ kind: Secret
 metadata:
   name: {{ $root.Release.Name }}
   labels: {{- include "curve-database.labels" $root | nindent 4 }}
-  annotations: {helm.sh/resource-policy: keep}
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 data:
   {{- range rest . }}
   {{ . }}: {{ get $stored . | default (randAlphaNum 24 | b64enc) | quote }}

@@ -19,7 +19,7 @@ kind: PersistentVolumeClaim
 metadata:
   name: data-{{ $pod }}
   labels: {{- include "curve-database.labels" $root | nindent 4 }}
-  annotations: {helm.sh/resource-policy: keep}
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 spec:
   {{- include "curve-database.claimSpec" $root | nindent 2 }}
   dataSource: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: {{ quote $snapshot }}}

@@ -30,6 +30,12 @@ resume_after_torn_log() {
 
 : "${ROOT_PASSWORD:?must not be empty}" "${REPLICATION_PASSWORD:?must not be empty}" "${APP_PASSWORD:?must not be empty}"
 
+# CHANGE MASTER would fail, and the replica would become ready without any data.
+if ((${#REPLICATION_PASSWORD} > 96)); then
+  echo "cannot start MariaDB: replication-password is longer than 96 bytes. Shorten it in the Secret" >&2
+  exit 1
+fi
+
 # The directory gets its final name only when it is complete, so an interrupted initialization starts again.
 if [ ! -e $data ]; then
   rm -rf $data.new

@@ -5,6 +5,12 @@ set -euo pipefail
 # Patroni would leave its API open without a password.
 : "${PATRONI_RESTAPI_PASSWORD:?must not be empty}"
 
+# Patroni writes these passwords to a file with one entry per line, so standbys could not join or rewind.
+if [[ $PATRONI_SUPERUSER_PASSWORD$PATRONI_REPLICATION_PASSWORD == *$'\n'* ]]; then
+  echo "cannot start Patroni: superuser-password or replication-password contains a newline. Remove it from the Secret" >&2
+  exit 1
+fi
+
 host=$PATRONI_KUBERNETES_POD_IP
 listen=0.0.0.0
 if [[ $host == *:* ]]; then

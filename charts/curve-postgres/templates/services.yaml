@@ -29,7 +29,7 @@ kind: Service
 metadata:
   name: {{ $.Release.Name }}-{{ . }}
   labels: {{- include "curve-database.labels" $ | nindent 4 }}
-  annotations: {helm.sh/resource-policy: keep}
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 spec:
   clusterIP: None
 {{- end }}

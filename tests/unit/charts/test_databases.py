@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import subprocess
 from typing import Any
 
 import pytest
@@ -115,7 +116,24 @@ def test_cloned_claim_is_the_one_that_the_stateful_set_would_create() -> None:
 def test_uninstallation_keeps_everything_that_the_data_needs() -> None:
     kept = [default(POSTGRES)[name] for name in ("Secret", "Service-config", "Service-sync")]
     for each in (*kept, changed(MYSQL)["PersistentVolumeClaim-replica-1"]):
-        assert each["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
+        assert each["metadata"]["annotations"] == {
+            "helm.sh/resource-policy": "keep",
+            "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
+        }
+
+
+@pytest.mark.parametrize(
+    ("chart", "password", "message"),
+    [(MYSQL, "x" * 97, "longer than 96"), (POSTGRES, "secret\n", "contains a newline")],
+    ids=BOTH,
+)
+def test_password_that_would_break_replication_is_rejected(chart: str, password: str, message: str) -> None:
+    variables = pod_templates(default(chart))[0]["spec"]["containers"][0]["env"]
+    environment = {each["name"]: password for each in variables if "PASSWORD" in each["name"]}
+    # Without programs to run, the script cannot change this machine.
+    script = "PATH=/dev/null\n" + default(chart)["ConfigMap"]["data"]["start.sh"]
+    done = subprocess.run(["bash", "-c", script], env=environment, capture_output=True, text=True, timeout=30)
+    assert done.returncode == 1 and message in done.stderr.splitlines()[-1]
 
 
 def test_dashboard_shows_lag_rows_and_state_of_its_own_release() -> None:
