@@ -93,6 +93,7 @@ def prometheus(
         enter(block_load(enter(site.attached("/queries", *CLAIM_OPTIONS))))
         site.curve("backup", "create", "/queries", "--name", "monday")
         stack.callback(site.delete_volume, "/store")
+        stack.callback(site.curve, "volume", "release", "/store")
         store = enter(volume_store(site.playground.layout(), "store", GiB, http=http))
         stack.callback(site.curve, "fs", "delete", "queries", "--yes")
         mounted = enter(site.made("queries"))
