@@ -25,7 +25,8 @@ def s3_server(directory: Path, port: int = 0) -> Iterator[str]:
         with socket.socket() as client:
             return client.connect_ex(("127.0.0.1", port)) == 0
 
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+    # The server must outlive Ctrl-C, or the cleanup of a test would wait forever for its mounts.
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True) as server:
         try:
             until(listens)
             yield f"http://127.0.0.1:{port}"

@@ -12,16 +12,17 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from curve_storage.errors import InUse
 from curve_storage.playground import Place, Playground, PlaygroundOptions
 from curve_storage.proto import mds_pb2
 from curve_storage.telemetry import claims
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
 from e2e.chaos.disks import Disk
 from e2e.chaos.environment import CHUNKSERVERS
-from tests.integration.fs.cluster import KEYS, LOG_SIZE, FsPlayground, MountedFilesystem
+from tests.integration.fs.cluster import KEYS, LOG_SIZE, FsPlayground, MountedFilesystem, until
 from tests.integration.playground.conftest import UP_TIMEOUT, log_tails
 from tests.support.ports import free_ports
 from tests.support.s3_server import s3_server
@@ -72,7 +73,15 @@ class Site(FsPlayground):
 
     def delete_volume(self, path: str) -> None:
         request = mds_pb2.DeleteVolumeRequest(volume=mds_pb2.VolumeRef(path=path), force=True)
-        self.on_cluster(lambda c: c.mds.namespace.DeleteVolume(request, timeout=60))
+
+        def is_deleted() -> bool:
+            # The session of a killed client takes a while to expire.
+            with suppress(InUse):
+                self.on_cluster(lambda c: c.mds.namespace.DeleteVolume(request, timeout=60))
+                return True
+            return False
+
+        until(is_deleted)
 
     @contextmanager
     def made_on_s3(self, name: str) -> Iterator[MountedFilesystem]:
