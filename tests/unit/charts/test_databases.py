@@ -184,3 +184,12 @@ def test_members_may_change_only_their_own_objects() -> None:
 def test_unusable_values_are_rejected(chart: str, values: dict[str, Any], message: str) -> None:
     with pytest.raises(AssertionError, match=message):
         render(chart, **values)
+
+
+@pytest.mark.parametrize(("role", "is_applied"), [("Leader", True), ("Quorum Standby", False)])
+def test_synchronous_replication_ends_only_if_the_remaining_member_is_the_primary(role: str, is_applied: bool) -> None:
+    job = render(POSTGRES, members=1)["Job-settings"]
+    *shell, script = job["spec"]["template"]["spec"]["containers"][0]["command"]
+    members = f"curve-postgres-0\\t{role}\\ncurve-postgres-1\\tLeader\\n"
+    patronictl = f'patronictl() {{ if [ "$3" = list ]; then printf "{members}"; else echo applied; fi; }}\n'
+    assert (b"applied" in subprocess.run([*shell, patronictl + script], capture_output=True).stdout) == is_applied
