@@ -217,7 +217,7 @@ object_store_slow:
 high_latency:
   effect: slow
   own: true
-  summary: Requests are slow, and no single cause stands out.
+  summary: Requests are slow.
   remedy: Check the CPU and the network of the nodes, or reduce the number of concurrent requests.
   runbook: how-to/diagnose.md#why-is-a-claim-slow
 

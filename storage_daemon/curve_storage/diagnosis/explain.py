@@ -49,13 +49,14 @@ def explain(
         if volume.name in each.claims and entries()[each.code].effect != "none"
     )
     verdicts = _judge({cause.code for cause in causes}, sum(layers.values()))
-    causes.sort(key=lambda cause: (_VERDICTS.index(verdicts[cause.code]), rank(cause)))
+    # A high latency is only an observation, which any other cause may explain.
+    causes.sort(key=lambda cause: (cause.code == "high_latency", _VERDICTS.index(verdicts[cause.code]), rank(cause)))
     links = {link.name: link for link in _list_links(state, volume)}
     for cause in reversed(causes):
         if link := entries()[cause.code].link:
             links[link] = Link(link, "broken" if verdicts[cause.code] == "stuck" else "degraded", cause.summary)
     if causes:
-        verdict = verdicts[causes[0].code]
+        verdict = min(verdicts.values(), key=_VERDICTS.index)
     else:
         verdict = "unknown" if any(link.state == "unknown" for link in links.values()) else "healthy"
     return Explanation(

@@ -41,6 +41,7 @@ def reason(code: str, disk: int = 1) -> Status:
         ({"io": {1: (4, 0.22)}, "sync": dict.fromkeys(range(7), 0.2)}, "slow disk_slow"),
         ({"status": reason("chunkserver_offline", 4)}, "healthy"),
         ({"status": reason("chunkserver_offline"), "io": NOISY}, "slow noisy_neighbor chunkserver_offline"),
+        ({"status": reason("disk_error"), "io": {1: (10, 0.2)}}, "slow disk_error high_latency"),
         ({"status": reason("disk_full")}, "degraded disk_full"),
         ({"status": reason("disk_full"), "extra": STALLED}, "stuck disk_full volume_stalled"),
         ({"extra": STALLED}, "stuck network_partition volume_stalled"),
@@ -55,7 +56,8 @@ def test_verdict_and_order_of_causes(facts: dict[str, Any], expected: str) -> No
     assert sum(found.layers.values()) == pytest.approx(found.load.latency)
 
 
-def test_short_stall_is_not_a_finding() -> None:
+def test_new_stall_is_a_finding_only_if_it_is_long() -> None:
+    assert "volume_stalled" in [each.code for each in derive_findings(cluster(10, extra=STALLED), cluster(0))]
     assert derive_findings(cluster(10, extra=STALLED.splitlines()[0]), cluster(0)) == []
 
 

@@ -18,6 +18,7 @@ _SLOW_SYNC_FACTOR: Final = 5
 """A disk is slow if its mean sync takes `_SLOW_SYNC_SECONDS`, and this many times as long as that of its peers."""
 _MIN_SYNC_TOTAL_SECONDS: Final = 1.0
 """Less time than this in syncs is too little evidence, because every disk pauses occasionally."""
+_LONG_STALL_SECONDS: Final = 4.0
 _OLD_UNSENT_SECONDS: Final = 300.0
 _STALE_BACKUP_HOURS: Final = 26
 _EXPIRING_DAYS: Final = 14
@@ -61,18 +62,20 @@ def _find_conditions(state: ClusterState) -> dict[tuple[str, str], set[str]]:
 
 
 def _check_data_processes(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
-    earlier = _find_conditions(before)
+    lasting, names = _find_conditions(before), state.names_by_id()
+    for scrape, series, age in state.select("curve_volume_oldest_request_seconds"):
+        if age >= _LONG_STALL_SECONDS and series.labels["volume"] in names:
+            lasting["stalled", scrape.target.node].add(names[series.labels["volume"]])
     for (condition, node), claims in _find_conditions(state).items():
         if condition == "stalled":
             # Every election and every upgrade causes a short stall.
-            claims &= earlier[condition, node]
+            claims &= lasting[condition, node]
         elif condition == "fenced":
             # The device that remains on a former node does not affect a volume that works on its new one.
             claims -= {volume.name for volume in state.volumes if volume.nodes and node not in volume.nodes}
         if claims or condition == "fenced":
             evidence = f"the volume host on node {node} reports the condition {condition}"
             yield make_finding(f"volume_{condition}", f"node/{node}", evidence, claims)
-    names = state.names_by_id()
     for target, labels, rates in changes(before, state, "curve_volume_errors_total"):
         if (errors := rates.get("curve_volume_errors_total")) and labels["volume"] in names:
             evidence = f"{errors:.1f} requests per second fail on node {target.node}"
