@@ -22,7 +22,7 @@ from curve_storage.telemetry import claims
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
 from e2e.chaos.disks import Disk
 from e2e.chaos.environment import CHUNKSERVERS
-from tests.integration.fs.cluster import KEYS, LOG_SIZE, FsPlayground, MountedFilesystem, until
+from tests.integration.fs.cluster import KEYS, LOG_SIZE, TIMEOUT, FsPlayground, MountedFilesystem, until
 from tests.integration.playground.conftest import UP_TIMEOUT, log_tails
 from tests.support.ports import free_ports
 from tests.support.s3_server import s3_server
@@ -129,13 +129,15 @@ def repeated(step: Callable[[int], None], pause: float) -> Iterator[None]:
             if stop.wait(pause):
                 return
 
-    with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(repeat)
-        try:
-            yield
-        finally:
-            stop.set()
-        running.result()
+    pool = ThreadPoolExecutor(1)
+    running = pool.submit(repeat)
+    pool.shutdown(wait=False)
+    try:
+        yield
+    finally:
+        stop.set()
+        # A step that is blocked in I/O ends only when the cleanup has removed its mount.
+        running.result(TIMEOUT)
 
 
 @contextmanager
