@@ -131,7 +131,7 @@ STAGES = (
         shards=3,
     ),
     Stage(
-        "integration", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 1800, retry_timeouts=True, shards=3
+        "integration", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 1800, retry_timeouts=True, shards=4
     ),
     Stage(
         "files",

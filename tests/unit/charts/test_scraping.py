@@ -27,7 +27,7 @@ def test_each_sidecar_is_scraped_on_its_own_port_unless_it_has_an_address() -> N
     documents = render("curve-csi", ENABLED, "networkPolicy.enabled=true", given)
     specs = {(each["kind"], each["metadata"]["name"]): each.get("spec") for each in documents}
     scraped = {each["port"] for each in specs["PodMonitor", "curve-csi"]["podMetricsEndpoints"]}
-    assert scraped == {each["port"] for each in specs["NetworkPolicy", "curve-csi"]["ingress"][0]["ports"]}
+    assert scraped == {each["port"] for each in specs["NetworkPolicy", "curve-csi"]["ingress"][-1]["ports"]}
     containers = {each["name"]: each for each in dict(pods(documents))["curve-csi-controller"]["containers"]}
     assert "--http-endpoint" not in str(containers.pop("attacher"))
     for container in containers.values():

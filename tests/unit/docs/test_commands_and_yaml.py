@@ -468,6 +468,10 @@ def test_documented_chart_values_match_the_chart_schemas() -> None:
 
     from curve_operator.controllers.cluster.parse_spec import parse_cluster
 
+    def validator(chart: Path) -> jsonschema.Draft7Validator:
+        # `jsonschema.validate` would also check the large schema itself for every block.
+        return jsonschema.Draft7Validator(json.loads((chart / "values.schema.json").read_text()))
+
     count = 0
     for block in yaml_blocks():
         named = re.match(r"# values of ([\w-]+)\n", block.text)
@@ -475,9 +479,9 @@ def test_documented_chart_values_match_the_chart_schemas() -> None:
             continue
         chart = ROOT / "charts" / named.group(1)
         values = merged(chart_values(chart), yaml.safe_load(block.text))
-        jsonschema.validate(values, json.loads((chart / "values.schema.json").read_text()))
+        validator(chart).validate(values)
         for alias, subchart in subcharts(chart).items():
-            jsonschema.validate(values[alias], json.loads((subchart / "values.schema.json").read_text()))
+            validator(subchart).validate(values[alias])
         if chart.name == "curve":
             values = values["cluster"]
         elif chart.name != "curve-cluster":
@@ -487,7 +491,7 @@ def test_documented_chart_values_match_the_chart_schemas() -> None:
             # The template supplies this default.
             storage["directories"] = [{"percentage": 50}]
         resource = {"metadata": {"name": "curve", "namespace": "curve-system", "uid": "0"}, "spec": values["spec"]}
-        jsonschema.validate({"spec": values["spec"]}, cluster_schema())
+        jsonschema.Draft7Validator(cluster_schema()).validate({"spec": values["spec"]})
         assert not parse_cluster(resource, default_image="curve:0").problems, block.where
         count += 1
     assert count >= 2
