@@ -15,4 +15,4 @@ async def test_slice_that_small_overwrites_have_cut_up_is_downloaded_once(world:
         expected[offset : offset + 3] = b"new"
         await writer.write(b"new", offset, flags=os.O_DSYNC)
     assert await reader.read() == expected
-    assert reader.files.objects.reads == 1
+    assert reader.files.objects.stores.statistics[0].reads.total == 1
