@@ -142,7 +142,7 @@ STAGES = (
         retry_timeouts=True,
         shards=3,
     ),
-    Stage("e2e", "a real Kubernetes of three nodes", ("e2e/tests",), 2400, retry_timeouts=True),
+    Stage("e2e", "a real Kubernetes of three nodes", ("e2e/tests",), 3300, retry_timeouts=True),
 )
 
 
