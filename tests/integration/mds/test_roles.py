@@ -141,7 +141,8 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
     listing = "/curve.mds.v1.Topology/ListChunkServers"
     assert await clients["admin"].call_instance(other, RELAY, _relayed(listing), 10)
     for name in open_to:
-        assert await refusal(clients[name].call_instance(other, RELAY, _relayed(listing), 10)) is PermissionDenied
+        expected = None if name == "viewer" else PermissionDenied
+        assert await refusal(clients[name].call_instance(other, RELAY, _relayed(listing), 10)) is expected
         for address, method, request in ((leader, listing, b""), (other, RELAY, _relayed(listing))):
             assert (
                 await refusal(clients[name].call_instance(address, method, request, 10, "curve:administrator"))
