@@ -1,7 +1,8 @@
-"""Draw the README's performance chart from the latest run in bench/history.jsonl (`make docs`)."""
+"""Draw the README's performance charts from bench/history.jsonl and bench/side_by_side.json (`make docs`)."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,9 @@ from bench.harness import history
 ROOT = Path(__file__).resolve().parents[2]
 HISTORY = ROOT / "bench" / "history.jsonl"
 CHART = ROOT / "docs" / "images" / "performance.svg"
+FILE_RESULTS = ROOT / "bench" / "side_by_side.json"
+FILE_CHART = CHART.with_name("file-systems.svg")
+FILE_SYSTEMS = {"curve": "Curve", "cephfs": "CephFS", "gluster": "GlusterFS", "seaweedfs": "SeaweedFS"}
 
 WORKLOADS = {
     "read_1m_qd4": "1 MiB sequential reads, depth 4",
@@ -27,6 +31,15 @@ WORKLOADS = {
 WIDTH, BARS_LEFT, BARS_TOP, MAX_BAR_WIDTH, ROW_HEIGHT = 720, 240, 64, 420, 28
 
 
+def _frame(title: str, bottom: int) -> list[str]:
+    return [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{bottom + 12}" '
+        'font-family="sans-serif" font-size="13" fill="#1f2328">',
+        '<rect width="100%" height="100%" rx="6" fill="#fff"/>',
+        f'<text x="16" y="26" font-size="15" font-weight="bold">{title}</text>',
+    ]
+
+
 def render(run: Mapping[str, Any]) -> str:
     """Return an SVG bar chart of a run's throughput over NBD, relative to the raw disk."""
     ratios = {label: run["ratios"][job]["nbd/raw"] for job, label in WORKLOADS.items()}
@@ -34,11 +47,7 @@ def render(run: Mapping[str, Any]) -> str:
     bottom = BARS_TOP + ROW_HEIGHT * len(ratios)
     raw_disk = round(BARS_LEFT + scale)
     lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{bottom + 12}" '
-        'font-family="sans-serif" font-size="13" fill="#1f2328">',
-        '<rect width="100%" height="100%" rx="6" fill="#fff"/>',
-        '<text x="16" y="26" font-size="15" font-weight="bold">'
-        "Throughput of a volume with three replicas, relative to the raw disk</text>",
+        *_frame("Throughput of a volume with three replicas, relative to the raw disk", bottom),
         f'<path d="M{raw_disk} {BARS_TOP - 6}V{bottom}" stroke="#8c959f" stroke-dasharray="4"/>',
         f'<text x="{raw_disk}" y="{BARS_TOP - 12}" text-anchor="middle" fill="#59636e">raw disk</text>',
     ]
@@ -57,6 +66,26 @@ def render_latest() -> str:
     return render(history.read(HISTORY)[-1])
 
 
+def render_file_systems() -> str:
+    """Return an SVG chart of the recorded rates of the shared file systems. Each row is scaled to its fastest one."""
+    results = json.loads(FILE_RESULTS.read_text())
+    lines = _frame("Shared file systems with three copies of the data", BARS_TOP + ROW_HEIGHT * len(results))
+    column = (WIDTH - BARS_LEFT) // len(FILE_SYSTEMS)
+    lefts = dict(zip(FILE_SYSTEMS, range(BARS_LEFT, WIDTH, column), strict=True))
+    lines += [f'<text x="{lefts[key]}" y="{BARS_TOP - 10}">{name}</text>' for key, name in FILE_SYSTEMS.items()]
+    for row, (label, found) in enumerate(results.items()):
+        top, best = BARS_TOP + row * ROW_HEIGHT, max(found[system]["rate"] for system in FILE_SYSTEMS)
+        lines.append(f'<text x="{BARS_LEFT - 10}" y="{top + 14}" text-anchor="end">{label}</text>')
+        for system, left in lefts.items():
+            rate, color = found[system]["rate"], "#8ab8ec" if system == "curve" else "#d0d7de"
+            lines += [
+                f'<rect x="{left}" y="{top}" width="{rate / best * (column - 12):.0f}" height="19" fill="{color}"/>',
+                f'<text x="{left + 4}" y="{top + 14}">{rate:,.0f}</text>',
+            ]
+    return "\n".join([*lines, "</svg>", ""])
+
+
 if __name__ == "__main__":
     CHART.write_text(render_latest())
-    print(CHART.relative_to(ROOT))
+    FILE_CHART.write_text(render_file_systems())
+    print(CHART.relative_to(ROOT), FILE_CHART.relative_to(ROOT))

@@ -56,6 +56,7 @@ def test_readme_starts_with_make_up_and_make_test() -> None:
 def test_readme_performance_chart_is_current() -> None:
     assert f"]({chart.CHART.relative_to(ROOT)})" in (ROOT / "README.md").read_text()
     assert chart.CHART.read_text() == chart.render_latest(), "the chart is out of date: run `make docs`"
+    assert chart.FILE_CHART.read_text() == chart.render_file_systems(), "the chart is out of date: run `make docs`"
 
 
 def test_documented_metrics_exist() -> None:
