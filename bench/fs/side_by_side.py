@@ -1,6 +1,6 @@
 """Run the same workloads on two mounts each of several shared file systems (`make bench-side-by-side`).
 
-All systems run at once in one sandbox and take turns, so that changes in the machine's speed affect them equally.
+All systems run in one sandbox and are measured alternately, so that changes in the machine's speed affect them equally.
 `curve` stores its data on a replicated volume. `curve-s3` and `baseline`, an earlier commit, share one S3 server.
 The report has the median rate of each job, and for Curve the CPU time that each kind of process has spent on it.
 """

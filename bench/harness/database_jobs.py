@@ -36,8 +36,9 @@ SELECT @commits * 1e6 / timestampdiff(MICROSECOND, @start, sysdate(6)) //
 Job = Callable[[int, int], float]
 """Runs a number of clients for a number of seconds, and returns the transactions per second."""
 Round = dict[str, float]
-"""The transactions per second ("rate") of one run of a job, and its requests per transaction, such as "disk flushes".
+"""The measurements of one benchmark run, by name.
 
+"rate" is in transactions per second. The others, such as "disk flushes", are counted per transaction.
 "device" is the block device below the database's file system, and "disk" is the one that holds all replicas.
 """
 

@@ -122,7 +122,7 @@ class Installation:
         self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
 
     def open_dashboard(self) -> str:
-        """Wait for the dashboard, which `values` must enable, and return a link that signs in as its viewer account."""
+        """Wait until the dashboard is ready, and return a read-only sign-in link. The Helm values must enable it."""
         box, name = self._box, dashboard_name(CLUSTER)
         box.wait(
             "dashboard ready",

@@ -41,11 +41,11 @@ class Access(Protocol):
         """Return the owner of a bearer token, or raise Unauthenticated."""
 
     async def find_scope(self, user: User, namespaces: Collection[str]) -> Scope:
-        """Return what the user may see. `namespaces` are all those that contain something to show."""
+        """Return whether the user may view the whole cluster, or else which of the given namespaces."""
 
 
 class ActionKind(StrEnum):
-    """The changes that the dashboard can make. None of them deletes data."""
+    """The operations that a user can start from the dashboard. None of them deletes data."""
 
     EXPAND = "expand"
     """Grow a claim to `numbers["size"]` bytes."""

@@ -33,7 +33,7 @@ class _Session:
 
 
 class Sessions:
-    """Keeps bearer tokens in memory, so that a browser holds only a random session ID."""
+    """Stores the sessions of signed-in users. Bearer tokens stay in memory, and a browser gets only a random ID."""
 
     def __init__(self, access: Access, clock: Clock) -> None:
         self._access = access

@@ -27,7 +27,9 @@ def parse_spec(reader: SpecReader) -> DashboardSettings | None:
 
 
 def should_run(settings: ClusterSettings, observed: ObservedCluster) -> bool:
-    """Return whether the dashboard is enabled and a rollback to release 0.1.0 is ruled out.
+    """Return whether the operator should deploy the dashboard.
+
+    It must be enabled, and the cluster's feature level must rule out a rollback to release 0.1.0.
 
     The MDS of that release would give the dashboard's certificate full access, and its operator would not delete the
     dashboard. The level in the status keeps the dashboard running while no MDS answers, when it is needed most.
