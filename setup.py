@@ -33,6 +33,7 @@ HOT = {
     "fs.client": "admission filesystem handles locks open_file write_budget",
     "fs.client.data": "extents reader staging",
     "fs.client.meta": "client",
+    "fs.client.read_cache": "cache inodes policy",
     "fs.client.write_behind": "client lease lease_policy leased_inodes small_files",
     "fs.metadata": "keys partition queries",
     "fs.metadata.ops": "attributes directories journaled leases slices",

@@ -83,6 +83,7 @@ class FilesystemProcess(Worker):
                     limits,
                     arguments.passthrough,
                     write_behind=arguments.write_behind,
+                    read_leases=arguments.read_leases,
                     timeouts=CacheTimeouts(arguments.entry_timeout, arguments.attribute_timeout),
                 )
             except (FailedPrecondition, InvalidArgument) as error:
@@ -185,6 +186,9 @@ def main() -> None:
         dest="write_behind",
         action="store_false",
         help="make every change wait for the metaservers",
+    )
+    parser.add_argument(
+        "--no-read-leases", dest="read_leases", action="store_false", help="send every query to the metaservers"
     )
     parser.add_argument(
         "--generation", type=int, required=True, help="number of this process; higher than that of all its predecessors"

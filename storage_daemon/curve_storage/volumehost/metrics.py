@@ -52,6 +52,12 @@ _FS_CONDITION = scraped.gauge(
 _CACHE_BYTES = scraped.gauge("curve_fs_cache_bytes", "Size of a mount's disk cache", _MOUNT)
 _CACHE_HITS = scraped.counter("curve_fs_cache_hits", "Reads that the disk cache has served", _MOUNT)
 _CACHE_MISSES = scraped.counter("curve_fs_cache_misses", "Cacheable reads that the disk cache could not serve", _MOUNT)
+_METADATA_HITS = scraped.counter(
+    "curve_fs_metadata_cache_hits", "Metadata queries that a mount has answered under a read lease", _MOUNT
+)
+_METADATA_MISSES = scraped.counter(
+    "curve_fs_metadata_cache_misses", "Cacheable metadata queries that a mount has sent to the metaservers", _MOUNT
+)
 _UNSENT_BYTES = scraped.gauge("curve_fs_unsent_bytes", "Writes that wait in staging files on this node", _MOUNT)
 _UNSENT_AGE = scraped.gauge(
     "curve_fs_unsent_age_seconds", "Time since the last write to the oldest staging file, or 0", _MOUNT
@@ -141,6 +147,9 @@ def _sample_mount(mount: FileMount) -> Iterator[Sample]:
         yield _CACHE_BYTES.sample(cache["used"], *labels)
         yield _CACHE_HITS.sample(cache["hits"], *labels)
         yield _CACHE_MISSES.sample(cache["misses"], *labels)
+    if metadata_cache := report.get("metadata_cache"):
+        yield _METADATA_HITS.sample(metadata_cache["hits"], *labels)
+        yield _METADATA_MISSES.sample(metadata_cache["misses"], *labels)
     if unsent := report.get("unsent"):
         yield _UNSENT_BYTES.sample(unsent["bytes"], *labels)
         yield _UNSENT_AGE.sample(unsent["age"], *labels)

@@ -11,7 +11,7 @@ process continues.
 - `filesystem`: the operations of a mount. `open_file`, `handles` and `locks` hold the state of open files.
 - `background`: session renewal and periodic flushes.
 - `admission`, `write_budget`: whether a write may be staged, and whether it has to wait for space in the store.
-- `meta`: requests to the metaservers. `write_behind`: leases and journals.
+- `meta`: requests to the metaservers. `write_behind`: write leases and journals. `read_cache`: read leases.
 - `data`: staging, uploading and reading file content. `cache`: the read cache on the node's disk.
 - `crash_recovery`, `kept_writes`: unsynced writes of a mount that was lost.
 """

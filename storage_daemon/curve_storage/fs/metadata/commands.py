@@ -8,6 +8,8 @@ from __future__ import annotations
 import errno
 from typing import NamedTuple, assert_never
 
+from msgspec.structs import replace
+
 from curve_storage.errors import CurveError
 from curve_storage.fs.metadata import dump_import, keys, sessions
 from curve_storage.fs.metadata.keys import KeyRange
@@ -19,6 +21,7 @@ from curve_storage.fs.metadata.ops import (
     leases,
     locks,
     quotas,
+    read_leases,
     referrals,
     reservations,
     restores,
@@ -84,11 +87,15 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
     elif not partition.exists or partition.state.dropped:
         return CommandOutcome(missing_partition_error(header), {})
     partition.tick(wall)
+    write_leases = set(partition.state.leases)
     if not header.session:
         try:
-            return CommandOutcome(encode(_execute_admin_command(partition, command)), partition.changes())
+            reply = _execute_admin_command(partition, command)
+            read_leases.check_changes(stored, partition, write_leases)
+            return CommandOutcome(encode(reply), partition.changes())
         except (OSError, LeaseConflictError) as error:
-            return CommandOutcome(encode(error_reply(command, error)), {})
+            reply = error_reply(command, error)
+        return CommandOutcome(encode(reply), _roll_back(stored, header, wall, reply).changes() if reply.leased else {})
     session = sessions.load(partition, header.session)
     if (refusal := session.rejection(header)) is not None:
         return CommandOutcome(refusal, {})
@@ -97,11 +104,13 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
     if result is None:
         if isinstance(command, r.RenewSession) and command.resume and not silent:
             session.overdue = False
+        unchanged_session = replace(session, journals=dict(session.journals))
         try:
             reply = _execute_mount_command(stored, partition, session, header.session, command)
+            read_leases.check_changes(stored, partition, write_leases)
         except (OSError, LeaseConflictError) as error:
-            reply, partition = error_reply(command, error), Partition(stored, header.filesystem, header.partition)
-            partition.tick(wall)
+            reply = error_reply(command, error)
+            partition, session = _roll_back(stored, header, wall, reply), unchanged_session
         result = encode(reply)
         if reply.leased is not None:
             session.cache_conflict(header, result)
@@ -109,6 +118,15 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
             session.cache_reply(header, result)
     sessions.store(partition, header.session, session)
     return CommandOutcome(result, partition.changes())
+
+
+def _roll_back(stored: KeyReader, header: RequestHeader, wall: int, reply: Reply) -> Partition:
+    """Return the partition without the changes of a failed command. It records a conflict with a read lease."""
+    partition = Partition(stored, header.filesystem, header.partition)
+    partition.tick(wall)
+    if reply.leased is not None and reply.leased.shared:
+        read_leases.record_contention(partition, reply.leased)
+    return partition
 
 
 def _execute_admin_command(partition: Partition, command: r.Command) -> Reply:
@@ -157,6 +175,7 @@ def _end_session(partition: Partition, session: sessions.MountSession, session_i
         session.on_journal_rejected(partition.state.clock)
     partition.delete(keys.key(keys.OPEN_SESSION, session_id))
     reservations.release_all(partition, session_id)
+    read_leases.release(partition, session_id)
     return leases.release_leases(partition, session)
 
 
@@ -275,7 +294,12 @@ def _execute_mount_command(
             # Earlier data processes are fenced, and their journals are forgotten here. Nothing else refers to their
             # uncommitted objects.
             session.oldest_generation = session.generation
+            read_leases.release(partition, session_id)
             return leases.release_leases(partition, session)
+        case r.AcquireReadLease():
+            return read_leases.acquire(partition, session_id, command)
+        case r.ReleaseReadLease():
+            return read_leases.release(partition, session_id, command.lease)
         case r.InvalidateInodes():
             return leases.invalidate_inodes(partition, command)
         case r.SetLock():

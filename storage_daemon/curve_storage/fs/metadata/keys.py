@@ -12,6 +12,7 @@ its arguments:
     x ino name                 an extended attribute
     k ino                      the locks of a file
     s session                  a mount's session and its cached replies
+    R                          the read leases, and the ranges of inode numbers that are not leased for now
     u last_open_time ino       an unlinked inode that awaits removal
     m session                  a session that has not ended: its level and its reports of open files
     g time ino seq layout dir  a removed slice of the quota directory `dir` whose objects await deletion
@@ -61,6 +62,7 @@ SLICE: Final = b"r"
 XATTR: Final = b"x"
 LOCKS: Final = b"k"
 SESSION: Final = b"s"
+READ_LEASES: Final = b"R"
 UNLINKED: Final = b"u"
 GARBAGE: Final = b"g"
 QUOTA_DIR: Final = b"q"

@@ -46,8 +46,8 @@ class KeyReader(Protocol):
 class LeaseConflictError(Exception):
     """The request is blocked by a lease or a quota reservation, and has changed nothing."""
 
-    def __init__(self, number: int, lease: InodeLease, ino: int = 0) -> None:
-        self.leased = LeaseConflict(number, lease.session, ino)
+    def __init__(self, number: int, lease: InodeLease, ino: int = 0, *, shared: bool = False) -> None:
+        self.leased = LeaseConflict(number, lease.session, ino, shared)
 
 
 decode_state: Final = msgspec.msgpack.Decoder(PartitionState).decode

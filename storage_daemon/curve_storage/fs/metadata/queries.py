@@ -14,6 +14,7 @@ from curve_storage.fs.metadata.ops import (
     gc,
     locks,
     quotas,
+    read_leases,
     referrals,
     restores,
     sharing,
@@ -33,12 +34,13 @@ from curve_storage.fs.metadata.partition import (
     missing_partition_error,
 )
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import Inode
+from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_JOURNALED_DATA, Inode
 from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, ListedEntry, Reply, RequestHeader
 from curve_storage.units import MiB
 
 _MAX_REPLY_BYTES = MiB
 """The size in bytes after which no further item is added to a reply."""
+_MAX_SLICES_OF_SMALL_FILE = 8
 
 
 def execute(stored: KeyReader, header: RequestHeader, query: r.Query) -> Reply:
@@ -84,6 +86,8 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
             return _list_directory(partition, query)
         case r.GetXattr():
             return _get_xattr(partition, query)
+        case r.GetSmallFiles():
+            return _get_small_files(partition, query.ino)
         case r.NextChunk():
             partition.find(query.ino)
             start = keys.key(keys.SLICE, query.ino)
@@ -97,7 +101,8 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
             entries = [(key[len(start) :], encoded) for key, encoded in found]
             return r.EntriesReply(entries=entries, has_more=len(found) == MAX_PAGE_ITEMS)
         case r.RecallLease():
-            return r.RecallReply(still_held=query.lease in partition.state.leases)
+            is_held = query.lease in partition.state.leases or read_leases.is_held(partition, query.lease)
+            return r.RecallReply(still_held=is_held)
         case r.WatchLease():
             # Recalls are not replicated, so the metaserver's service answers this query once it has been validated.
             return r.WatchReply()
@@ -207,7 +212,22 @@ def _list_directory(partition: Partition, query: r.ListDirectory) -> r.ListReply
         inode = Inode(ino, 0, 0, 0, 0, 0, 0, 0) if partition.is_referral(ino) else partition.inode(ino)
         reply.entries.append(ListedEntry(value[8:], keys.unpack(key, 2)[1], inode))
         if (size := size + len(inode.target)) > _MAX_REPLY_BYTES:
-            break
+            return reply
+    reply.is_last = len(reply.entries) < query.limit
+    return reply
+
+
+def _get_small_files(partition: Partition, wanted: int) -> r.SmallFilesReply:
+    reply, first = r.SmallFilesReply(), wanted - wanted % r.FILES_PER_GROUP
+    quota_dir = partition.inode(wanted).quota_dir
+    for ino in range(first, first + r.FILES_PER_GROUP):
+        inode = partition.peek(ino)
+        if inode is None or inode.quota_dir != quota_dir or not inode.links or inode.lease in partition.state.leases:
+            continue
+        if inode.is_file and inode.size <= MAX_JOURNALED_DATA and inode.last_slice_seq <= _MAX_SLICES_OF_SMALL_FILE:
+            file = _get_slices(partition, r.GetSlices(ino, 0))
+            if sum([len(each.data) for _, each in file.slices]) <= INLINE_LIMIT:
+                reply.files.append(file)
     return reply
 
 

@@ -49,7 +49,16 @@ _GROWING_COMMANDS = (
     r.AddRestoredItems,
 )
 """The commands that add metadata, and are refused while the disk is full."""
-_READ_ONLY_MOUNT_COMMANDS = (r.RenewSession, r.EndSession, r.ReleaseLeases, r.SetLock, r.CloseLocks, r.CloseUnlinked)
+_READ_ONLY_MOUNT_COMMANDS = (
+    r.RenewSession,
+    r.EndSession,
+    r.ReleaseLeases,
+    r.AcquireReadLease,
+    r.ReleaseReadLease,
+    r.SetLock,
+    r.CloseLocks,
+    r.CloseUnlinked,
+)
 """The commands that read-only mounts may send too."""
 
 log = logs.get("metaserver")
@@ -102,8 +111,8 @@ class MetaService:
             raise StoreReadOnly(
                 "the metaserver's disk is full", todo="Free space on the disk; deleting files still works"
             )
-        if self._store.full and isinstance(command, r.AcquireLease):
-            request.reply(b"", encode(r.AcquireReply()))
+        if self._store.full and isinstance(command, r.AcquireLease | r.AcquireReadLease):
+            request.reply(b"", encode(r.Reply()))
             return
 
         def on_done(result: Any, error: CurveError | None) -> None:

@@ -26,7 +26,7 @@ from curve_storage.fs.mount.retries import RetryTracker
 from curve_storage.fs.mount.size_cache import KernelSizeCache
 from curve_storage.fs.mount.xattr_cache import NegativeXattrCache
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import MAX_INT64, FileLock, Inode
+from curve_storage.fs.protocol.model import FIRST_POSITION, MAX_INT64, FileLock, Inode
 from curve_storage.fs.protocol.warmup import XATTR_PREFIX as WARMUP_PREFIX
 from curve_storage.fuse import abi, handshake
 from curve_storage.fuse.abi import Init, Opcode, SetAttr
@@ -301,14 +301,19 @@ class FilesystemOperations(Operations):
 
     async def _readdir(self, request: Request, ino: int, body: memoryview, plus: bool = False) -> bytes:
         _, after, size = abi.IO_IN_START.unpack_from(body)
+        if after >= FIRST_POSITION:
+            return b""
         limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), r.MAX_PAGE_ITEMS))
         requested_at, since = self._files.clock.monotonic(), self._cache.epoch
-        reply = await self._metadata.query(ino, r.ListDirectory(ino, min(after, MAX_INT64 - 1), limit))
+        reply = await self._metadata.query(ino, r.ListDirectory(ino, after, limit))
         assert reply.inode is not None
         dots = [(b".", _DOT, ino, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
         found = [
             (each.name, each.position, each.inode.ino, self._files.local_view(each.inode)) for each in reply.entries
         ]
+        if reply.is_last and found:
+            # The kernel always asks for one more page. No entry follows this position, so that needs no query.
+            found[-1] = found[-1][0], FIRST_POSITION, found[-1][2], found[-1][3]
         for *_, inode in found if plus else ():
             if inode.ino in self._files.files:
                 await self._files.invalidate_before_growth(inode)

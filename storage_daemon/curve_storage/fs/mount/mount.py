@@ -94,7 +94,7 @@ class FilesystemMount:
         return self._metadata.calls.fatal_error
 
     def statistics(self) -> dict[str, Any]:
-        """Return the figures on the disk cache, the staged writes and the object stores for a status report."""
+        """Return the figures on the caches, the staged writes and the object stores for a status report."""
         filesystem, stores = self._filesystem, self._objects.stores
         if filesystem is None or (cache := filesystem.cache) is None:
             return {}
@@ -102,6 +102,7 @@ class FilesystemMount:
         now = filesystem.now()
         return {
             "cache": {"used": cache.used, "hits": cache.hits, "misses": cache.misses},
+            "metadata_cache": {"hits": self._metadata.read_cache.hits, "misses": self._metadata.read_cache.misses},
             "unsent": {
                 "bytes": sum(each.written for each in staged),
                 "age": max((now - each.time for each in staged if each.time), default=0) / 1e9,
@@ -119,7 +120,7 @@ class FilesystemMount:
 
     async def take_over(
         self, directory: Path, caches: Path, device: int, limits: CacheLimits, policy: PassthroughPolicy,
-        *, write_behind: bool = True, timeouts: CacheTimeouts | None = None,
+        *, write_behind: bool = True, read_leases: bool = True, timeouts: CacheTimeouts | None = None,
     ) -> FilesystemOperations:  # fmt: skip
         """Fence earlier processes, resume from their state, and return the handler for FUSE requests.
 
@@ -130,6 +131,7 @@ class FilesystemMount:
             caches: The node's directory of retained caches.
             device: The file descriptor of the FUSE connection.
             write_behind: Whether the mount acquires leases, under which it applies changes locally.
+            read_leases: Whether the mount acquires read leases, under which it caches metadata.
         """
         owner = CacheOwner(retained.filesystem_identity(self._grant.filesystem), self._metadata.session)
         retained.claim(caches, owner.filesystem, directory / retained.CACHE_DIRECTORY)
@@ -141,6 +143,7 @@ class FilesystemMount:
         self._metadata.open_journals(
             directory, SmallFileUploader(self._objects, self._cluster.clock), take_leases=write_behind
         )
+        self._metadata.read_cache.enabled = read_leases
         await self._recover_first_partition()
         if self._read_only and policy == "unwritable":
             policy = "always"

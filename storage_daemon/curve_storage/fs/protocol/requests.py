@@ -52,6 +52,17 @@ MAX_SIBLINGS: Final = 128
 """The maximum number of further files that one `AcquireLease` command leases."""
 LEASE_TTL: Final = 15.0
 """Seconds without renewal after which a lease expires."""
+LEASE_VALID_SECONDS: Final = LEASE_TTL / 3
+"""Seconds for which a mount relies on a lease, counted from when it sent the last acknowledged renewal.
+
+The rest of LEASE_TTL is a safety margin for a leader whose clock jumps.
+"""
+READ_RANGE_BITS: Final = 10
+"""A read lease covers inode numbers in aligned ranges of two to the power of this many."""
+MAX_READ_RANGES: Final = 64
+"""The maximum number of ranges in one read lease."""
+FILES_PER_GROUP: Final = 32
+"""The size of the aligned group of inode numbers that one `GetSmallFiles` query examines."""
 MAX_UNSENT_ENTRIES: Final = 512
 """The maximum number of journal entries that a lease may have unsent.
 
@@ -105,6 +116,11 @@ PartitionNumber = Annotated[int, Meta(ge=0, lt=MAX_PARTITIONS)]
 InoList = Annotated[list[Number], Meta(max_length=MAX_PAGE_ITEMS)]
 
 
+def read_range_of(ino: int) -> int:
+    """Return the number by which read leases refer to the range of inode numbers that contains `ino`."""
+    return ino >> READ_RANGE_BITS
+
+
 # ---- Replies
 
 
@@ -127,12 +143,14 @@ class LeaseConflict(msgspec.Struct, array_like=True):
     """Describes the lease that blocked a request. Nothing was changed; retry when the lease has ended.
 
     `ino` is the leased inode, or 0 if the request needs the lease's share of a quota. If `lease` is 0, quota
-    reservations blocked the request, and `ino` is their quota directory. See `RecallReservations`.
+    reservations blocked the request, and `ino` is their quota directory. See `RecallReservations`. `shared` is set
+    for a read lease.
     """
 
     lease: int
     session: int
     ino: int
+    shared: bool = False
 
 
 class ListedEntry(msgspec.Struct, array_like=True):
@@ -296,10 +314,18 @@ class ReplayReply(Reply):
     grant: LeaseGrant | None = None
 
 
+class ReadLeaseReply(Reply):
+    """The ID of a read lease and all ranges that it covers. The ID is 0 if it was refused or could not be renewed."""
+
+    lease: int = 0
+    ranges: list[int] = []
+
+
 class ListReply(InodeReply):
-    """A directory's inode and one page of its entries."""
+    """A directory's inode and one page of its entries. `is_last` means that no entry follows them."""
 
     entries: list[ListedEntry] = []
+    is_last: bool = False
 
 
 class XattrReply(Reply):
@@ -319,6 +345,12 @@ class SlicesReply(InodeReply):
     has_more: bool = False
     layout: int = 0
     shared: list[int] = []
+
+
+class SmallFilesReply(Reply):
+    """The inodes and all slices of some small files."""
+
+    files: list[SlicesReply] = []
 
 
 class NextChunkReply(Reply):
@@ -1215,7 +1247,21 @@ class InvalidateInodes(BaseCommand[Reply], tag=43):
 
 
 class ReleaseLeases(BaseCommand[Reply], tag=44):
-    """Release all leases of the mount."""
+    """Release all write and read leases of the mount."""
+
+
+class AcquireReadLease(BaseCommand[ReadLeaseReply], tag=45):
+    """Renew a read lease or, if `lease` is 0, create one, and add `ranges` to it. See `fs.metadata.ops.read_leases`."""
+
+    quota_dir: Number
+    lease: Number
+    ranges: Annotated[list[Number], Meta(max_length=MAX_READ_RANGES)]
+
+
+class ReleaseReadLease(BaseCommand[Reply], tag=46):
+    """Release a read lease of the mount, if it still exists."""
+
+    lease: Number
 
 
 # ---- Queries
@@ -1256,6 +1302,15 @@ class GetSlices(BaseQuery[SlicesReply], tag=68):
     chunk: Number
     after: Number = 0
     find_shared: bool = False
+
+
+class GetSmallFiles(BaseQuery[SmallFilesReply], tag=94):
+    """Return the small files that are in the same group of FILES_PER_GROUP numbers and quota directory as `ino`.
+
+    Files under a write lease are left out, and their lease is not recalled.
+    """
+
+    ino: Number
 
 
 class NextChunk(BaseQuery[NextChunkReply], tag=69):
@@ -1428,14 +1483,14 @@ Command = (
     AdminCommand | RenewSession | EndSession | CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write
     | Append | Allocate | SetLock | CloseLocks | RequestSpace | AcquireLease | ReplayJournal | InvalidateInodes
     | ReleaseLeases | LateWrite | ReserveQuota | RecallReservations | SetWriteError | OpenUnlinked | CloseUnlinked
-    | MaintenanceCommand
+    | AcquireReadLease | ReleaseReadLease | MaintenanceCommand
 )  # fmt: skip
 Query = (
     Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork
     | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
     | ListLocks | GetDeletionBacklog | FindUnlinked | GetWriteBudget | GetSpace | ListChangedChunks | PeekInode
     | ListSessions | ListTrash | SnapshotQuery | DescribePartition | ListReferrals | GetStores | ListUnchangedFiles
-    | ChoosePartition
+    | ChoosePartition | GetSmallFiles
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -174,6 +174,8 @@ class FileMount(SupervisedProcess):
             arguments.append("--read-only")
         if not self._config.write_behind:
             arguments.append("--no-write-behind")
+        if not self._config.read_leases:
+            arguments.append("--no-read-leases")
         return state.generation, arguments
 
     def _keeper_blob(self) -> dict[str, Any]:

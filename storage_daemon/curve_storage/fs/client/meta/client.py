@@ -226,7 +226,14 @@ class RemoteMetadataClient(MetadataClient):
             response = await self.calls.call(META_READ, header.group, pack, payload, length=ANY_LENGTH)
             if (reply := decode_reply(query, response.payload)).leased is None:
                 return check_errno(reply, expected)
-            await self._wait_for_lease(ino, reply.leased)
+            await self.wait_for_lease(ino, reply.leased)
+
+    async def try_execute(self, ino: int, command: BaseCommand[ReplyT]) -> ReplyT:
+        """Send a mount's command once. An errno or a lease conflict is returned in the reply."""
+        await eager.ensure_task()
+        if ino >> INO_BITS not in self._groups:
+            await self._start_session(ino)
+        return await self._send_command(self._header(ino), command, 0)
 
     async def execute(
         self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
@@ -239,7 +246,7 @@ class RemoteMetadataClient(MetadataClient):
             header = header._replace(session=0)
         while (reply := await self._send_command(header, command, request_id)).leased is not None:
             if reply.leased.lease:
-                await self._wait_for_lease(ino, reply.leased)
+                await self.wait_for_lease(ino, reply.leased)
             else:
                 await self._send_command(self._header(ino), RecallReservations(reply.leased.ino), 0)
                 await asyncio.sleep(_RESERVATION_POLL_SECONDS)
@@ -277,7 +284,7 @@ class RemoteMetadataClient(MetadataClient):
             else:
                 sequence.end(number)
 
-    async def _wait_for_lease(self, ino: int, leased: LeaseConflict) -> None:
+    async def wait_for_lease(self, ino: int, leased: LeaseConflict) -> None:
         """Ask the mount whose lease has blocked a request to release it, and wait until the lease has ended.
 
         `ino` is any inode number of the lease's partition.

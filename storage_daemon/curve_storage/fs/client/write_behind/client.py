@@ -18,6 +18,7 @@ from typing import Final, cast, get_args
 from curve_storage.aio import eager
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
 from curve_storage.fs.client.meta.client import MetadataClient, RemoteMetadataClient, check_errno
+from curve_storage.fs.client.read_cache.cache import ReadCache
 from curve_storage.fs.client.write_behind.journal import Journal
 from curve_storage.fs.client.write_behind.lease import HeldLease, LeaseContext
 from curve_storage.fs.client.write_behind.lease_policy import LeasePolicy
@@ -53,7 +54,8 @@ class WriteBehindClient(MetadataClient):
     """A metadata client that applies changes locally while the mount holds a lease.
 
     Operations on leased inodes are applied to an in-memory copy, appended to a journal and sent to the metaserver in
-    batches. All other operations are passed to `remote`, which must not be used for commands directly.
+    batches. Other queries go through `read_cache`, and other commands are passed to `remote`, which must not be used
+    for commands directly.
 
     Call `open_journals` or `recover` before the first request. Until then the client acquires no leases, and every
     operation is synchronous.
@@ -64,6 +66,7 @@ class WriteBehindClient(MetadataClient):
         self.clock = remote.clock
         self.calls = remote.calls
         self.remote = remote
+        self.read_cache = ReadCache(remote)
         remote.on_own_lease = self._resolve_own_lease
         self._leases: tuple[HeldLease, ...] = ()
         self._takes_leases = False
@@ -191,6 +194,9 @@ class WriteBehindClient(MetadataClient):
     # ---- Queries
 
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+        cached = self.read_cache.answer(ino, query)
+        if cached is not None:
+            return check_errno(cached, expected)
         if ino >> INO_BITS not in self._recovered:
             await self._wait_for_recovery(ino)
         if type(query) is r.GetUsage or (type(query) is r.ListDirectory and self._lease_of(ino) is not None):
@@ -211,7 +217,7 @@ class WriteBehindClient(MetadataClient):
         if any(ino in lease.leaving for lease in self._leases):
             await self._flush_journals(ino)
         while True:
-            reply = await self.remote.query_partition(ino, query, expected=expected)
+            reply = await self.read_cache.fetch(ino, query, expected)
             if self._merge_local_inodes(reply, with_slices=type(query) is r.GetSlices):
                 return reply
             await self._flush_journals(ino)
@@ -277,6 +283,7 @@ class WriteBehindClient(MetadataClient):
         if ino >> INO_BITS not in self._recovered:
             await self._wait_for_recovery(ino)
         kind = type(command)
+        self.read_cache.on_command(ino)
         if kind in _JOURNALED:
             if self._inherited_replies and request_id in self._inherited_replies:
                 return r.decode_reply(command, self._inherited_replies[request_id])
@@ -351,7 +358,7 @@ class WriteBehindClient(MetadataClient):
             max((lease for lease in self._leases if not lease.ending), key=lambda lease: lease.memory_estimate).end()
 
     async def _acquire(self, ino: int, directory: int, siblings: r.EntryRange | None) -> bool:
-        """Try to lease an inode with any `siblings`, and return whether it is leased now.
+        """Try to lease an inode with any `siblings`, and return False if the command must run without a lease.
 
         No lease is acquired while the kernel may still resend requests of an earlier data process, because only the
         metaservers can recognize those as duplicates.
@@ -366,23 +373,30 @@ class WriteBehindClient(MetadataClient):
             if len(self._leases) >= MAX_LEASES or any(ino in each.leaving for each in self._leases):
                 return False
             now = self.clock.monotonic()
-            reply = await context.send(r.AcquireLease(ino, context.ino_pool.is_low, siblings))
-            if reply.grant is None or reply.inode is None:
-                (self._policy.on_contention if reply.errno == errno.EBUSY else self._policy.on_ineffective)(
-                    directory, now
-                )
-                return False
-            if reply.grant.lease > context.newest_lease_id:
-                context.newest_lease_id = reply.grant.lease
-                self._start_lease(self._create_lease(context, context.newest_lease_id))
-            lease = self._lease_by_id(ino, reply.grant.lease)
-            if lease is None or lease.ending:
-                return False
-            lease.on_granted(reply.grant, now)
-            lease.inodes.add(reply.inode, reply.xattrs, directory)
-            for sibling in reply.siblings:
-                lease.inodes.add(sibling, {}, directory)
-            return True
+            reply = await self.remote.try_execute(ino, r.AcquireLease(ino, context.ino_pool.is_low, siblings))
+            if reply.leased is None:
+                return self._on_acquire_reply(context, reply, directory, now)
+        # Wait for a read lease without the lock, because its holder may be down and other PVCs need the lock too.
+        await self.remote.wait_for_lease(ino, reply.leased)
+        return True
+
+    def _on_acquire_reply(self, context: LeaseContext, reply: r.AcquireReply, directory: int, sent_at: float) -> bool:
+        """Add the granted inodes to their lease, and return whether there were any."""
+        if reply.grant is None or reply.inode is None:
+            on_refusal = self._policy.on_contention if reply.errno == errno.EBUSY else self._policy.on_ineffective
+            on_refusal(directory, sent_at)
+            return False
+        if reply.grant.lease > context.newest_lease_id:
+            context.newest_lease_id = reply.grant.lease
+            self._start_lease(self._create_lease(context, context.newest_lease_id))
+        lease = self._lease_by_id(reply.inode.ino, reply.grant.lease)
+        if lease is None or lease.ending:
+            return False
+        lease.on_granted(reply.grant, sent_at)
+        lease.inodes.add(reply.inode, reply.xattrs, directory)
+        for sibling in reply.siblings:
+            lease.inodes.add(sibling, {}, directory)
+        return True
 
     def _lease_by_id(self, ino: int, number: int) -> HeldLease | None:
         name = f"{ino >> INO_BITS}.{number}"
@@ -415,6 +429,9 @@ class WriteBehindClient(MetadataClient):
 
         Only the conflicting inode is released if the lease has it, and otherwise the whole lease.
         """
+        if leased.shared:
+            await self.read_cache.resolve_conflict(ino, leased)
+            return
         async with self._context_of(ino).acquiring:
             lease = self._lease_by_id(ino, leased.lease)
             # The lease has just ended, or the reply that granted it never arrived.
@@ -464,7 +481,8 @@ class WriteBehindClient(MetadataClient):
     async def release_leases(self) -> None:
         """Release all leases and stop acquiring new ones. Raises CurveError."""
         self._takes_leases = False
-        await gather_or_cancel([self._release_leases_in(each) for each in self.used_partition_inos])
+        releases = [self._release_leases_in(each) for each in self.used_partition_inos]
+        await gather_or_cancel([self.read_cache.release_all(), *releases])
 
     async def _release_leases_in(self, ino: int) -> None:
         if ino >> INO_BITS not in self._recovered:
@@ -484,6 +502,7 @@ class WriteBehindClient(MetadataClient):
 
     def stop(self) -> None:
         self.remote.stop()
+        self.read_cache.stop()
         if self._uploader is not None:
             self._uploader.stop()
         self._tasks.cancel()

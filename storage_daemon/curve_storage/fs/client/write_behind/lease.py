@@ -27,15 +27,10 @@ from curve_storage.fs.metadata.ops.journaled import LeasedPartition
 from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, MAX_JOURNALED_DATA
-from curve_storage.fs.protocol.requests import LEASE_TTL, MAX_PAGE_ITEMS, MAX_UNSENT_ENTRIES, ReplyT
+from curve_storage.fs.protocol.requests import LEASE_VALID_SECONDS, MAX_PAGE_ITEMS, MAX_UNSENT_ENTRIES, ReplyT
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
 
-VALID_SECONDS: Final = LEASE_TTL / 3
-"""Seconds for which the mount relies on a lease, counted from when the last acknowledged batch was sent.
-
-The rest of LEASE_TTL is a safety margin for a leader whose clock jumps.
-"""
 SEND_INTERVAL: Final = 0.05
 """Seconds between batches while there are unsent entries."""
 IDLE_TIMEOUT: Final = 2.0
@@ -197,7 +192,7 @@ class HeldLease:
     @property
     def is_valid(self) -> bool:
         """Whether the lease is certainly still exclusive, so that no other mount has seen or changed its inodes."""
-        return not self.ending and self._now() - self._renewed < VALID_SECONDS
+        return not self.ending and self._now() - self._renewed < LEASE_VALID_SECONDS
 
     @property
     def has_capacity(self) -> bool:
@@ -334,7 +329,8 @@ class HeldLease:
                     async with asyncio.timeout(SEND_INTERVAL):
                         await self._due.wait()
                 self.ending |= self._now() - self._used > IDLE_TIMEOUT
-                if self._due.is_set() or self._unsent or self.ending or self._now() - self._renewed > VALID_SECONDS / 3:
+                needs_renewal = self._now() - self._renewed > LEASE_VALID_SECONDS / 3
+                if self._due.is_set() or self._unsent or self.ending or needs_renewal:
                     await self._send_and_notify()
         finally:
             watching.cancel()

@@ -1,0 +1,178 @@
+"""Answer queries from the read leases of a mount, and fill those leases with the replies of the metaservers."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import deque
+from collections.abc import Container
+from typing import Final, cast
+
+from curve_storage.aio.tasks import TaskSet
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.client.read_cache.inodes import is_leasable
+from curve_storage.fs.client.read_cache.lease import ReadLease
+from curve_storage.fs.client.read_cache.policy import ReadPolicy
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO, Inode, partition_ino_of
+from curve_storage.fs.protocol.requests import BaseQuery, Reply, ReplyT
+from curve_storage.units import MiB
+
+MAX_LEASES: Final = 16
+"""The maximum number of read leases that one mount holds at a time."""
+MAX_MEMORY: Final = 32 * MiB
+"""The memory limit, in bytes, for the caches of all read leases. Beyond it, the largest lease ends."""
+_CACHED_QUERIES: Final = frozenset({r.Lookup, r.GetInode, r.ListDirectory, r.GetSlices})
+_RECENT_GROUPS: Final = 8
+
+
+class ReadCache:
+    """The read leases of one mount. It acquires none until `enabled` is set.
+
+    Attributes:
+        hits: The number of queries that were answered from memory.
+        misses: The number of lookups, listings and requests for inodes or slices that went to the metaservers.
+    """
+
+    def __init__(self, remote: RemoteMetadataClient) -> None:
+        self.enabled = False
+        self.hits = self.misses = 0
+        self._remote = remote
+        self._now = remote.clock.monotonic
+        self._policy = ReadPolicy()
+        self._leases: dict[ReadLease, asyncio.Task[None]] = {}
+        self._tasks = TaskSet()
+        self._opened_groups: deque[int] = deque(maxlen=_RECENT_GROUPS)
+        """The groups of inode numbers in which the slices of a file were recently missing."""
+        self._fetched_groups: deque[int] = deque(maxlen=_RECENT_GROUPS)
+
+    def answer(self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
+        """Return the reply to a query about an inode if it is cached. The caller must not modify the reply."""
+        for lease in self._leases:
+            inode = lease.inodes.by_ino.get(ino)
+            if inode is not None:
+                now = self._now()
+                if not lease.is_valid(now) or self._remote.calls.fatal_error is not None:
+                    return None
+                reply = lease.inodes.answer(inode, query)
+                if reply is not None:
+                    lease.used_at = now
+                    self.hits += 1
+                return cast("ReplyT | None", reply)
+        return None
+
+    async def fetch(self, ino: int, query: BaseQuery[ReplyT], expected: Container[int]) -> ReplyT:
+        """Send a query to the metaserver, cache what the leases protect, and request leases that would have helped."""
+        if not self.enabled or type(query) not in _CACHED_QUERIES:
+            return await self._remote.query_partition(ino, query, expected=expected)
+        self.misses += 1
+        if isinstance(query, r.GetSlices) and not (query.chunk or query.after) and await self._prefetch(ino):
+            cached = self.answer(ino, query)
+            if cached is not None:
+                return cast(ReplyT, cached)
+        before = [(lease, lease.ranges, ino in lease.inodes.by_ino) for lease in self._leases]
+        reply = await self._remote.query_partition(ino, query, expected=expected)
+        for lease, ranges, was_cached in before:
+            if not lease.ended:
+                _add_reply(lease, ranges, was_cached, query, reply)
+        if before:
+            self._bound_memory()
+        if isinstance(reply, r.InodeReply) and reply.inode is not None:
+            self._request_leases(ino, reply.inode, reply)
+        return reply
+
+    async def _prefetch(self, ino: int) -> bool:
+        """Fetch all small files near an inode if files near it have just been read too. Return whether it did.
+
+        Programs read the files of a directory in roughly the order of their creation, or in the reverse order.
+        """
+        group = ino // r.FILES_PER_GROUP
+        is_near = any([abs(group - each) <= 2 for each in self._opened_groups])
+        if group not in self._opened_groups:
+            self._opened_groups.append(group)
+        holders = [(each, each.ranges) for each in self._leases if r.read_range_of(ino) in each.ranges]
+        if not (is_near and holders) or group in self._fetched_groups:
+            return False
+        self._fetched_groups.append(group)
+        reply = await self._remote.query_partition(ino, r.GetSmallFiles(ino))
+        for lease, ranges in holders:
+            if not lease.ended:
+                lease.inodes.add_files(reply, ranges)
+        self._bound_memory()
+        return True
+
+    def _request_leases(self, queried_ino: int, inode: Inode, reply: Reply) -> None:
+        """Count a reply towards the ranges of the inode that was asked about and of the inodes that were returned."""
+        if queried_ino == ROOT_INO or not is_leasable(inode):
+            return
+        inos = [each.inode.ino for each in reply.entries] if isinstance(reply, r.ListReply) else [inode.ino]
+        partition_ino, now = partition_ino_of(inode.ino), self._now()
+        lease = self._find_lease(partition_ino, inode.quota_dir)
+        for number in sorted({r.read_range_of(each) for each in [queried_ino, *inos]}):
+            if lease is not None and number in lease.ranges:
+                continue
+            is_queried = number == r.read_range_of(queried_ino)
+            counted = inos if is_queried else [each for each in inos if r.read_range_of(each) == number]
+            if self._policy.on_read(number, counted, now):
+                lease = lease or self._start_lease(partition_ino, inode.quota_dir)
+                if lease is not None:
+                    lease.request(number)
+
+    def _find_lease(self, partition_ino: int, quota_dir: int) -> ReadLease | None:
+        for lease in self._leases:
+            if lease.partition_ino == partition_ino and lease.quota_dir == quota_dir and not lease.ended:
+                return lease
+        return None
+
+    def _start_lease(self, partition_ino: int, quota_dir: int) -> ReadLease | None:
+        if not self.enabled or len(self._leases) >= MAX_LEASES:
+            return None
+        lease = ReadLease(self._remote, self._policy, partition_ino, quota_dir)
+        task = self._leases[lease] = self._tasks.spawn(lease.run())
+        task.add_done_callback(lambda _: self._leases.pop(lease))
+        return lease
+
+    def _bound_memory(self) -> None:
+        if sum([each.inodes.memory_estimate for each in self._leases]) > MAX_MEMORY:
+            max(self._leases, key=lambda each: each.inodes.memory_estimate).end()
+
+    def on_command(self, ino: int) -> None:
+        """Record that this mount sends a command that concerns an inode."""
+        self._policy.on_change(r.read_range_of(ino))
+
+    async def resolve_conflict(self, ino: int, conflict: r.LeaseConflict) -> None:
+        """Release a read lease of this mount that has blocked one of its own commands in the partition of `ino`."""
+        self._policy.on_contention(r.read_range_of(conflict.ino), self._now())
+        for lease, task in list(self._leases.items()):
+            if lease.partition_ino == partition_ino_of(ino) and lease.id == conflict.lease:
+                lease.end()
+                await asyncio.wait([task])
+                return
+        # The reply that grants the lease may still be on its way, and must not make it valid after its release.
+        for lease in self._leases:
+            if not lease.id:
+                lease.end()
+        await self._remote.execute(ino, r.ReleaseReadLease(conflict.lease))
+
+    async def release_all(self) -> None:
+        """Release all leases and stop acquiring new ones."""
+        self.enabled = False
+        for lease in self._leases:
+            lease.end()
+        if self._leases:
+            await asyncio.wait(list(self._leases.values()))
+
+    def stop(self) -> None:
+        self.enabled = False
+        self._tasks.cancel()
+
+
+def _add_reply(lease: ReadLease, ranges: frozenset[int], was_cached: bool, query: object, reply: Reply) -> None:
+    """Cache a reply. When its query was sent, `ranges` were leased and, with `was_cached`, its inode was cached."""
+    if isinstance(query, r.ListDirectory) and isinstance(reply, r.ListReply):
+        lease.inodes.add_page(query, reply, ranges)
+    elif isinstance(reply, r.InodeReply):
+        if reply.inode is not None:
+            lease.inodes.add_inode(reply.inode, ranges)
+        if isinstance(query, r.Lookup) and was_cached and (reply.inode is not None or reply.errno == errno.ENOENT):
+            lease.inodes.add_name(query.parent, query.name, 0 if reply.inode is None else reply.inode.ino)

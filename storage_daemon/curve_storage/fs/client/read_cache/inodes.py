@@ -1,0 +1,107 @@
+"""The inodes, names, listings and slices that a mount has read under one read lease."""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO, Inode
+
+_BYTES_PER_INODE: Final = 600
+"""The estimated bytes of memory for one inode."""
+_BYTES_PER_NAME: Final = 150
+"""The estimated bytes of memory for one name or one entry of a listing, in addition to the name's length."""
+_MAX_PREFETCHED_FILES: Final = 8 * r.FILES_PER_GROUP
+"""The number of small files whose slices are kept. The kernel caches their content after the first read."""
+_NO_SUCH_NAME: Final = r.InodeReply(errno.ENOENT)
+
+
+def is_leasable(inode: Inode) -> bool:
+    """Return whether a read lease on the inode's range protects this copy of it."""
+    return inode.links > 0 and not inode.lease and inode.ino != ROOT_INO
+
+
+def _size_of(reply: r.SlicesReply) -> int:
+    return _BYTES_PER_INODE + sum([len(each.data) for _, each in reply.slices])
+
+
+class CachedInodes:
+    """The replies to earlier queries in one quota directory.
+
+    The methods that add a reply take the `ranges` that were already leased when its query was sent. Any other inode may
+    have changed while the reply was on its way.
+
+    Attributes:
+        memory_estimate: The estimated bytes of memory in use.
+    """
+
+    def __init__(self, quota_dir: int) -> None:
+        self.by_ino: dict[int, Inode] = {}
+        self.memory_estimate = 0
+        self._quota_dir = quota_dir
+        self._names: dict[int, dict[bytes, int]] = {}
+        """For each directory, the inode number of each known name, or 0 if the name does not exist."""
+        self._pages: dict[tuple[int, int, int], r.ListReply] = {}
+        self._slices: dict[int, r.SlicesReply] = {}
+
+    def answer(self, inode: Inode, query: object) -> r.Reply | None:
+        """Return the reply to a query about a cached inode, or None if only the metaserver knows it."""
+        if isinstance(query, r.GetInode):
+            return r.InodeReply(inode=inode)
+        if isinstance(query, r.Lookup):
+            names = self._names.get(inode.ino)
+            ino = None if names is None else names.get(query.name)
+            if ino == 0:
+                return _NO_SUCH_NAME
+            child = None if ino is None else self.by_ino.get(ino)
+            return None if child is None else r.InodeReply(inode=child)
+        if isinstance(query, r.ListDirectory):
+            return self._pages.get((inode.ino, query.after, query.limit))
+        if isinstance(query, r.GetSlices) and not (query.chunk or query.after or query.find_shared):
+            return self._slices.get(inode.ino)
+        if isinstance(query, r.GetXattr) and not inode.xattr_list_size:
+            return r.XattrReply(0 if query.name is None else errno.ENODATA)
+        return None
+
+    def add_inode(self, inode: Inode, ranges: frozenset[int]) -> Inode | None:
+        """Cache an inode if the lease protects it, and return the cached copy or None."""
+        if inode.quota_dir != self._quota_dir or r.read_range_of(inode.ino) not in ranges or not is_leasable(inode):
+            return None
+        known = self.by_ino.get(inode.ino)
+        if known is None:
+            known = self.by_ino[inode.ino] = inode
+            self.memory_estimate += _BYTES_PER_INODE + len(inode.target)
+        return known
+
+    def add_name(self, directory: int, name: bytes, ino: int) -> None:
+        """Cache a name, or with `ino` 0 its absence. The directory must have been cached when it was looked up."""
+        names = self._names.setdefault(directory, {})
+        if name not in names:
+            names[name] = ino
+            self.memory_estimate += _BYTES_PER_NAME + len(name)
+
+    def add_page(self, query: r.ListDirectory, reply: r.ListReply, ranges: frozenset[int]) -> None:
+        """Cache the inodes and names of a listing, and the page itself if the lease protects all of them."""
+        is_complete = has_names = reply.inode is not None and self.add_inode(reply.inode, ranges) is not None
+        for entry in reply.entries:
+            if has_names:
+                self.add_name(query.ino, entry.name, entry.inode.ino)
+            known = self.add_inode(entry.inode, ranges)
+            if known is None:
+                is_complete = False
+            else:
+                entry.inode = known
+        if is_complete:
+            self._pages[query.ino, query.after, query.limit] = reply
+            self.memory_estimate += _BYTES_PER_INODE + sum([_BYTES_PER_NAME + len(each.name) for each in reply.entries])
+
+    def add_files(self, reply: r.SmallFilesReply, ranges: frozenset[int]) -> None:
+        """Cache the inodes and slices of small files, and drop the slices that were added longest ago."""
+        for file in reply.files:
+            inode = None if file.inode is None else self.add_inode(file.inode, ranges)
+            if inode is not None and inode.ino not in self._slices:
+                self._slices[inode.ino] = file
+                self.memory_estimate += _size_of(file)
+        while len(self._slices) > _MAX_PREFETCHED_FILES:
+            self.memory_estimate -= _size_of(self._slices.pop(next(iter(self._slices))))

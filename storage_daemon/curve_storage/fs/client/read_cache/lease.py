@@ -1,0 +1,111 @@
+"""The client side of one read lease.
+
+A lease ends when a command needs one of its inodes, when it has not been used for a while, or when it is full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from curve_storage.errors import CurveError
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.client.read_cache.inodes import CachedInodes
+from curve_storage.fs.client.read_cache.policy import ReadPolicy
+from curve_storage.fs.protocol import requests as r
+
+IDLE_TIMEOUT: Final = 10.0
+"""Seconds without a use after which the lease is released."""
+_RENEW_INTERVAL: Final = r.LEASE_VALID_SECONDS / 2
+
+
+class ReadLease:
+    """A read lease in one quota directory, from the first request for it until its release.
+
+    Attributes:
+        id: The lease's ID, or 0 until the metaserver has granted it.
+        ranges: The ranges of inode numbers that have been granted.
+        inodes: The cached metadata. It may be used only while `is_valid` returns True.
+        ended: Whether the mount has stopped using the lease. It never becomes valid again.
+        used_at: The monotonic time at which the cache last answered a query.
+    """
+
+    def __init__(self, remote: RemoteMetadataClient, policy: ReadPolicy, partition_ino: int, quota_dir: int) -> None:
+        self.id = 0
+        self.partition_ino = partition_ino
+        self.quota_dir = quota_dir
+        self.ranges: frozenset[int] = frozenset()
+        self.inodes = CachedInodes(quota_dir)
+        self.ended = False
+        self.used_at = remote.clock.monotonic()
+        self._remote = remote
+        self._policy = policy
+        self._wanted: set[int] = set()
+        self._renewed = float("-inf")
+        self._due = asyncio.Event()
+
+    def is_valid(self, now: float) -> bool:
+        """Return whether the metaserver certainly still honors the lease at the monotonic time `now`."""
+        return not self.ended and now - self._renewed < r.LEASE_VALID_SECONDS
+
+    def request(self, number: int) -> None:
+        """Add a range to the lease in the background. A full lease ends instead, so that a new one can replace it."""
+        if len(self.ranges | self._wanted | {number}) > r.MAX_READ_RANGES:
+            self.end()
+        elif number not in self.ranges:
+            self._wanted.add(number)
+            self.used_at = self._remote.clock.monotonic()
+            self._due.set()
+
+    def end(self) -> None:
+        """Stop using the lease and drop its cache. `run` then releases it."""
+        self.ended, self.ranges = True, frozenset()
+        self.inodes = CachedInodes(self.quota_dir)
+        self._due.set()
+
+    async def run(self) -> None:
+        """Acquire and renew the lease until it ends, and then release it. After a failure it is left to expire."""
+        watching: asyncio.Task[None] | None = None
+        try:
+            with suppress(CurveError, OSError):
+                while not self.ended:
+                    await self._renew()
+                    if watching is None and self.id:
+                        watching = asyncio.create_task(self._watch())
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(_RENEW_INTERVAL):
+                            await self._due.wait()
+                    if self._remote.clock.monotonic() - self.used_at > IDLE_TIMEOUT:
+                        self.end()
+                if self.id:
+                    await self._remote.execute(self.partition_ino, r.ReleaseReadLease(self.id))
+        finally:
+            self.end()
+            if watching is not None:
+                watching.cancel()
+
+    async def _renew(self) -> None:
+        wanted, requested_at = sorted(self._wanted), self._remote.clock.monotonic()
+        self._due.clear()
+        reply = await self._remote.execute(self.partition_ino, r.AcquireReadLease(self.quota_dir, self.id, wanted))
+        self._wanted.difference_update(wanted)
+        for number in wanted:
+            if number not in reply.ranges:
+                self._policy.on_contention(number, requested_at)
+        if not reply.lease:
+            self.end()
+            return
+        self.id = reply.lease
+        if not self.ended:
+            self.ranges, self._renewed = frozenset(reply.ranges), requested_at
+
+    async def _watch(self) -> None:
+        """End the lease when a command needs it, or when recalls can no longer be received."""
+        with suppress(CurveError, OSError):
+            while not self.ended:
+                reply = await self._remote.query(self.partition_ino, r.WatchLease(self.id))
+                if reply.recalled_ino is not None:
+                    self._policy.on_contention(r.read_range_of(reply.recalled_ino), self._remote.clock.monotonic())
+                    break
+        self.end()

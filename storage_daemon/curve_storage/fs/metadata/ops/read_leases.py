@@ -1,0 +1,151 @@
+"""Read leases, which let mounts answer queries about some inodes from memory, like read delegations in NFSv4.
+
+A read lease covers ranges of inode numbers within one quota directory, and any number of mounts may lease the same
+range. Files that were created together have adjacent numbers, so one command covers a whole subtree without changing
+any inode.
+
+A command that would change a covered inode gets a `LeaseConflict` and waits, exactly as for a write lease (see
+`leases`). Its range then counts as contended for a while. Leases on a contended range are neither granted nor renewed,
+so readers cannot delay a writer for longer than LEASE_TTL.
+
+No lease covers the root directory, an unlinked inode or an inode under a write lease, so mounts must not cache those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Final
+
+import msgspec
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.partition import KeyReader, LeaseConflictError, Partition, decode_inode
+from curve_storage.fs.metadata.state import InodeLease
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO
+
+MAX_READ_LEASES: Final = 128
+"""The maximum number of live read leases in one partition."""
+CONTENDED_MS: Final = int(r.LEASE_TTL * 1000) + 5000
+"""How long a range is not leased after a conflict. It exceeds LEASE_TTL, so that the writer gets its turn."""
+_INODE_KINDS: Final = frozenset({keys.INODE, keys.ENTRY, keys.POSITION, keys.SLICE, keys.XATTR})
+"""The kinds of keys that a mount caches. Each begins with the number of the inode that it belongs to."""
+
+
+class _ReadLease(msgspec.Struct, array_like=True):
+    """One mount's read lease. `last_seen` is the time of its last renewal, on the partition's clock."""
+
+    session: int
+    quota_dir: int
+    last_seen: int
+    ranges: list[int]
+
+
+class _Contention(msgspec.Struct, array_like=True):
+    """A range of a quota directory that is not leased before the time `until` on the partition's clock."""
+
+    quota_dir: int
+    range: int
+    until: int
+
+
+class _Table(msgspec.Struct, array_like=True):
+    """The read leases of a partition by their IDs, and its contended ranges."""
+
+    leases: dict[int, _ReadLease] = {}
+    contended: list[_Contention] = []
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Table).decode
+
+
+def _load(partition: Partition) -> _Table:
+    """Return the leases and the contended ranges that have not expired."""
+    found = partition.get(keys.READ_LEASES)
+    if found is None:
+        return _Table()
+    table, now = _decode(found), partition.state.clock
+    return _Table(
+        {number: each for number, each in table.leases.items() if now - each.last_seen <= r.LEASE_TTL * 1000},
+        [each for each in table.contended if each.until > now],
+    )
+
+
+def _store(partition: Partition, table: _Table) -> None:
+    if table.leases or table.contended:
+        partition.put(keys.READ_LEASES, r.encode(table))
+    else:
+        partition.delete(keys.READ_LEASES)
+
+
+def acquire(partition: Partition, session_id: int, request: r.AcquireReadLease) -> r.ReadLeaseReply:
+    """Create or renew a read lease, and add those of the requested ranges that are not contended."""
+    table, number = _load(partition), request.lease
+    lease = table.leases.get(number) if number else _ReadLease(session_id, request.quota_dir, 0, [])
+    if lease is None or lease.session != session_id or (not number and len(table.leases) >= MAX_READ_LEASES):
+        return r.ReadLeaseReply()
+    contended = {each.range for each in table.contended if each.quota_dir == lease.quota_dir}
+    if not contended.isdisjoint(lease.ranges):
+        return r.ReadLeaseReply()
+    added = sorted(set(request.ranges) - contended - set(lease.ranges))
+    lease.ranges += added[: r.MAX_READ_RANGES - len(lease.ranges)]
+    if not lease.ranges:
+        return r.ReadLeaseReply()
+    if not number:
+        number = partition.state.last_lease_id = partition.state.last_lease_id + 1
+    lease.last_seen = partition.state.clock
+    table.leases[number] = lease
+    _store(partition, table)
+    return r.ReadLeaseReply(lease=number, ranges=lease.ranges)
+
+
+def release(partition: Partition, session_id: int, number: int | None = None) -> r.Reply:
+    """Release one read lease of a session or, without `number`, all of them."""
+    table = _load(partition)
+    for each, lease in list(table.leases.items()):
+        if lease.session == session_id and number in (None, each):
+            del table.leases[each]
+    _store(partition, table)
+    return r.Reply()
+
+
+def is_held(partition: Partition, number: int) -> bool:
+    """Return whether a read lease with this ID exists and has not expired."""
+    return number in _load(partition).leases
+
+
+def check_changes(stored: KeyReader, partition: Partition, write_leases: Container[int]) -> None:
+    """Raise LeaseConflictError if the command that has just run in `partition` changes an inode under a read lease.
+
+    `stored` has the keys from before the command, and `write_leases` the IDs of the write leases that were live then.
+    """
+    if partition.get(keys.READ_LEASES) is None:
+        return
+    table = _load(partition)
+    if not table.leases:
+        _store(partition, table)
+        return
+    leased_ranges = {each for lease in table.leases.values() for each in lease.ranges}
+    changed, start = set(partition.inodes), len(partition.prefix)
+    for key in partition.keys:
+        if key[start : start + 1] in _INODE_KINDS:
+            changed.add(int.from_bytes(key[start + 1 : start + 9]))
+    for ino in sorted(changed):
+        if ino == ROOT_INO or r.read_range_of(ino) not in leased_ranges:
+            continue
+        found = stored.get(partition.prefix + keys.key(keys.INODE, ino))
+        before = None if found is None else decode_inode(found)
+        if before is None or not before.links or before.lease in write_leases:
+            continue
+        for number, lease in table.leases.items():
+            if lease.quota_dir == before.quota_dir and r.read_range_of(ino) in lease.ranges:
+                raise LeaseConflictError(number, InodeLease(lease.session, lease.quota_dir), ino, shared=True)
+
+
+def record_contention(partition: Partition, conflict: r.LeaseConflict) -> None:
+    """Stop granting and renewing read leases on the range that has blocked a command."""
+    table = _load(partition)
+    quota_dir, number = table.leases[conflict.lease].quota_dir, r.read_range_of(conflict.ino)
+    table.contended = [each for each in table.contended if (each.quota_dir, each.range) != (quota_dir, number)]
+    table.contended.append(_Contention(quota_dir, number, partition.state.clock + CONTENDED_MS))
+    _store(partition, table)
