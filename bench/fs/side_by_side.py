@@ -72,7 +72,8 @@ def _start_s3(directory: Path) -> None:
 def _mount_curve(system: str, options: argparse.Namespace, stack: ExitStack) -> tuple[Path, Path]:
     """Start a playground and mount a new file system twice. This uses the CLI, which is the same in older commits."""
     playground = options.sandbox / ("old" if system == "baseline" else "new")
-    environment = dict(os.environ, CURVE_PLAYGROUND=str(playground))
+    # The baseline ignores CURVE_PLAYGROUND, and would otherwise use the playground in the user's home directory.
+    environment = dict(os.environ, CURVE_PLAYGROUND=str(playground), XDG_DATA_HOME=str(playground))
     environment |= {"AWS_ACCESS_KEY_ID": _S3_KEY, "AWS_SECRET_ACCESS_KEY": _S3_KEY}
     if system == "baseline":
         environment["PYTHONPATH"] = str(_build_of(options.baseline))
