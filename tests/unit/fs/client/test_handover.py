@@ -36,7 +36,8 @@ def process(directory: Path, *, descriptor: int = -1, standby: bool = False) -> 
     arguments: Any = SimpleNamespace(
         filesystem="shared", path="/mnt", facts="", control=directory / "control", folder=directory,
         descriptor=descriptor,
-        standby=standby, takeover=standby, write_behind=True, cache_size=0, cache_free=0, passthrough="never",
+        standby=standby, takeover=standby, write_behind=True, read_leases=True,
+        cache_size=0, cache_free=0, passthrough="never",
         caches=directory / "caches", entry_timeout=1.0, attribute_timeout=1.0,
         kept=directory / "kept", late_limit=3600.0,
     )  # fmt: skip
