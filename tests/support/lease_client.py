@@ -20,13 +20,17 @@ FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
 
 
 class Link:
-    """A fake copyset client. Calls block while the `up` event is clear, and `commands` lists those delivered."""
+    """A fake copyset client. Calls block while the `up` event is clear.
+
+    `commands` and `queries` list the requests that were delivered, except for the long polls for recalls.
+    """
 
     def __init__(self, world: Any, recalls: LeaseRecalls, generation: int) -> None:
         self.fatal_error: CurveError | None = None
         self.up = asyncio.Event()
         self.up.set()
         self.commands: list[tuple[r.RequestHeader, r.Command]] = []
+        self.queries: list[r.Query] = []
         self.next_key = itertools.count(1).__next__
         self._world, self._recalls, self._generation = world, recalls, generation
 
@@ -56,6 +60,7 @@ class Link:
         if isinstance(query, r.RecallLease):
             self._recalls.recall((1, head.partition, query.lease), query.ino)
         if not isinstance(query, r.WatchLease):
+            self.queries.append(query)
             return self._world.query(head, query)
         told: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
         self._recalls.watch((1, head.partition, query.lease), lambda node: told.done() or told.set_result(node))

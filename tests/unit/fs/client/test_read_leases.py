@@ -1,0 +1,488 @@
+"""Test read leases with the real client and metadata logic, over a link that the test can pause or cut."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import time
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.clock import SystemClock
+from curve_storage.fs.admin import dump, fsck
+from curve_storage.fs.client.data.object_io import SliceStore
+from curve_storage.fs.client.data.reader import ContentReader
+from curve_storage.fs.client.read_cache import cache, inodes, lease, policy
+from curve_storage.fs.client.write_behind.lease_policy import MIN_CHANGES_PER_SECOND
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import read_leases
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, Slice
+from curve_storage.fs.snapshots import restore
+from curve_storage.objectstore.api import MARKER_NAME
+from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
+from tests.unit.fs.maintenance.conftest import Maintenance
+from tests.unit.fs.maintenance.trees import BLOCK, Trees
+
+FILES = policy.MIN_INODES + 8
+TTL = int(r.LEASE_TTL)
+
+
+async def settle() -> None:
+    """Let the background tasks of the mounts finish the requests that they have begun."""
+    for _ in range(50):
+        await asyncio.sleep(0)
+
+
+async def is_blocked(task: asyncio.Task[Any]) -> bool:
+    return not (await asyncio.wait([task], timeout=0.05))[0]
+
+
+async def walk(client: Client, directory: int) -> dict[bytes, Any]:
+    """Return what listings, lookups and requests for inodes and extended attributes report about a tree."""
+    query = client.behind.query
+    found: dict[bytes, Any] = {
+        b".": (await query(directory, r.GetInode(directory))).inode,
+        b"absent?": (await query(directory, r.Lookup(directory, b"absent"), expected=(errno.ENOENT,))).errno,
+    }
+    for entry in (await query(directory, r.ListDirectory(directory, 0, r.MAX_PAGE_ITEMS))).entries:
+        ino = entry.inode.ino
+        found[entry.name] = (
+            entry.inode,
+            (await query(directory, r.Lookup(directory, entry.name))).inode,
+            (await query(ino, r.GetInode(ino))).inode,
+            (await query(ino, r.GetXattr(ino, None))).data,
+            await walk(client, ino) if entry.inode.is_directory else None,
+        )
+    return found
+
+
+async def slices_of(client: Client, ino: int) -> list[bytes]:
+    return [each.data for _, each in (await client.behind.query(ino, r.GetSlices(ino, 0))).slices]
+
+
+class Scene:
+    """The quota directory `top` with small files in `directory`, a mount that caches, and one that does not."""
+
+    def __init__(self, world: Any, reader: Client, writer: Client, trees: Trees) -> None:
+        self.world, self.reader, self.writer, self.trees = world, reader, writer, trees
+        self.cache = reader.behind.read_cache
+        self.top = self.directory = 0
+        self.files: list[int] = []
+
+    async def add_files(self, count: int) -> None:
+        for number in range(len(self.files), len(self.files) + count):
+            self.files.append(await self.writer.make(self.directory, b"%d" % number))
+            await self.writer.write(self.files[-1], b"data %d" % number)
+
+    async def fill_cache(self, reader: Client | None = None) -> dict[bytes, Any]:
+        """Walk the tree until the reader has a lease and answers from its cache, and return what it has seen."""
+        reader = reader or self.reader
+        for _ in range(2):
+            await walk(reader, self.top)
+            await settle()
+        reader.link.queries.clear()
+        seen = await walk(reader, self.top)
+        assert reader.link.queries == []
+        return seen
+
+    def has_lease(self) -> bool:
+        return bool(read_leases._load(Partition(self.world.engine, 1, 0)).leases)
+
+    def chmod(self) -> asyncio.Task[r.Reply]:
+        return asyncio.create_task(self.writer.do(self.files[0], r.SetAttributes(self.files[0], 2, mode=FILE | 0o111)))
+
+    async def mode_seen_by_reader(self) -> int:
+        return (await self.reader.behind.query(self.files[0], r.GetInode(self.files[0]))).inode.mode & 0o777
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Stop the monotonic clock of the mounts. A test advances it by adding to `now`."""
+    made = SimpleNamespace(now=time.monotonic())
+    monkeypatch.setattr(SystemClock, "monotonic", lambda _: made.now)
+    return made
+
+
+@pytest.fixture
+async def scene(clock: SimpleNamespace, mount: Mount, world: Any) -> Scene:
+    (world.store / MARKER_NAME).write_bytes(world.stores().marker(0))
+    worker = Maintenance(world, 1000)
+    # The worker needs a link that delivers its recalls.
+    worker.metadata.calls = (await mount(9)).link
+    worker.metadata._stall, worker.metadata.on_own_lease = StallMonitor(SystemClock(), "test"), None
+    await worker.do(r.RenewMaintenance())
+    made = Scene(world, await mount(2), await mount(3, take_leases=False), Trees(worker))
+    await made.trees.claim("a")
+    made.top = await made.trees.ino("a")
+    made.directory = await made.writer.make(made.top, b"directory", DIRECTORY)
+    await made.add_files(FILES)
+    made.cache.enabled = True
+    return made
+
+
+# ---- Caching
+
+
+async def test_walk_of_a_cached_tree_sends_no_requests(scene: Scene) -> None:
+    await scene.fill_cache()
+    hits, misses = scene.cache.hits, scene.cache.misses
+    scene.reader.link.up.clear()
+    assert await asyncio.wait_for(walk(scene.reader, scene.top), 5) == await walk(scene.writer, scene.top)
+    assert scene.cache.hits >= hits + 3 * FILES and scene.cache.misses == misses > 0
+
+
+async def test_disabled_cache_acquires_no_lease(scene: Scene) -> None:
+    scene.cache.enabled = False
+    await walk(scene.reader, scene.top)
+    await settle()
+    assert not scene.has_lease()
+
+
+async def test_lease_is_acquired_only_after_many_different_inodes_were_read(scene: Scene) -> None:
+    for ino in scene.files[: policy.MIN_INODES - 1] * 2:
+        await scene.reader.behind.query(ino, r.GetInode(ino))
+    await settle()
+    assert not scene.has_lease()
+    await scene.reader.behind.query(scene.files[-1], r.GetInode(scene.files[-1]))
+    await settle()
+    assert scene.has_lease()
+
+
+async def test_root_directory_is_not_cached(scene: Scene) -> None:
+    # This leases the root's own range, in the part of the file system that is outside of all quota directories.
+    for ino in [await scene.writer.make(ROOT_INO, b"%d" % number) for number in range(FILES)]:
+        await scene.reader.behind.query(ino, r.GetInode(ino))
+    await settle()
+    before = await scene.reader.names(ROOT_INO)
+    await scene.reader.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"new"), expected=(errno.ENOENT,))
+    created = await scene.writer.make(ROOT_INO, b"new")
+    assert scene.has_lease()
+    assert (await scene.reader.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"new"))).inode.ino == created
+    assert await scene.reader.names(ROOT_INO) == sorted([*before, b"new"])
+
+
+async def test_reply_that_was_sent_before_the_lease_began_is_not_cached(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call, deliver = scene.reader.link.call, asyncio.Event()
+
+    async def delay_one_reply(*arguments: Any, **named: Any) -> Any:
+        monkeypatch.setattr(scene.reader.link, "call", call)
+        reply = await call(*arguments, **named)
+        await deliver.wait()
+        return reply
+
+    monkeypatch.setattr(scene.reader.link, "call", delay_one_reply)
+    delayed = asyncio.create_task(scene.mode_seen_by_reader())
+    await settle()
+    await scene.chmod()
+    await scene.reader.names(scene.directory)
+    await settle()
+    deliver.set()
+    assert scene.has_lease() and await delayed == 0o644
+    assert await scene.mode_seen_by_reader() == 0o755
+
+
+# ---- Changes
+
+Change = Callable[[Client, int, int], Awaitable[Any]]
+CHANGES: dict[str, Change] = {
+    "write": lambda client, _, ino: client.write(ino, b"new and longer"),
+    "append": lambda client, _, ino: client.do(ino, r.Append(ino, [Slice(0, 4, data=b"more")], 2)),
+    "truncate": lambda client, _, ino: client.do(ino, r.SetAttributes(ino, 2, size=0)),
+    "punch a hole": lambda client, _, ino: client.do(ino, r.Allocate(ino, 0, 100, True, True, 2)),
+    "chmod": lambda client, _, ino: client.do(ino, r.SetAttributes(ino, 2, mode=FILE | 0o111)),
+    "xattr": lambda client, _, ino: client.do(ino, r.SetXattr(ino, b"user.a", b"value", 2)),
+    "rename": lambda client, parent, _: client.do(parent, r.Rename(parent, b"0", parent, b"absent", 2)),
+    "replace": lambda client, parent, _: client.do(parent, r.Rename(parent, b"1", parent, b"0", 2)),
+    "link": lambda client, parent, ino: client.do(parent, r.Link(ino, parent, b"absent", 2)),
+    "unlink": lambda client, parent, _: client.do(parent, r.Remove(parent, b"0", False, 2)),
+    "create": lambda client, parent, _: client.make(parent, b"absent"),
+}
+"""Each change takes the mount that makes it, the directory and the file `0` in it."""
+
+
+@pytest.mark.parametrize("own", [False, True], ids=["another mount", "the reader"])
+@pytest.mark.parametrize("change", CHANGES)
+async def test_change_is_visible_to_the_reader_as_soon_as_it_returns(scene: Scene, change: str, own: bool) -> None:
+    before, ino = await scene.fill_cache(), scene.files[0]
+    for each in scene.files[1], ino, ino:
+        await slices_of(scene.reader, each)
+    assert scene.cache.answer(ino, r.GetSlices(ino, 0)) is not None
+    await CHANGES[change](scene.reader if own else scene.writer, scene.directory, ino)
+    seen = await slices_of(scene.reader, ino), await walk(scene.reader, scene.top)
+    assert seen == (await slices_of(scene.writer, ino), await walk(scene.writer, scene.top)) and seen[1] != before
+
+
+async def test_change_recalls_the_leases_of_all_readers(scene: Scene, mount: Mount) -> None:
+    second = await mount(4)
+    second.behind.read_cache.enabled = True
+    before = await scene.fill_cache(), await scene.fill_cache(second)
+    await scene.chmod()
+    assert await walk(second, scene.top) == await walk(scene.reader, scene.top) not in before
+
+
+async def test_change_in_another_quota_directory_does_not_recall_the_lease(scene: Scene) -> None:
+    await scene.trees.claim("b")
+    other = await scene.trees.ino("b")
+    await scene.fill_cache()
+    scene.reader.link.up.clear()
+    await asyncio.wait_for(scene.writer.make(other, b"file"), 5)
+    assert r.read_range_of(other) == r.read_range_of(scene.top) and scene.has_lease()
+
+
+@pytest.mark.parametrize("own", [False, True], ids=["another mount", "the reader"])
+async def test_changes_under_a_write_lease_are_visible_to_the_reader(scene: Scene, mount: Mount, own: bool) -> None:
+    holder = scene.reader if own else await mount(4)
+    # These changes make the holder request a write lease for its next change.
+    for number in range(MIN_CHANGES_PER_SECOND):
+        await holder.make(ROOT_INO, b"%d" % number)
+    await holder.behind.sync(ROOT_INO)
+    await scene.fill_cache()
+    holder.link.commands.clear()
+    created = await holder.make(scene.directory, b"absent")
+    sent = {type(command) for _, command in holder.link.commands}
+    assert r.AcquireLease in sent and r.CreateInode not in sent
+    assert (await scene.reader.behind.query(scene.directory, r.Lookup(scene.directory, b"absent"))).inode.ino == created
+
+
+async def test_reader_sees_its_own_journaled_change_after_its_write_lease_has_expired(
+    scene: Scene, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reader, call, deliver = scene.reader, scene.reader.link.call, asyncio.Event()
+    for number in range(MIN_CHANGES_PER_SECOND):
+        await reader.make(ROOT_INO, b"%d" % number)
+    ino = await reader.make(scene.directory, b"inner", DIRECTORY)
+    await reader.behind.sync(ino)
+
+    async def delay_journal(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
+        if kind == r.META_OP and isinstance(r.decode_command(payload), r.ReplayJournal):
+            await deliver.wait()
+        return await call(kind, group, pack, payload, length=length)
+
+    monkeypatch.setattr(reader.link, "call", delay_journal)
+    directory = scene.directory
+    await reader.do(directory, r.SetAttributes(directory, 2, mode=DIRECTORY | 0o777))
+    scene.world.wait(TTL + 1)
+    clock.now += TTL + 1
+    for each in scene.files:
+        await reader.behind.query(each, r.GetInode(each))
+    await settle()
+    # The metaserver reports the directory as it was before the journal, and without a write lease.
+    await reader.names(scene.top)
+    assert scene.has_lease()
+    reading = asyncio.create_task(reader.behind.query(directory, r.GetInode(directory)))
+    await settle()
+    deliver.set()
+    assert (await reading).inode.mode & 0o777 == 0o777
+
+
+async def test_late_journal_of_another_mount_recalls_the_lease(scene: Scene, mount: Mount) -> None:
+    holder = await mount(4)
+    work = await holder.busy_in(b"busy", scene.directory)
+    holder.link.up.clear()
+    await holder.make(work, b"late")
+    scene.world.wait(TTL + 1)
+    await scene.fill_cache()
+    holder.link.up.set()
+    await holder.behind.sync(work)
+    assert await scene.reader.names(work) == [b"late"]
+
+
+async def test_clone_of_a_cached_tree_is_visible_and_independent(scene: Scene) -> None:
+    before, behind = await scene.fill_cache(), scene.reader.behind
+    assert (await behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"b"), expected=(errno.ENOENT,))).errno
+    await restore.clone(scene.trees.session, "a", restore.Target("b"))
+    clone = (await behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"b"))).inode.ino
+    assert await walk(scene.reader, scene.top) == await walk(scene.writer, scene.top)
+    source, scene.top = scene.top, clone
+    assert await scene.fill_cache() == await walk(scene.writer, clone)
+    await scene.writer.make(clone, b"absent")
+    assert await scene.reader.names(clone) == [b"absent", b"directory"]
+    assert (await walk(scene.reader, source)).keys() == before.keys()
+
+
+@pytest.mark.parametrize("to_trash", [False, True])
+async def test_deletion_of_the_quota_directory_is_visible_to_the_reader(scene: Scene, to_trash: bool) -> None:
+    async def outcome(client: Client) -> object:
+        try:
+            return await walk(client, scene.top)
+        except OSError as error:
+            return error.errno
+
+    await scene.trees.worker.do(r.SetTrashRetention(600))
+    before = await scene.fill_cache()
+    await scene.trees.delete_claim("a", to_trash=to_trash)
+    assert await outcome(scene.reader) == await outcome(scene.writer) != before
+
+
+async def test_file_is_readable_after_compaction_and_garbage_collection(scene: Scene) -> None:
+    trees, behind = scene.trees, scene.reader.behind
+    for number in range(4):
+        ino = await trees.write("a/directory/large", offset=number * BLOCK // 2)
+    objects = SliceStore(scene.world.stores(), behind, StallMonitor(SystemClock(), "test"), 1)
+    await scene.fill_cache()
+    for each in scene.files[-1], ino:
+        await slices_of(scene.reader, each)
+    assert scene.cache.answer(ino, r.GetSlices(ino, 0)) is not None
+    content, old_objects = await ContentReader(ino, behind, objects).read(0, 4 * BLOCK), trees.worker.objects()
+    await trees.worker.compactor.compact_tree((await trees.worker.ask(r.GetInode(ino))).inode, 2)
+    await trees.collect()
+    assert old_objects and old_objects.keys().isdisjoint(trees.worker.objects())
+    objects = SliceStore(scene.world.stores(), behind, StallMonitor(SystemClock(), "test"), 1)
+    assert await ContentReader(ino, behind, objects).read(0, 4 * BLOCK) == content
+
+
+# ---- The end of a lease
+
+
+async def test_dead_reader_delays_a_writer_until_its_lease_expires(scene: Scene) -> None:
+    await scene.fill_cache()
+    scene.reader.link.up.clear()
+    scene.reader.behind.stop()
+    writing = scene.chmod()
+    scene.world.wait(TTL - 1)
+    assert await is_blocked(writing)
+    scene.world.wait(2)
+    await asyncio.wait_for(writing, 5)
+
+
+async def test_reader_that_ignores_recalls_cannot_renew_or_replace_its_lease(scene: Scene) -> None:
+    async def acquire(number: int) -> int:
+        request = r.AcquireReadLease(scene.top, number, [r.read_range_of(scene.top)])
+        return (await scene.reader.behind.remote.execute(scene.top, request)).lease
+
+    number = await acquire(0)
+    assert await acquire(number) == number != 0
+    writing = scene.chmod()
+    assert await is_blocked(writing)
+    for _ in range(TTL + 1):
+        assert await acquire(number) == await acquire(0) == 0
+        scene.world.wait(1)
+    await asyncio.wait_for(writing, 5)
+    scene.world.wait(read_leases.CONTENDED_MS // 1000 - TTL)
+    assert await acquire(0)
+
+
+async def test_reader_that_is_cut_off_stops_using_its_cache_before_the_writer_proceeds(
+    scene: Scene, clock: SimpleNamespace
+) -> None:
+    await scene.fill_cache()
+    scene.reader.link.up.clear()
+    writing = scene.chmod()
+    assert await is_blocked(writing) and await scene.mode_seen_by_reader() == 0o644
+    clock.now += r.LEASE_VALID_SECONDS + 0.001
+    scene.world.wait(int(r.LEASE_VALID_SECONDS) + 1)
+    reading = asyncio.create_task(scene.mode_seen_by_reader())
+    assert await is_blocked(reading) and await is_blocked(writing)
+    scene.world.wait(TTL)
+    await asyncio.wait_for(writing, 5)
+    scene.reader.link.up.set()
+    assert await reading == await scene.mode_seen_by_reader() == 0o755
+
+
+async def test_lease_is_renewed_while_it_is_used_and_released_when_idle(
+    scene: Scene, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lease, "_RENEW_INTERVAL", 0.001)
+
+    async def pass_time(seconds: int) -> None:
+        for _ in range(seconds):
+            clock.now += 1
+            scene.world.wait(1)
+            await asyncio.sleep(0.002)
+            await settle()
+
+    await scene.fill_cache()
+    for _ in range(TTL):
+        await pass_time(2)
+        await scene.mode_seen_by_reader()
+    assert scene.reader.link.queries == []
+    await pass_time(int(lease.IDLE_TIMEOUT) + 1)
+    assert not scene.has_lease()
+
+
+@pytest.mark.parametrize("event", ["handover", "restart", "eviction"])
+async def test_lease_ends_with_its_data_process(scene: Scene, mount: Mount, event: str) -> None:
+    await scene.fill_cache()
+    if event == "handover":
+        await scene.reader.behind.release_leases()
+    else:
+        scene.reader.behind.stop()
+        await settle()
+        assert scene.has_lease()
+        await (mount(2, 2) if event == "restart" else scene.trees.worker.do(r.EvictSession(2)))
+    assert not scene.has_lease()
+
+
+async def test_lease_ends_when_its_cache_exceeds_the_memory_limit(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await scene.fill_cache()
+    (held,) = scene.cache._leases
+    limit = held.inodes.memory_estimate + 10_000
+    monkeypatch.setattr(cache, "MAX_MEMORY", limit)
+    for number in range(100):
+        await scene.reader.behind.query(scene.top, r.Lookup(scene.top, b"%0200d" % number), expected=(errno.ENOENT,))
+        assert held.inodes.memory_estimate <= limit
+    await settle()
+    assert held.ended and not scene.has_lease()
+
+
+# ---- Small files
+
+
+async def test_small_files_are_fetched_in_groups_and_only_recent_ones_are_kept(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inodes, "_MAX_PREFETCHED_FILES", 2 * r.FILES_PER_GROUP)
+    await scene.add_files(3 * r.FILES_PER_GROUP)
+    await scene.fill_cache()
+    for number, ino in enumerate(scene.files):
+        assert await slices_of(scene.reader, ino) == [b"data %d" % number]
+    groups = len({ino // r.FILES_PER_GROUP for ino in scene.files})
+    assert [type(each) for each in scene.reader.link.queries] == [r.GetSlices] + [r.GetSmallFiles] * groups
+    kept = [ino for ino in scene.files if scene.cache.answer(ino, r.GetSlices(ino, 0)) is not None]
+    assert kept == scene.files[-2 * r.FILES_PER_GROUP :]
+
+
+async def test_group_omits_files_that_are_large_unlinked_leased_or_in_another_quota_directory(
+    scene: Scene, mount: Mount
+) -> None:
+    large, unlinked, leased = scene.files[1:4]
+    for offset in 0, INLINE_LIMIT:
+        await scene.writer.do(large, r.Write(large, [Slice(offset, INLINE_LIMIT, data=os.urandom(INLINE_LIMIT))], 2))
+    await scene.writer.do(scene.directory, r.Remove(scene.directory, b"2", False, 2))
+    assert (await (await mount(4)).behind.remote.execute(leased, r.AcquireLease(leased, False, None))).grant
+    reply = await asyncio.wait_for(scene.reader.behind.query(large, r.GetSmallFiles(large)), 5)
+    group = {ino for ino in scene.files if ino < r.FILES_PER_GROUP}
+    assert scene.world.node < r.FILES_PER_GROUP
+    assert {each.inode.ino for each in reply.files} == group - {large, unlinked, leased}
+
+
+# ---- Dumps and checks
+
+
+async def test_fsck_accepts_a_partition_with_read_leases(scene: Scene) -> None:
+    await scene.fill_cache()
+    report = await fsck.check_filesystem(scene.trees.session.metadata, scene.trees.session.stores)
+    assert scene.has_lease() and report.findings == []
+
+
+async def test_import_of_a_dump_drops_the_read_leases(scene: Scene, mount: Mount) -> None:
+    before, world = await scene.fill_cache(), scene.world
+    scene.reader.behind.stop()
+    with dump.temporary_store() as saved:
+        async for page in dump.export_pages(scene.trees.session.metadata, 1):
+            saved.write(dict(page))
+        assert Partition(saved, 1, 0).get(keys.READ_LEASES) is not None
+        world.engine.write({}, [(keys.prefix(1, 0), keys.prefix(2, 0))])
+        await dump.import_partitions(world.mount(0).files.metadata, "copy", [Partition(saved, 1, 0)])
+    assert not scene.has_lease() and await walk(await mount(4), scene.top) == before
