@@ -183,6 +183,9 @@ class WriteBehindClient(MetadataClient):
                 return lease
         return None
 
+    def _may_have_unsent_changes(self, ino: int) -> bool:
+        return any(ino in lease.inodes.by_ino or ino in lease.leaving for lease in self._leases)
+
     async def _valid_lease_of(self, ino: int) -> HeldLease | None:
         """Return the lease that covers an inode, or None. Waits while the lease needs renewal or is ending."""
         while (lease := self._lease_of(ino)) is not None and not lease.is_valid:
@@ -194,7 +197,8 @@ class WriteBehindClient(MetadataClient):
     # ---- Queries
 
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
-        cached = self.read_cache.answer(ino, query)
+        # Once a write lease has expired, a read lease can cover its inodes although their journal is still unsent.
+        cached = None if self._may_have_unsent_changes(ino) else self.read_cache.answer(ino, query)
         if cached is not None:
             return check_errno(cached, expected)
         if ino >> INO_BITS not in self._recovered:
