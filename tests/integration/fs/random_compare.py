@@ -20,6 +20,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
 
+from curve_storage.fs.client.read_cache.policy import MIN_INODES
 from tests.integration.fs.random_io import (
     PAGE,
     READ_MODES,
@@ -123,9 +124,16 @@ def main(seed: int, mounts: list[Path], local: Path) -> None:
     rng = random.Random(seed)
     for root in (mounts[0], local):
         (root / "tree").mkdir()
+    (mounts[0] / "many").mkdir()
+    for number in range(MIN_INODES):
+        (mounts[0] / "many" / str(number)).touch()
     held: list[tuple[int, int]] = []
     for _ in steps():
         side = rng.randrange(2)
+        if rng.random() < 0.2:
+            # The lease covers the tree too, because its inode numbers are close to those of these files.
+            report(f"mount {side}: list enough files to request a read lease")
+            assert_same(len(os.listdir(mounts[side] / "many")), MIN_INODES, "the unchanged directory")
         description, needs_lock, operation = draw(rng)
         report(f"mount {side}:", description, "(locked)" if needs_lock else "")
         with locked(mounts[side] / "tree.lock") if needs_lock else nullcontext():

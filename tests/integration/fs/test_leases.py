@@ -1,4 +1,4 @@
-"""Test write-behind with real processes: changes made under a lease must reach other mounts and survive crashes."""
+"""Test leases with real processes: changes must reach other mounts and survive crashes, and caches stay current."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.harness.fs_cluster import read_metric
 from curve_storage.fs.protocol.requests import LEASE_TTL
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 
@@ -110,3 +111,35 @@ def test_node_loss_keeps_prefix_of_changes_including_all_synced_ones(
     files.heal()
     assert synced <= whole_files(mounted.other / directory) <= maker.made() + 1
     print(f"the other mount had them after {time.monotonic() - began:.1f} s; a lease lasts {LEASE_TTL:g} s")
+
+
+def test_mount_with_a_read_lease_sees_the_changes_of_another_mount_immediately(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
+    written, cached = mounted.one / "tree", mounted.other / "tree"
+    expected = {str(number): b"%d" % number for number in range(100)}
+    written.mkdir()
+    for name, data in expected.items():
+        (written / name).write_bytes(data)
+
+    def read_tree() -> dict[str, bytes]:
+        assert not (cached / "absent").exists()
+        return {name: (cached / name).read_bytes() for name in os.listdir(cached)}
+
+    def is_cached() -> bool:
+        assert read_tree() == expected
+        metric = "curve_fs_metadata_cache_hits_total"
+        return read_metric(files.playground.layout(), "volumehost", metric, filesystem=mounted.name) > len(expected)
+
+    until(is_cached)
+    began = time.monotonic()
+    (written / "0").write_bytes(b"changed")
+    assert time.monotonic() - began < LEASE_TTL / 2, "the writer waited for the lease to expire instead of its recall"
+    assert (cached / "0").read_bytes() == b"changed"
+    (written / "1").rename(written / "renamed")
+    (written / "2").unlink()
+    expected |= {"0": b"changed", "renamed": expected.pop("1")}
+    del expected["2"]
+    assert read_tree() == expected
+    (written / "absent").touch()
+    assert (cached / "absent").exists()
