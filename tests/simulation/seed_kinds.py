@@ -30,8 +30,8 @@ def _cluster(seed: int) -> None:
 def _files(seed: int) -> None:
     from tests.simulation.fs import simulation as files_simulation
 
-    focus = {0: "takeover", 1: "node lost", 2: "node cut off", 3: "quotas", 7: "snapshots"}.get(seed % 10, "")
-    files_simulation.run(seed, focus=focus)
+    focuses = {0: "takeover", 1: "node lost", 2: "node cut off", 3: "quotas", 5: "read leases", 7: "snapshots"}
+    files_simulation.run(seed, focus=focuses.get(seed % 10, ""))
 
 
 def _log(seed: int) -> None:

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,13 +19,18 @@ import pytest
 from curve_storage.consensus.api import CheckpointPolicy
 from curve_storage.fs.client.cache import cached_file, disk_cache
 from curve_storage.fs.client.meta import access_grant
+from curve_storage.fs.client.read_cache import cache as read_cache
+from curve_storage.fs.client.read_cache import lease as read_lease
+from curve_storage.fs.client.read_cache import policy as read_policy
 from curve_storage.fs.client.write_behind import client, lease, lease_policy
+from curve_storage.fs.metadata.ops import read_leases
 from curve_storage.fs.metaserver import (
     daemon,  # noqa: F401  # Only modules that are already loaded get patched.
     kv_store,
     state_machine,
 )
 from curve_storage.fs.mount import mount  # noqa: F401
+from curve_storage.fs.protocol import requests
 from tests.simulation.fs import database
 from tests.simulation.fs.object_servers import patch_servers
 from tests.simulation.fs.store import RecordedRemoteStore
@@ -137,6 +142,13 @@ def simulated_files(world: Any) -> Iterator[None]:
         await install(self, incoming)
         world.counts["dumps installed"] += 1
 
+    answer = read_cache.ReadCache.answer
+
+    def answered(self: Any, ino: int, query: Any) -> Any:
+        reply = answer(self, ino, query)
+        world.counts["cached replies"] += reply is not None
+        return reply
+
     with simulated(world), pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
         # Killed processes leave coroutines behind that never started.
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
@@ -159,12 +171,19 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(access_grant, "ObjectServerClient", lambda *given: RecordedRemoteStore(world.store, *given))
         patch_servers(patch)
         patch_maintenance(patch, world)
-        unknown = world.lease_settings.keys() - {*vars(client), *vars(lease), *vars(lease_policy)}
-        assert not unknown, f"these lease settings do not exist in the product: {unknown}"
-        for module in (client, lease, lease_policy):
-            for name in world.lease_settings.keys() & vars(module).keys():
-                patch.setattr(module, name, world.lease_settings[name])
+        _override(patch, world.lease_settings, client, lease, lease_policy)
+        _override(patch, world.read_lease_settings, read_cache, read_lease, read_policy, read_leases, requests)
+        patch.setattr(read_cache.ReadCache, "answer", answered)
         yield
+
+
+def _override(patch: pytest.MonkeyPatch, settings: dict[str, float], *modules: ModuleType) -> None:
+    """Set each constant in those of the modules that define it."""
+    unknown = settings.keys() - {name for module in modules for name in vars(module)}
+    assert not unknown, f"these lease settings do not exist in the product: {unknown}"
+    for module in modules:
+        for name in settings.keys() & vars(module).keys():
+            patch.setattr(module, name, settings[name])
 
 
 def _inside(simulated: Any, other: Any) -> Any:

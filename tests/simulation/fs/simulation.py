@@ -36,8 +36,9 @@ from tests.simulation.fs.several_stores import SeveralStores
 from tests.simulation.fs.snapshots import SnapshotWorkload
 from tests.simulation.fs.space import orphaned_objects
 from tests.simulation.fs.stale_lease import StaleLeaseWorkload
+from tests.simulation.fs.stale_read_lease import StaleReadLeaseWorkload
 from tests.simulation.fs.workers import WorkerMachine
-from tests.simulation.fs.workload import KEEP, Workload
+from tests.simulation.fs.workload import KEEP, RereadingWorkload, Workload
 from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
 from tests.simulation.runtime.loop import Process
 
@@ -56,7 +57,9 @@ _OF_CLUSTERS = {
 """The weights of the faults that are shared with the block storage simulation."""
 _WORKLOADS = {
     "quotas": QuotaWorkload,
+    "read leases": RereadingWorkload,
     "stale lease": StaleLeaseWorkload,
+    "stale read lease": StaleReadLeaseWorkload,
     "maintenance races": MaintenanceRaceWorkload,
     "snapshots": SnapshotWorkload,
 }
@@ -347,6 +350,10 @@ class FilesLife(ClusterRun):
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         # The scripted scenarios need a mount that takes leases.
         world.nodes[0].write_behind |= workload in (StaleLeaseWorkload, MaintenanceRaceWorkload, SnapshotWorkload)
+        self._configure_read_leases(random.Random(f"read leases {seed}"))
+        world.nodes[0].read_leases |= workload in (StaleReadLeaseWorkload, RereadingWorkload)
+        if workload is RereadingWorkload:
+            world.read_lease_settings |= {"RETRY_SECONDS": 0.1, "CONTENDED_MS": 300}
         world.workers += [WorkerMachine(world, f"worker{number}") for number in range(2)]
         if scarce:
             world.store.headroom, world.store.foreign_bytes = 400 * KiB, rng.choice((0, 100 * MiB))
@@ -361,6 +368,18 @@ class FilesLife(ClusterRun):
         if focus == "locks":
             self.load.crowd_locks()
         self.faults = FileFaults(world, self.director, "" if focus == "locks" else focus, busy)
+
+    def _configure_read_leases(self, rng: random.Random) -> None:
+        """Let most mounts acquire read leases, after few reads and on small ranges of inode numbers."""
+        self.world.read_lease_settings = {
+            "MIN_INODES": rng.choice((1, 1, 2)),
+            "READ_RANGE_BITS": rng.choice((1, 3, 10)),
+            "RETRY_SECONDS": rng.choice((0.1, 1.0)),
+            "CONTENDED_MS": rng.choice((300, 2000, 20_000)),
+            "MAX_MEMORY": rng.choice((10_000, MiB, MiB)),
+        }
+        for node in self.world.nodes:
+            node.read_leases = rng.random() < 0.8
 
     def clients(self) -> list[Process]:
         servers = self.world.object_servers.machines.values() if self.world.object_servers else ()
@@ -473,10 +492,11 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "locks": the mounts compete for locks on a few files.
     - "open files": some unlinked files are held open for a long time.
     - "quotas": a quota directory is kept full while a hostile client attacks.
+    - "read leases": the mounts keep reading the same directories, and change them less often.
     - "scarce space": the store has so little free space that garbage is collected early and writes have to wait.
     - "snapshots": snapshots are taken, restored and deleted while the mounts write.
     - "stores": stores are added and drained, and unchanged files move to a cold store.
-    - "stale lease", "maintenance races": the scenario in the module of that name runs first.
+    - "stale lease", "stale read lease", "maintenance races": the scenario in the module of that name runs first.
 
     Raises:
         Violation: A check failed. The error includes the seed and the last 100 events.

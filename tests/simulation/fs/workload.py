@@ -71,6 +71,10 @@ class Workload:
     def ready(self) -> bool:
         return len(self.prepared) == len(self.homes)
 
+    def programs(self, program: Program) -> list[Coroutine[Any, Any, None]]:
+        """Return the programs that run concurrently in one mount until the faults end."""
+        return [program.watch(), *(program.run() for _ in range(3))]
+
     async def work(self, node: FileNode) -> None:
         world, home = self.world, self.world.nodes.index(node)
         program = Program(self, node, home)
@@ -80,7 +84,7 @@ class Workload:
         while not self.ready:
             await asyncio.sleep(0.05)
         await program.find_homes()
-        await asyncio.gather(program.watch(), *(program.run() for _ in range(3)))
+        await asyncio.gather(*self.programs(program))
         await program.rest()
         self.idle.add(node.mount)
         while not world.counts["verify"]:
@@ -92,6 +96,13 @@ class Workload:
         """Run all checkers, and raise LinearizabilityError for the first violation."""
         for judge in (self.world.history, *self.logs.values(), *self.files.values(), self.names):
             judge.check()
+
+
+class RereadingWorkload(Workload):
+    """Every mount also keeps reading the directories of all mounts, so that it often answers from a read lease."""
+
+    def programs(self, program: Program) -> list[Coroutine[Any, Any, None]]:
+        return [program.reread(), program.run()]
 
 
 class Program:
@@ -146,6 +157,15 @@ class Program:
             await asyncio.sleep(self.rng.uniform(0.5, 2.0))
             for seen in self._made[-2:]:
                 await self._stat(seen, seen)
+
+    async def reread(self) -> None:
+        """Keep listing the top directories and looking up names in them, whether those exist or not."""
+        while not self.world.calm:
+            top = self.rng.choice(self._tops)
+            for _ in range(6):
+                await asyncio.sleep(self.rng.uniform(0.0, 0.3))
+                await self._list(top)
+                await self._lookup(top, self._name(_FILES))
 
     async def rest(self) -> None:
         while self._beside:

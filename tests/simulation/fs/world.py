@@ -14,6 +14,7 @@ from curve_storage.client.config import ClientConfig
 from curve_storage.errors import CurveError, NotFound
 from curve_storage.fs.client.cache import retained
 from curve_storage.fs.client.cache.disk_cache import CacheLimits
+from curve_storage.fs.client.read_cache.cache import ReadCache
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.daemon import MetaServer
 from curve_storage.fs.mount.mount import FilesystemMount
@@ -55,6 +56,8 @@ class FilesWorld(World):
         self.checkpoint_seconds = 60.0
         self.lease_settings: dict[str, float] = {}
         """Overrides for write-behind constants, by name, because a run is too short to reach the real limits."""
+        self.read_lease_settings: dict[str, float] = {}
+        """Overrides for the constants of read leases, by name, because a run has too few files to get one otherwise."""
         self.unasked_flushes = 0.0
         """The share of writes after which a database flushes spontaneously."""
 
@@ -104,6 +107,12 @@ class FileNode:
         self._work = work
         self._cache = CacheLimits(world.rng.choice((0, 300 * KiB, 256 * MiB)), 0.1)
         self.write_behind = world.rng.random() >= 0.1
+        self.read_leases = True
+
+    @property
+    def read_cache(self) -> ReadCache:
+        """The metadata cache of the current data process."""
+        return self._served._metadata.read_cache
 
     def boot(self) -> None:
         """Start the node with a new mount."""
@@ -178,8 +187,9 @@ class FileNode:
         self._served = mount = await self._open(cluster, self.mount, self._generation, again=self._facts is not None)
         directory = self._folder(self.mount)
         requests = await mount.take_over(
-            directory, caches, self._descriptor, self._cache, "never", write_behind=self.write_behind
-        )
+            directory, caches, self._descriptor, self._cache, "never",
+            write_behind=self.write_behind, read_leases=self.read_leases,
+        )  # fmt: skip
         ended = asyncio.Event()
 
         def negotiated(facts: SessionParameters) -> None:

@@ -15,11 +15,12 @@ from curve_storage.fs.client.data import staging
 from curve_storage.fs.client.data.object_io import SliceStore, checksums_of
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.locks import LockManager
+from curve_storage.fs.client.read_cache.lease import ReadLease
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.journal import Journal
 from curve_storage.fs.client.write_behind.lease import HeldLease
 from curve_storage.fs.metadata import keys, partition, queries, sessions
-from curve_storage.fs.metadata.ops import attributes, leases, locks, slices
+from curve_storage.fs.metadata.ops import attributes, leases, locks, read_leases, slices
 from curve_storage.fs.metadata.partition import BYPASS_NO_LEASES, LeaseConflictError, Partition
 from curve_storage.fs.metaserver.kv_store import FrozenView
 from curve_storage.fs.metaserver.service import MetaService
@@ -228,6 +229,19 @@ def small_file_uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
 @mutation("A rejected journal is discarded without an error", FILES, "stale lease")
 def rejected_journals_are_not_reported(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WriteBehindClient, "_record_loss", lambda self, nodes: None)
+
+
+# --- read leases -------------------------------------------------------------------------------------------------------
+
+
+@mutation("A command changes an inode under a read lease without a recall", FILES, "read leases")
+def changes_do_not_recall_read_leases(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(read_leases, "check_changes", lambda *_: None)
+
+
+@mutation("A mount that is cut off keeps using its expired read lease", FILES, "stale read lease")
+def read_leases_never_expire_in_the_mount(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ReadLease, "is_valid", lambda self, now: not self.ended)
 
 
 # --- quotas and hostile clients ---------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ KINDS = (
     "crash", "crash in the middle", "power", "partition", "reset", "duplicates", "disks lost", "MDS away", "store away",
     "requests repeated", "hand-over", "node lost", "node cut off", "objects deleted", "reads of pages",
     "dumps installed", "changes behind", "mounts saved", "worker", "compactions", "compactions refused",
-    "orphans deleted", "trash purged",
+    "orphans deleted", "trash purged", "cached replies",
 )  # fmt: skip
 TOP = 1
 
@@ -212,3 +212,13 @@ def test_checker_allows_stale_data_only_for_files_opened_before_the_writer_close
 
 def test_mount_that_is_cut_off_does_not_answer_from_an_expired_lease() -> None:
     simulation.run(1, focus="stale lease")
+
+
+def test_mount_that_is_cut_off_does_not_answer_from_an_expired_read_lease() -> None:
+    simulation.run(1, focus="stale read lease")
+
+
+@pytest.mark.timeout(900)
+def test_replies_from_read_leases_are_linearizable_under_faults() -> None:
+    counts = [simulation.run(seed, focus="read leases").world.counts["cached replies"] for seed in (1, 2)]
+    assert sum(counts) > 100, counts
