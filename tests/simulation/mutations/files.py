@@ -231,7 +231,7 @@ def rejected_journals_are_not_reported(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WriteBehindClient, "_record_loss", lambda self, nodes: None)
 
 
-# --- read leases -------------------------------------------------------------------------------------------------------
+# --- read leases ------------------------------------------------------------------------------------------------------
 
 
 @mutation("A command changes an inode under a read lease without a recall", FILES, "read leases")

@@ -251,6 +251,9 @@ async def test_changes_under_a_write_lease_are_visible_to_the_reader(scene: Scen
     sent = {type(command) for _, command in holder.link.commands}
     assert r.AcquireLease in sent and r.CreateInode not in sent
     assert (await scene.reader.behind.query(scene.directory, r.Lookup(scene.directory, b"absent"))).inode.ino == created
+    # A third mount's listing ends the write lease, which would otherwise hide a stale cache from its holder.
+    await scene.writer.names(scene.directory)
+    assert b"absent" in await scene.reader.names(scene.directory)
 
 
 async def test_reader_sees_its_own_journaled_change_after_its_write_lease_has_expired(
