@@ -100,6 +100,8 @@ def test_full_object_server_disk_returns_enospc_and_keeps_existing_data(files: F
                 (mounted.one / "second").write_bytes(data)
             assert raised.value.errno == errno.ENOSPC
             assert (mounted.other / "first").read_bytes() == data
+            # If the worker has already reported the disk's size, the writes were synchronous and filled the disk.
+            (mounted.one / "second").unlink()
             (mounted.other / "third").write_bytes(data[: 2 * MiB])
     finally:
         subprocess.run(["umount", "--lazy", server.data], check=True)
