@@ -15,7 +15,12 @@ from curve_storage.clock import SystemClock
 from curve_storage.errors import StoreReadOnly
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.kept_writes import KeptWriteStore
-from curve_storage.fs.client.write_behind.lease_policy import INITIAL_BACKOFF, MIN_CHANGES_PER_SECOND, LeasePolicy
+from curve_storage.fs.client.write_behind.lease_policy import (
+    BACKOFF_FACTOR,
+    INITIAL_BACKOFF,
+    MIN_CHANGES_PER_SECOND,
+    LeasePolicy,
+)
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
@@ -439,7 +444,7 @@ async def test_leased_directory_entries_are_prefetched_and_count_toward_lease_me
     assert sum(lease.memory_estimate for lease in one.behind._leases) >= count * 200
 
 
-def test_lease_cooldown_doubles_for_contended_directory() -> None:
+def test_lease_backoff_grows_for_contended_directory() -> None:
     policy = LeasePolicy()
 
     def asks(directory: int, now: float) -> bool:
@@ -449,14 +454,11 @@ def test_lease_cooldown_doubles_for_contended_directory() -> None:
 
     assert not policy.should_acquire(5, 0.0)
     policy.on_contention(5, 0.0)
-    assert [asks(6, 0.0), asks(6, 1.0), asks(5, INITIAL_BACKOFF - 1), asks(5, INITIAL_BACKOFF)] == [
-        False,
-        True,
-        False,
-        True,
-    ]
+    assert [asks(6, 0.0), asks(6, 0.25)] == [False, True]
+    assert [asks(5, INITIAL_BACKOFF - 0.1), asks(5, INITIAL_BACKOFF)] == [False, True]
     policy.on_contention(5, INITIAL_BACKOFF)
-    assert [asks(5, 3 * INITIAL_BACKOFF - 1), asks(5, 3 * INITIAL_BACKOFF)] == [False, True]
+    end = (1 + BACKOFF_FACTOR) * INITIAL_BACKOFF
+    assert [asks(5, end - 0.1), asks(5, end)] == [False, True]
 
 
 @pytest.mark.parametrize("killed", [False, True])

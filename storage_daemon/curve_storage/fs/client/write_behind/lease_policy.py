@@ -7,8 +7,10 @@ from typing import Final
 
 MIN_CHANGES_PER_SECOND: Final = 3
 """The number of namespace changes within one second from which a lease is worthwhile."""
-INITIAL_BACKOFF: Final = 10.0
-"""Seconds without a lease on a directory after another mount has needed it. Doubles with each repetition."""
+INITIAL_BACKOFF: Final = 0.5
+"""Seconds without a lease on a directory after another mount has needed it once, for example to list it."""
+BACKOFF_FACTOR: Final = 4
+"""The factor by which the backoff grows with each repetition."""
 _MAX_BACKOFF: Final = 320.0
 _SHORT_BACKOFF: Final = 1.0
 _PAUSE_AFTER_RECALL: Final = 0.2
@@ -45,7 +47,8 @@ class LeasePolicy:
         """
         self.pause(directory, now)
         until, before = self._backoffs.get(directory, (now, 0.0))
-        backoff = min(2 * before, _MAX_BACKOFF) if before and now - until < _MAX_BACKOFF else INITIAL_BACKOFF
+        is_repeated = before > 0 and now - until < _MAX_BACKOFF
+        backoff = min(BACKOFF_FACTOR * before, _MAX_BACKOFF) if is_repeated else INITIAL_BACKOFF
         self._set_backoff(directory, now + backoff, backoff)
 
     def pause(self, directory: int, now: float) -> None:
