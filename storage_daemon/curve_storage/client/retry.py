@@ -60,12 +60,14 @@ class Backoff:
     def __init__(self, first: float = 0.01, cap: float = 1.0, *, rng: random.Random | None = None) -> None:
         self._first = first
         self._cap = cap
-        self._rng = rng or random.Random()
+        self._rng = rng
         self.attempts = 0
 
     def next(self) -> float:
         delay = min(self._cap, self._first * 2.0 ** min(self.attempts, 30))
         self.attempts += 1
+        # Most requests never retry, and seeding a generator costs more than a small request.
+        self._rng = self._rng or random.Random()
         return delay * self._rng.uniform(0.8, 1.2)
 
     def reset(self) -> None:

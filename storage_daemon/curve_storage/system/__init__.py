@@ -1,5 +1,6 @@
 """Helpers for the local operating system.
 
+- `allocator`: settings of the memory allocator.
 - `atomic_file`: atomic and durable replacement of small files, with optional checksums.
 - `kernel`: the features of a kernel release.
 - `mirrored_file`: JSON documents that are stored twice, to survive the corruption of one copy.

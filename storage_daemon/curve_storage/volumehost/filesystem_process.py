@@ -24,6 +24,7 @@ from curve_storage.fs.mount.passthrough import PassthroughPolicy
 from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.proto import filesystems_pb2
+from curve_storage.system import allocator
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.fs.mount_state import FINISHED
 from curve_storage.volumehost.ipc.server import Reply
@@ -166,6 +167,7 @@ class FilesystemProcess(Worker):
 
 
 def main() -> None:
+    allocator.reuse_large_buffers()
     parser = lifecycle.create_parser("curve-fs", "Serves one mount of a file system.")
     parser.add_argument("--filesystem", required=True, help="name of the file system")
     parser.add_argument("--mount", type=int, required=True, help="id of the mount")

@@ -149,6 +149,8 @@ class Worker(ABC):
             self._stall_reason = None
             gc.collect()
             gc.freeze()
+            # Requests create hardly any reference cycles, but each collection visits the cached metadata.
+            gc.set_threshold(20_000)
             if self._arguments.standby:
                 self._stage = WorkerStage.STANDBY
                 self._ready.set()
