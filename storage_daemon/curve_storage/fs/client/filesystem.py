@@ -242,6 +242,14 @@ class Filesystem:
             self.files[ino].content.preload(slices)
         return handle, keep
 
+    def prefetch(self, files: list[r.SlicesReply]) -> None:
+        """Start to download the objects of small files into memory, except for files that this node has cached."""
+        for file in files:
+            ino = 0 if file.inode is None else file.inode.ino
+            if ino and ino not in self._cached_versions and (self.cache is None or ino not in self.cache):
+                for _, each in file.slices:
+                    self.objects.read_ahead(ino, each, each.offset, each.end, needed=True)
+
     def add_handle(self, request_id: int, inode: Inode, flags: int) -> int:
         """Record an open file and return its handle. A resent request gets the same handle."""
         handle = request_id << 1 | (flags & os.O_ACCMODE != os.O_RDONLY) | (_UNCACHED if bypasses_cache(flags) else 0)

@@ -144,6 +144,7 @@ class FilesystemMount:
             directory, SmallFileUploader(self._objects, self._cluster.clock), take_leases=write_behind
         )
         self._metadata.read_cache.enabled = read_leases
+        self._metadata.read_cache.on_prefetched = filesystem.prefetch
         await self._recover_first_partition()
         if self._read_only and policy == "unwritable":
             policy = "always"

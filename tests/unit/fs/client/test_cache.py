@@ -93,6 +93,23 @@ async def test_reads_and_fully_cached_file_match_latest_content_from_any_mount(w
     assert whole
 
 
+async def test_bulk_write_updates_a_cached_file_but_does_not_add_one(
+    world: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("curve_storage.fs.client.cache.disk_cache._BULK_WRITE_BYTES", len(DATA))
+    mount = world.mount(1)
+    await mount.open()
+    await mount.write(DATA)
+    await mount.flush()
+    assert not mount.files.cache.used
+    assert await mount.read() == DATA
+    await until(lambda: mount.files.cache.used)
+    await mount.write(DATA[::-1])
+    await mount.flush()
+    fetched = gets_of(mount)
+    assert await mount.read() == DATA[::-1] and not fetched
+
+
 async def test_cache_is_reused_after_data_process_restart(world: Any) -> None:
     writer, reader = world.mount(1), world.mount(2)
     await writer.open()

@@ -374,6 +374,15 @@ async def test_reader_that_ignores_recalls_cannot_renew_or_replace_its_lease(sce
     assert await acquire(0)
 
 
+async def test_range_can_be_leased_again_soon_after_its_holder_has_released_it(scene: Scene, mount: Mount) -> None:
+    await scene.fill_cache()
+    await asyncio.wait_for(scene.chmod(), 5)
+    other, request = (await mount(4)).behind.remote, r.AcquireReadLease(scene.top, 0, [0])
+    assert not (await other.execute(scene.top, request)).lease
+    scene.world.wait(3)
+    assert (await other.execute(scene.top, request)).lease
+
+
 async def test_reader_that_is_cut_off_stops_using_its_cache_before_the_writer_proceeds(
     scene: Scene, clock: SimpleNamespace
 ) -> None:
@@ -454,6 +463,17 @@ async def test_small_files_are_fetched_in_groups_and_only_recent_ones_are_kept(
     assert [type(each) for each in scene.reader.link.queries] == [r.GetSlices] + [r.GetSmallFiles] * groups
     kept = [ino for ino in scene.files if scene.cache.answer(ino, r.GetSlices(ino, 0)) is not None]
     assert kept == scene.files[-2 * r.FILES_PER_GROUP :]
+
+
+async def test_prefetched_files_are_announced_in_the_order_of_reading(scene: Scene) -> None:
+    await scene.add_files(3 * r.FILES_PER_GROUP)
+    await scene.fill_cache()
+    announced: list[int] = []
+    scene.cache.on_prefetched = lambda files: announced.extend(each.inode.ino for each in files)
+    group = [ino for ino in scene.files if ino // r.FILES_PER_GROUP == 1]
+    for ino in group[-1] + 1, group[-1]:
+        await slices_of(scene.reader, ino)
+    assert announced == group[::-1]
 
 
 async def test_group_omits_files_that_are_large_unlinked_leased_or_in_another_quota_directory(

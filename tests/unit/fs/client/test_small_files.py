@@ -35,6 +35,11 @@ class Store(DirectoryStore):
         self.open = asyncio.Event()
         self.open.set()
         self.full = False
+        self.gets: list[str] = []
+
+    async def get(self, name: str, offset: int, length: int) -> bytes:
+        self.gets.append(name)
+        return await super().get(name, offset, length)
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
         await self.open.wait()
@@ -98,6 +103,20 @@ async def one(mount: Mount, world: Any, store: Store) -> Process:
 @pytest.fixture
 async def other(mount: Mount, world: Any) -> Process:
     return Process(await mount(2), world, Store(world.store))
+
+
+async def test_prefetched_files_are_downloaded_once_and_within_the_memory_limit(
+    one: Process, other: Process, store: Store
+) -> None:
+    work = await other.begin()
+    nodes = [await other.put(work, b"%d" % number, content(number, 20 * KiB)) for number in range(140)]
+    files = [await one.client.behind.query(node, r.GetSlices(node, 0)) for node in nodes]
+    one.files.prefetch(files)
+    await asyncio.wait(one.files.objects._blocks.values())
+    assert len(store.gets) == 128
+    for number, node in enumerate(nodes):
+        assert await one.get(node) == content(number, 20 * KiB)
+    assert len(store.gets) == len(nodes) and not one.files.objects._blocks
 
 
 async def test_close_does_not_wait_for_upload_but_fsync_and_other_mounts_do(

@@ -1,8 +1,11 @@
 """A least-recently-used cache of file content on the node's disk.
 
-The cache holds the last seen version of each file. It contains only committed data, so any failure can be treated as a
-cache miss. A single thread makes all changes, in the order in which they were submitted. A file that an earlier mount
-has left is adopted when exactly its version is requested, and dropped when another version is.
+The cache holds the last seen version of each file. Reads and writes add files to it, except bulk writes such as a large
+copy or the extraction of an archive. Their data is rarely read on the same node once it has left the page cache.
+
+The cache contains only committed data, so any failure can be treated as a cache miss. A single thread makes all
+changes, in the order in which they were submitted. A file that an earlier mount has left is adopted when exactly its
+version is requested, and dropped when another version is.
 """
 
 from __future__ import annotations
@@ -33,6 +36,8 @@ _MAX_RECENT_FILES: Final = 32
 """How many recently opened cache files are kept open."""
 _MAX_PENDING_BYTES: Final = 16 * MiB
 """The most bytes that may wait to be written to the cache. If the disk is slower, further data is not cached."""
+_BULK_WRITE_BYTES: Final = 16 * MiB
+"""The size of a commit from which it updates a cached file, but does not add a file to the cache."""
 _SCAN_BATCH_SIZE: Final = 500
 _TRIM_BATCH_SIZE: Final = 8
 """How many files are evicted at a time from a cache that exceeds its limits. A commit may have to wait for them."""
@@ -79,6 +84,10 @@ class DiskCache:
         self._pending_bytes = 0
         self._stopped = False
         self._last_error = ""
+
+    def __contains__(self, ino: int) -> bool:
+        """Return whether any part of any version of a file is known to be cached. This does not access the disk."""
+        return ino in self._sizes
 
     def is_cacheable(self, inode: Inode) -> bool:
         """Return whether a file is worth caching. A file that fits inline arrives with its metadata anyway."""
@@ -152,13 +161,14 @@ class DiskCache:
 
         `before` is the inode as it was known when the command was sent, and `after` is the inode in its reply.
         """
-        if self.is_cacheable(after) and not self._stopped:
+        is_bulk = sum(end - start for start, end in ranges) >= _BULK_WRITE_BYTES
+        if self.is_cacheable(after) and (after.ino in self or not is_bulk) and not self._stopped:
             await self._run_in_worker(
                 lambda: self._attempt(after.ino, lambda: self._advance(before, after, ranges, read))
             )
 
     def on_journaled(self, before: Inode | None, after: Inode, slices: Sequence[Slice]) -> None:
-        """Copy a write into the cache in the background, after it has been appended to a write-behind journal.
+        """Update a file in the background if it is cached, after a write has been appended to a write-behind journal.
 
         The slices must contain their data. `before` and `after` are the inode before and after the write.
         """
@@ -167,7 +177,7 @@ class DiskCache:
             file_slice = next(each for each in slices if each.offset <= offset < each.end)
             return file_slice.data[offset - file_slice.offset : offset - file_slice.offset + size]
 
-        if self.is_cacheable(after):
+        if after.ino in self:
             ranges = [(file_slice.offset, file_slice.end) for file_slice in slices]
             size = sum(file_slice.length for file_slice in slices)
             self._submit_if_idle(after.ino, size, lambda: self._advance(before, after, ranges, read))

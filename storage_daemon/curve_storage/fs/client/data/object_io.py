@@ -29,8 +29,10 @@ T = TypeVar("T")
 _BlockKey = tuple[int, str]
 """A file's inode number and an object name. Clones share objects, but closing one must not cancel another's read."""
 _MAX_CONCURRENT_UPLOADS: Final = 6
-_MAX_READ_AHEAD_BLOCKS: Final = 8
-"""The maximum number of blocks that are kept in memory for sequential readers."""
+_MAX_READ_AHEAD_BYTES: Final = 8 * OBJECT_SIZE
+"""The memory limit, in bytes, for the blocks that have been fetched ahead of their readers."""
+_MIN_BLOCK_COST: Final = _MAX_READ_AHEAD_BYTES // 128
+"""The bytes that a small block counts towards that limit, which thereby also bounds the number of requests."""
 SPACE_WAIT_SECONDS: Final = 30.0
 """Seconds for which an upload to a full store is retried while the store grows or the worker frees space."""
 _THREAD_STEP_BYTES: Final = MiB
@@ -83,8 +85,8 @@ class SliceStore:
         self._buffers: list[memoryview] = []
         self._idle: asyncio.TimerHandle | None = None
         self._blocks: OrderedDict[_BlockKey, asyncio.Task[bytes]] = OrderedDict()
-        self._fetching: dict[asyncio.Task[bytes], int] = {}
-        """The inode of each read-ahead task that is still running."""
+        self._costs: dict[_BlockKey, int] = {}
+        """The bytes that each read-ahead block counts towards _MAX_READ_AHEAD_BYTES."""
         self._consumed: set[_BlockKey] = set()
         """The read-ahead blocks that have been read to their end."""
 
@@ -230,33 +232,39 @@ class SliceStore:
         ):
             key = (ino, file_slice.objects.name(ino, block))
             if key not in self._blocks:
-                if len(self._blocks) >= _MAX_READ_AHEAD_BLOCKS:
-                    done = [known for known, task in self._blocks.items() if task.done()]
-                    idle = [known for known in done if known in self._consumed] or (done if needed else [])
-                    if not idle:
-                        return
-                    self._evict(idle[0])
+                cost = max(_MIN_BLOCK_COST, min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE))
+                if not self._make_room(cost, evict_unread=needed):
+                    return
+                self._costs[key] = cost
                 self._blocks[key] = asyncio.ensure_future(
                     self._get(ino, file_slice, block * OBJECT_SIZE, (block + 1) * OBJECT_SIZE)
                 )
-                self._fetching[self._blocks[key]] = ino
                 self._blocks[key].add_done_callback(partial(self._on_fetched, key))
             needed = False
 
+    def _make_room(self, cost: int, *, evict_unread: bool) -> bool:
+        """Evict downloaded blocks until `cost` more bytes fit into the memory limit, and return whether they do."""
+        while sum(self._costs.values()) + cost > _MAX_READ_AHEAD_BYTES:
+            victim = next((key for key, task in self._blocks.items() if key in self._consumed and task.done()), None)
+            if victim is None and evict_unread:
+                victim = next((key for key, task in self._blocks.items() if task.done()), None)
+            if victim is None:
+                return False
+            self._evict(victim)
+        return True
+
     def _on_fetched(self, key: _BlockKey, task: asyncio.Task[bytes]) -> None:
-        self._fetching.pop(task, None)
         if (task.cancelled() or task.exception()) and self._blocks.get(key) is task:
             self._evict(key)
 
     def cancel_read_ahead(self, ino: int) -> None:
-        """Stop fetching blocks of a file that has no readers left."""
-        if self._fetching:
-            for key, task in list(self._blocks.items()):
-                if self._fetching.get(task) == ino and task.cancel():
-                    self._evict(key)
+        """Cancel and free the read-ahead blocks of a file that has no readers left."""
+        for key in [key for key in self._costs if key[0] == ino]:
+            self._blocks[key].cancel()
+            self._evict(key)
 
     def _evict(self, key: _BlockKey) -> None:
-        self._blocks.pop(key, None)
+        del self._blocks[key], self._costs[key]
         self._consumed.discard(key)
 
     async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes:

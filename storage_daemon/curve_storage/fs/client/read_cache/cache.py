@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Final, cast
 
 from curve_storage.aio.tasks import TaskSet
@@ -32,11 +32,13 @@ class ReadCache:
     Attributes:
         hits: The number of queries that were answered from memory.
         misses: The number of lookups, listings and requests for inodes or slices that went to the metaservers.
+        on_prefetched: Called with the small files that are likely to be read soon, in the likely order.
     """
 
     def __init__(self, remote: RemoteMetadataClient) -> None:
         self.enabled = False
         self.hits = self.misses = 0
+        self.on_prefetched: Callable[[list[r.SlicesReply]], None] | None = None
         self._remote = remote
         self._now = remote.clock.monotonic
         self._policy = ReadPolicy()
@@ -99,6 +101,9 @@ class ReadCache:
             if not lease.ended:
                 lease.inodes.add_files(reply, ranges)
         self._bound_memory()
+        if self.on_prefetched is not None:
+            is_descending = ino % r.FILES_PER_GROUP >= r.FILES_PER_GROUP // 2
+            self.on_prefetched(list(reversed(reply.files)) if is_descending else reply.files)
         return True
 
     def _request_leases(self, queried_ino: int, inode: Inode, reply: Reply) -> None:

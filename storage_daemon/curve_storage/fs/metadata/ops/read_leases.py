@@ -27,7 +27,9 @@ from curve_storage.fs.protocol.model import ROOT_INO
 MAX_READ_LEASES: Final = 128
 """The maximum number of live read leases in one partition."""
 CONTENDED_MS: Final = int(r.LEASE_TTL * 1000) + 5000
-"""How long a range is not leased after a conflict. It exceeds LEASE_TTL, so that the writer gets its turn."""
+"""The longest time for which a range is not leased after a conflict. It exceeds LEASE_TTL, to let the writer in."""
+_CONTENDED_AFTER_RELEASE_MS: Final = 2000
+"""How long a range remains contended once all of its leases have been released, and the writer can proceed."""
 _INODE_KINDS: Final = frozenset({keys.INODE, keys.ENTRY, keys.POSITION, keys.SLICE, keys.XATTR})
 """The kinds of keys that a mount caches. Each begins with the number of the inode that it belongs to."""
 
@@ -105,6 +107,10 @@ def release(partition: Partition, session_id: int, number: int | None = None) ->
     for each, lease in list(table.leases.items()):
         if lease.session == session_id and number in (None, each):
             del table.leases[each]
+    leased = {(lease.quota_dir, each) for lease in table.leases.values() for each in lease.ranges}
+    for contention in table.contended:
+        if (contention.quota_dir, contention.range) not in leased:
+            contention.until = min(contention.until, partition.state.clock + _CONTENDED_AFTER_RELEASE_MS)
     _store(partition, table)
     return r.Reply()
 
