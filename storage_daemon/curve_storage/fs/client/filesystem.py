@@ -36,7 +36,7 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile, errno_of
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import MAX_INT64, Inode
+from curve_storage.fs.protocol.model import MAX_INT64, MAX_JOURNALED_DATA, Inode
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
 
@@ -248,7 +248,9 @@ class Filesystem:
             ino = 0 if file.inode is None else file.inode.ino
             if ino and ino not in self._cached_versions and (self.cache is None or ino not in self.cache):
                 for _, each in file.slices:
-                    self.objects.read_ahead(ino, each, each.offset, each.end, needed=True)
+                    # A file that was truncated can still refer to a large object.
+                    if each.length <= MAX_JOURNALED_DATA:
+                        self.objects.read_ahead(ino, each, each.offset, each.end, evict_unread=True)
 
     def add_handle(self, request_id: int, inode: Inode, flags: int) -> int:
         """Record an open file and return its handle. A resent request gets the same handle."""

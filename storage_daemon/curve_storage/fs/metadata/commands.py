@@ -95,7 +95,8 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
             return CommandOutcome(encode(reply), partition.changes())
         except (OSError, LeaseConflictError) as error:
             reply = error_reply(command, error)
-        return CommandOutcome(encode(reply), _roll_back(stored, header, wall, reply).changes() if reply.leased else {})
+        changes = _roll_back(stored, partition, wall, reply).changes() if reply.leased else {}
+        return CommandOutcome(encode(reply), changes)
     session = sessions.load(partition, header.session)
     if (refusal := session.rejection(header)) is not None:
         return CommandOutcome(refusal, {})
@@ -104,13 +105,14 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
     if result is None:
         if isinstance(command, r.RenewSession) and command.resume and not silent:
             session.overdue = False
+        # Read leases are checked after the command has modified the session, so keep a copy for the rollback.
         unchanged_session = replace(session, journals=dict(session.journals))
         try:
             reply = _execute_mount_command(stored, partition, session, header.session, command)
             read_leases.check_changes(stored, partition, write_leases)
         except (OSError, LeaseConflictError) as error:
             reply = error_reply(command, error)
-            partition, session = _roll_back(stored, header, wall, reply), unchanged_session
+            partition, session = _roll_back(stored, partition, wall, reply), unchanged_session
         result = encode(reply)
         if reply.leased is not None:
             session.cache_conflict(header, result)
@@ -120,12 +122,12 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
     return CommandOutcome(result, partition.changes())
 
 
-def _roll_back(stored: KeyReader, header: RequestHeader, wall: int, reply: Reply) -> Partition:
+def _roll_back(stored: KeyReader, failed: Partition, wall: int, reply: Reply) -> Partition:
     """Return the partition without the changes of a failed command. It records a conflict with a read lease."""
-    partition = Partition(stored, header.filesystem, header.partition)
+    partition = Partition(stored, failed.filesystem, failed.number)
     partition.tick(wall)
     if reply.leased is not None and reply.leased.shared:
-        read_leases.record_contention(partition, reply.leased)
+        read_leases.record_contention(stored, partition, failed)
     return partition
 
 

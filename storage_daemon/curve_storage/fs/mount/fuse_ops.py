@@ -36,6 +36,8 @@ from curve_storage.fuse.statistics import SessionStatistics
 
 _DOT, _DOT_DOT = 1, 2
 """The positions of "." and ".." in a directory listing."""
+_END_OF_LISTING: Final = FIRST_POSITION
+"""A position that no entry follows. Listings end with the oldest entry, which has the highest position."""
 _SHORT_ENTRY: Final = abi.DIRENT.size + 16
 _MAX_STALE_LOOKUPS: Final = 1024
 _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
@@ -301,7 +303,7 @@ class FilesystemOperations(Operations):
 
     async def _readdir(self, request: Request, ino: int, body: memoryview, plus: bool = False) -> bytes:
         _, after, size = abi.IO_IN_START.unpack_from(body)
-        if after >= FIRST_POSITION:
+        if after >= _END_OF_LISTING:
             return b""
         limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), r.MAX_PAGE_ITEMS))
         requested_at, since = self._files.clock.monotonic(), self._cache.epoch
@@ -313,7 +315,7 @@ class FilesystemOperations(Operations):
         ]
         if reply.is_last and found:
             # The kernel always asks for one more page. No entry follows this position, so that needs no query.
-            found[-1] = found[-1][0], FIRST_POSITION, found[-1][2], found[-1][3]
+            found[-1] = found[-1][0], _END_OF_LISTING, found[-1][2], found[-1][3]
         for *_, inode in found if plus else ():
             if inode.ino in self._files.files:
                 await self._files.invalidate_before_growth(inode)

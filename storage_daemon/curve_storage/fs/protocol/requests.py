@@ -59,6 +59,8 @@ The rest of LEASE_TTL is a safety margin for a leader whose clock jumps.
 """
 READ_RANGE_BITS: Final = 10
 """A read lease covers inode numbers in aligned ranges of two to the power of this many."""
+MAX_READ_LEASES_PER_MOUNT: Final = 16
+"""The maximum number of read leases that one mount holds at a time."""
 MAX_READ_RANGES: Final = 64
 """The maximum number of ranges in one read lease."""
 FILES_PER_GROUP: Final = 32

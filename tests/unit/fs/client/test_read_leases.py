@@ -23,7 +23,7 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import read_leases
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, Slice
+from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, FileLock, Slice
 from curve_storage.fs.snapshots import restore
 from curve_storage.objectstore.api import MARKER_NAME
 from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
@@ -372,6 +372,41 @@ async def test_reader_that_ignores_recalls_cannot_renew_or_replace_its_lease(sce
     await asyncio.wait_for(writing, 5)
     scene.world.wait(read_leases.CONTENDED_MS // 1000 - TTL)
     assert await acquire(0)
+
+
+async def test_reader_cannot_block_a_command_by_leasing_its_ranges_in_turn(scene: Scene) -> None:
+    async def acquire(ino: int) -> int:
+        request = r.AcquireReadLease(scene.top, 0, [r.read_range_of(ino)])
+        return (await scene.reader.behind.remote.execute(scene.top, request)).lease
+
+    writer = scene.writer.behind.remote
+    grant = (await writer.execute(scene.top, r.AcquireLease(scene.top, True, None))).grant
+    await writer.execute(scene.top, r.ReplayJournal(grant.lease, 0, [], last=True))
+    far = await scene.writer.make(scene.directory, b"far")
+    assert r.read_range_of(far) != r.read_range_of(scene.directory)
+    assert await acquire(scene.directory)
+    removing = asyncio.create_task(scene.writer.do(scene.directory, r.Remove(scene.directory, b"far", False, 2)))
+    assert await is_blocked(removing)
+    await scene.reader.behind.remote.execute(scene.top, r.ReleaseReadLease(999))
+    for _ in range(TTL + 1):
+        assert not await acquire(far)
+        scene.world.wait(1)
+    await asyncio.wait_for(removing, 5)
+
+
+async def test_one_mount_cannot_take_all_read_leases(scene: Scene) -> None:
+    request = r.AcquireReadLease(scene.top, 0, [0])
+    granted = [(await scene.reader.behind.remote.execute(scene.top, request)).lease for _ in range(20)]
+    assert sum(map(bool, granted)) == r.MAX_READ_LEASES_PER_MOUNT
+
+
+async def test_lock_on_a_formerly_write_leased_file_does_not_recall_read_leases(scene: Scene) -> None:
+    writer, ino = scene.writer.behind.remote, scene.files[0]
+    grant = (await writer.execute(ino, r.AcquireLease(ino, False, None))).grant
+    await writer.execute(ino, r.ReplayJournal(grant.lease, 0, [], last=True))
+    await scene.fill_cache()
+    lock = r.SetLock(ino, FileLock(0, 1, 0, 100, False, True))
+    assert (await writer.try_execute(ino, lock)).leased is None
 
 
 async def test_range_can_be_leased_again_soon_after_its_holder_has_released_it(scene: Scene, mount: Mount) -> None:

@@ -119,6 +119,34 @@ async def test_prefetched_files_are_downloaded_once_and_within_the_memory_limit(
     assert len(store.gets) == len(nodes) and not one.files.objects._blocks
 
 
+async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Process, other: Process) -> None:
+    work, objects = await other.begin(), one.files.objects
+    nodes = [await other.put(work, b"%d" % number, content(number, 20 * KiB)) for number in range(128)]
+    one.files.prefetch([await one.client.behind.query(node, r.GetSlices(node, 0)) for node in nodes])
+    await asyncio.wait(objects._blocks.values())
+    large = await objects.write(1000, 0, 12 * MiB, lambda _, size: bytes(size))
+    objects.read_ahead(1000, large, 0, 12 * MiB, evict_unread=False)
+    assert sum(ino == 1000 for ino, _ in objects._blocks) == 3
+    objects.stop()
+
+
+async def test_prefetch_skips_the_large_object_of_a_truncated_file(one: Process, other: Process) -> None:
+    node = await other.put(await other.begin(), b"large", content(1, MiB))
+    await other.files.flush_and_execute(0, r.SetAttributes(node, 1, size=100))
+    one.files.prefetch([await one.client.behind.query(node, r.GetSlices(node, 0))])
+    assert not one.files.objects._blocks
+
+
+async def test_read_survives_the_cancellation_of_the_read_ahead_that_it_awaits(one: Process) -> None:
+    objects = one.files.objects
+    stored = await objects.write(1000, 0, MiB, lambda _, size: b"x" * size)
+    objects.read_ahead(1000, stored, 0, MiB, evict_unread=True)
+    reading = asyncio.create_task(objects.read(1000, stored, 0, 3))
+    await asyncio.sleep(0)
+    objects.cancel_read_ahead(1000)
+    assert await reading == b"xxx"
+
+
 async def test_close_does_not_wait_for_upload_but_fsync_and_other_mounts_do(
     one: Process, other: Process, store: Store
 ) -> None:

@@ -37,7 +37,7 @@ _MAX_RECENT_FILES: Final = 32
 _MAX_PENDING_BYTES: Final = 16 * MiB
 """The most bytes that may wait to be written to the cache. If the disk is slower, further data is not cached."""
 _BULK_WRITE_BYTES: Final = 16 * MiB
-"""The size of a commit from which it updates a cached file, but does not add a file to the cache."""
+"""Commits of at least this many bytes do not add a file to the cache."""
 _SCAN_BATCH_SIZE: Final = 500
 _TRIM_BATCH_SIZE: Final = 8
 """How many files are evicted at a time from a cache that exceeds its limits. A commit may have to wait for them."""
@@ -159,7 +159,8 @@ class DiskCache:
     ) -> None:
         """Copy the data of a committed write into the cache. `read` supplies the bytes of the written `ranges`.
 
-        `before` is the inode as it was known when the command was sent, and `after` is the inode in its reply.
+        `before` is the inode as it was known when the command was sent, and `after` is the inode in its reply. A bulk
+        write only updates a file that is already cached.
         """
         is_bulk = sum(end - start for start, end in ranges) >= _BULK_WRITE_BYTES
         if self.is_cacheable(after) and (after.ino in self or not is_bulk) and not self._stopped:

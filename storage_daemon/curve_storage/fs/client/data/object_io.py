@@ -214,16 +214,22 @@ class SliceStore:
                 self._blocks.move_to_end(key)
                 if high == min(file_slice.length, (block + 1) * OBJECT_SIZE):
                     self._consumed.add(key)
-            first = low // PIECE_SIZE * PIECE_SIZE if whole is None else block * OBJECT_SIZE
-            data = await (self._get(ino, file_slice, first, high) if whole is None else asyncio.shield(whole))
+                if not whole.done():
+                    await asyncio.wait([whole])
+            # The download is cancelled when the file's last handle is closed, but a cache warm-up has no handle.
+            if whole is None or whole.cancelled():
+                first = low // PIECE_SIZE * PIECE_SIZE
+                data = await self._get(ino, file_slice, first, high)
+            else:
+                first, data = block * OBJECT_SIZE, whole.result()
             parts.append(data[low - first : high - first])
         return b"".join(parts)
 
-    def read_ahead(self, ino: int, file_slice: Slice, start: int, end: int, *, needed: bool) -> None:
+    def read_ahead(self, ino: int, file_slice: Slice, start: int, end: int, *, evict_unread: bool) -> None:
         """Start to download, into memory, the objects (blocks) that hold a slice's data between two file offsets.
 
-        `needed` means that a reader is waiting for the first block. Only such a block may evict one that has not been
-        read yet; otherwise concurrent readers would keep evicting each other's blocks.
+        With `evict_unread`, the first block may evict the oldest ones that have not been read yet. If every block
+        could, concurrent sequential readers would keep evicting each other's blocks.
         """
         if file_slice.objects is None:
             return
@@ -233,24 +239,25 @@ class SliceStore:
             key = (ino, file_slice.objects.name(ino, block))
             if key not in self._blocks:
                 cost = max(_MIN_BLOCK_COST, min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE))
-                if not self._make_room(cost, evict_unread=needed):
+                if not self._make_room(cost, evict_unread=evict_unread):
                     return
                 self._costs[key] = cost
                 self._blocks[key] = asyncio.ensure_future(
                     self._get(ino, file_slice, block * OBJECT_SIZE, (block + 1) * OBJECT_SIZE)
                 )
                 self._blocks[key].add_done_callback(partial(self._on_fetched, key))
-            needed = False
+            evict_unread = False
 
     def _make_room(self, cost: int, *, evict_unread: bool) -> bool:
         """Evict downloaded blocks until `cost` more bytes fit into the memory limit, and return whether they do."""
         while sum(self._costs.values()) + cost > _MAX_READ_AHEAD_BYTES:
-            victim = next((key for key, task in self._blocks.items() if key in self._consumed and task.done()), None)
-            if victim is None and evict_unread:
-                victim = next((key for key, task in self._blocks.items() if task.done()), None)
-            if victim is None:
+            done = [key for key, task in self._blocks.items() if task.done()]
+            victims = [key for key in done if key in self._consumed]
+            # Small blocks give way to large ones, because they may belong to prefetched files that are never opened.
+            victims = victims or [key for key in done if evict_unread or self._costs[key] == _MIN_BLOCK_COST < cost]
+            if not victims:
                 return False
-            self._evict(victim)
+            self._evict(victims[0])
         return True
 
     def _on_fetched(self, key: _BlockKey, task: asyncio.Task[bytes]) -> None:

@@ -133,7 +133,7 @@ class ContentReader:
         if ahead:
             upcoming = _join_by_slice(await self._parts(start, end + ahead))
             for low, high, file_slice in upcoming[:_MAX_CONCURRENT_FETCHES]:
-                self._objects.read_ahead(self.ino, file_slice, low, high, needed=low < end)
+                self._objects.read_ahead(self.ino, file_slice, low, high, evict_unread=low < end)
         # The file may have been truncated while its slices were loading.
         end = max(start, min(end, self.update_inode(None).size))
         parts = [(low, min(high, end), file_slice) for low, high, file_slice in parts if low < end]

@@ -18,12 +18,13 @@ from curve_storage.fs.protocol.model import ROOT_INO, Inode, partition_ino_of
 from curve_storage.fs.protocol.requests import BaseQuery, Reply, ReplyT
 from curve_storage.units import MiB
 
-MAX_LEASES: Final = 16
-"""The maximum number of read leases that one mount holds at a time."""
 MAX_MEMORY: Final = 32 * MiB
 """The memory limit, in bytes, for the caches of all read leases. Beyond it, the largest lease ends."""
 _CACHED_QUERIES: Final = frozenset({r.Lookup, r.GetInode, r.ListDirectory, r.GetSlices})
 _RECENT_GROUPS: Final = 8
+"""How many recently read groups of FILES_PER_GROUP adjacent inode numbers are remembered."""
+_MAX_PREFETCH_DISTANCE: Final = 2
+"""A group of files is prefetched if it is at most this many groups away from one that was read recently."""
 
 
 class ReadCache:
@@ -89,7 +90,7 @@ class ReadCache:
         Programs read the files of a directory in roughly the order of their creation, or in the reverse order.
         """
         group = ino // r.FILES_PER_GROUP
-        is_near = any([abs(group - each) <= 2 for each in self._opened_groups])
+        is_near = any([abs(group - each) <= _MAX_PREFETCH_DISTANCE for each in self._opened_groups])
         if group not in self._opened_groups:
             self._opened_groups.append(group)
         holders = [(each, each.ranges) for each in self._leases if r.read_range_of(ino) in each.ranges]
@@ -113,15 +114,15 @@ class ReadCache:
         inos = [each.inode.ino for each in reply.entries] if isinstance(reply, r.ListReply) else [inode.ino]
         partition_ino, now = partition_ino_of(inode.ino), self._now()
         lease = self._find_lease(partition_ino, inode.quota_dir)
-        for number in sorted({r.read_range_of(each) for each in [queried_ino, *inos]}):
-            if lease is not None and number in lease.ranges:
+        for range_index in sorted({r.read_range_of(each) for each in [queried_ino, *inos]}):
+            if lease is not None and range_index in lease.ranges:
                 continue
-            is_queried = number == r.read_range_of(queried_ino)
-            counted = inos if is_queried else [each for each in inos if r.read_range_of(each) == number]
-            if self._policy.on_read(number, counted, now):
+            is_queried = range_index == r.read_range_of(queried_ino)
+            counted = inos if is_queried else [each for each in inos if r.read_range_of(each) == range_index]
+            if self._policy.on_read(range_index, counted, now):
                 lease = lease or self._start_lease(partition_ino, inode.quota_dir)
                 if lease is not None:
-                    lease.request(number)
+                    lease.request(range_index)
 
     def _find_lease(self, partition_ino: int, quota_dir: int) -> ReadLease | None:
         for lease in self._leases:
@@ -130,7 +131,7 @@ class ReadCache:
         return None
 
     def _start_lease(self, partition_ino: int, quota_dir: int) -> ReadLease | None:
-        if not self.enabled or len(self._leases) >= MAX_LEASES:
+        if not self.enabled or len(self._leases) >= r.MAX_READ_LEASES_PER_MOUNT:
             return None
         lease = ReadLease(self._remote, self._policy, partition_ino, quota_dir)
         task = self._leases[lease] = self._tasks.spawn(lease.run())

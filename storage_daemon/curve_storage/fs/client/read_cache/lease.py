@@ -49,12 +49,12 @@ class ReadLease:
         """Return whether the metaserver certainly still honors the lease at the monotonic time `now`."""
         return not self.ended and now - self._renewed < r.LEASE_VALID_SECONDS
 
-    def request(self, number: int) -> None:
+    def request(self, range_index: int) -> None:
         """Add a range to the lease in the background. A full lease ends instead, so that a new one can replace it."""
-        if len(self.ranges | self._wanted | {number}) > r.MAX_READ_RANGES:
+        if len(self.ranges | self._wanted | {range_index}) > r.MAX_READ_RANGES:
             self.end()
-        elif number not in self.ranges:
-            self._wanted.add(number)
+        elif range_index not in self.ranges:
+            self._wanted.add(range_index)
             self.used_at = self._remote.clock.monotonic()
             self._due.set()
 
@@ -90,9 +90,9 @@ class ReadLease:
         self._due.clear()
         reply = await self._remote.execute(self.partition_ino, r.AcquireReadLease(self.quota_dir, self.id, wanted))
         self._wanted.difference_update(wanted)
-        for number in wanted:
-            if number not in reply.ranges:
-                self._policy.on_contention(number, requested_at)
+        for range_index in wanted:
+            if range_index not in reply.ranges:
+                self._policy.on_contention(range_index, requested_at)
         if not reply.lease:
             self.end()
             return

@@ -26,30 +26,30 @@ class ReadPolicy:
     def __init__(self) -> None:
         self._ranges: dict[int, _Activity] = {}
 
-    def on_read(self, number: int, inos: list[int], now: float) -> bool:
-        """Record that a query in range `number` has returned these inodes, and return whether to lease that range."""
-        activity = self._ranges.get(number)
+    def on_read(self, range_index: int, inos: list[int], now: float) -> bool:
+        """Record that a query in a range has returned these inodes, and return whether to lease that range."""
+        activity = self._ranges.get(range_index)
         if activity is None or now - activity.since > _WINDOW_SECONDS:
-            activity = self._restart(number, now)
+            activity = self._restart(range_index, now)
         if now < activity.since:
             return False
         activity.inos.update(inos)
         if len(activity.inos) < MIN_INODES:
             return False
-        del self._ranges[number]
+        del self._ranges[range_index]
         return True
 
-    def on_change(self, number: int) -> None:
+    def on_change(self, range_index: int) -> None:
         """Record that this mount changes an inode in a range. A lease on it would only delay the next change."""
-        if (activity := self._ranges.get(number)) is not None:
+        if (activity := self._ranges.get(range_index)) is not None:
             activity.inos.clear()
 
-    def on_contention(self, number: int, now: float) -> None:
+    def on_contention(self, range_index: int, now: float) -> None:
         """Ignore the reads in a range for RETRY_SECONDS, because it is being changed."""
-        self._restart(number, now + RETRY_SECONDS)
+        self._restart(range_index, now + RETRY_SECONDS)
 
-    def _restart(self, number: int, since: float) -> _Activity:
-        if number not in self._ranges and len(self._ranges) >= _MAX_TRACKED_RANGES:
+    def _restart(self, range_index: int, since: float) -> _Activity:
+        if range_index not in self._ranges and len(self._ranges) >= _MAX_TRACKED_RANGES:
             del self._ranges[next(iter(self._ranges))]
-        activity = self._ranges[number] = _Activity(since)
+        activity = self._ranges[range_index] = _Activity(since)
         return activity

@@ -364,6 +364,8 @@ class WriteBehindClient(MetadataClient):
     async def _acquire(self, ino: int, directory: int, siblings: r.EntryRange | None) -> bool:
         """Try to lease an inode with any `siblings`, and return False if the command must run without a lease.
 
+        True means that the caller should try again: the inode is now leased, or a conflicting read lease has ended.
+
         No lease is acquired while the kernel may still resend requests of an earlier data process, because only the
         metaservers can recognize those as duplicates.
         """

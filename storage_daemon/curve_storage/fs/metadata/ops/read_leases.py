@@ -5,8 +5,8 @@ range. Files that were created together have adjacent numbers, so one command co
 any inode.
 
 A command that would change a covered inode gets a `LeaseConflict` and waits, exactly as for a write lease (see
-`leases`). Its range then counts as contended for a while. Leases on a contended range are neither granted nor renewed,
-so readers cannot delay a writer for longer than LEASE_TTL.
+`leases`). Its ranges then count as contended for a while. Leases on a contended range are neither granted nor renewed,
+so readers cannot delay a command for longer than LEASE_TTL.
 
 No lease covers the root directory, an unlinked inode or an inode under a write lease, so mounts must not cache those.
 """
@@ -17,19 +17,20 @@ from collections.abc import Container
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import KeyReader, LeaseConflictError, Partition, decode_inode
 from curve_storage.fs.metadata.state import InodeLease
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.model import ROOT_INO, Inode
 
 MAX_READ_LEASES: Final = 128
 """The maximum number of live read leases in one partition."""
 CONTENDED_MS: Final = int(r.LEASE_TTL * 1000) + 5000
 """The longest time for which a range is not leased after a conflict. It exceeds LEASE_TTL, to let the writer in."""
 _CONTENDED_AFTER_RELEASE_MS: Final = 2000
-"""How long a range remains contended once all of its leases have been released, and the writer can proceed."""
+"""How long ranges remain contended once none of them is leased any longer, so that the writers can proceed."""
 _INODE_KINDS: Final = frozenset({keys.INODE, keys.ENTRY, keys.POSITION, keys.SLICE, keys.XATTR})
 """The kinds of keys that a mount caches. Each begins with the number of the inode that it belongs to."""
 
@@ -68,7 +69,7 @@ def _load(partition: Partition) -> _Table:
         return _Table()
     table, now = _decode(found), partition.state.clock
     return _Table(
-        {number: each for number, each in table.leases.items() if now - each.last_seen <= r.LEASE_TTL * 1000},
+        {lease_id: each for lease_id, each in table.leases.items() if now - each.last_seen <= r.LEASE_TTL * 1000},
         [each for each in table.contended if each.until > now],
     )
 
@@ -82,9 +83,12 @@ def _store(partition: Partition, table: _Table) -> None:
 
 def acquire(partition: Partition, session_id: int, request: r.AcquireReadLease) -> r.ReadLeaseReply:
     """Create or renew a read lease, and add those of the requested ranges that are not contended."""
-    table, number = _load(partition), request.lease
-    lease = table.leases.get(number) if number else _ReadLease(session_id, request.quota_dir, 0, [])
-    if lease is None or lease.session != session_id or (not number and len(table.leases) >= MAX_READ_LEASES):
+    table, lease_id = _load(partition), request.lease
+    lease = table.leases.get(lease_id) if lease_id else _ReadLease(session_id, request.quota_dir, 0, [])
+    if lease is None or lease.session != session_id:
+        return r.ReadLeaseReply()
+    held = sum(each.session == session_id for each in table.leases.values())
+    if not lease_id and (len(table.leases) >= MAX_READ_LEASES or held >= r.MAX_READ_LEASES_PER_MOUNT):
         return r.ReadLeaseReply()
     contended = {each.range for each in table.contended if each.quota_dir == lease.quota_dir}
     if not contended.isdisjoint(lease.ranges):
@@ -93,31 +97,31 @@ def acquire(partition: Partition, session_id: int, request: r.AcquireReadLease) 
     lease.ranges += added[: r.MAX_READ_RANGES - len(lease.ranges)]
     if not lease.ranges:
         return r.ReadLeaseReply()
-    if not number:
-        number = partition.state.last_lease_id = partition.state.last_lease_id + 1
+    if not lease_id:
+        lease_id = partition.state.last_lease_id = partition.state.last_lease_id + 1
     lease.last_seen = partition.state.clock
-    table.leases[number] = lease
+    table.leases[lease_id] = lease
     _store(partition, table)
-    return r.ReadLeaseReply(lease=number, ranges=lease.ranges)
+    return r.ReadLeaseReply(lease=lease_id, ranges=lease.ranges)
 
 
-def release(partition: Partition, session_id: int, number: int | None = None) -> r.Reply:
-    """Release one read lease of a session or, without `number`, all of them."""
+def release(partition: Partition, session_id: int, lease_id: int | None = None) -> r.Reply:
+    """Release one read lease of a session or, without `lease_id`, all of them."""
     table = _load(partition)
     for each, lease in list(table.leases.items()):
-        if lease.session == session_id and number in (None, each):
+        if lease.session == session_id and lease_id in (None, each):
             del table.leases[each]
     leased = {(lease.quota_dir, each) for lease in table.leases.values() for each in lease.ranges}
-    for contention in table.contended:
-        if (contention.quota_dir, contention.range) not in leased:
+    if not any((each.quota_dir, each.range) in leased for each in table.contended):
+        for contention in table.contended:
             contention.until = min(contention.until, partition.state.clock + _CONTENDED_AFTER_RELEASE_MS)
     _store(partition, table)
     return r.Reply()
 
 
-def is_held(partition: Partition, number: int) -> bool:
+def is_held(partition: Partition, lease_id: int) -> bool:
     """Return whether a read lease with this ID exists and has not expired."""
-    return number in _load(partition).leases
+    return lease_id in _load(partition).leases
 
 
 def check_changes(stored: KeyReader, partition: Partition, write_leases: Container[int]) -> None:
@@ -125,33 +129,53 @@ def check_changes(stored: KeyReader, partition: Partition, write_leases: Contain
 
     `stored` has the keys from before the command, and `write_leases` the IDs of the write leases that were live then.
     """
-    if partition.get(keys.READ_LEASES) is None:
+    if partition.get(keys.READ_LEASES) is None or not (inos := _changed_inos(stored, partition)):
         return
     table = _load(partition)
     if not table.leases:
         _store(partition, table)
         return
     leased_ranges = {each for lease in table.leases.values() for each in lease.ranges}
-    changed, start = set(partition.inodes), len(partition.prefix)
-    for key in partition.keys:
-        if key[start : start + 1] in _INODE_KINDS:
-            changed.add(int.from_bytes(key[start + 1 : start + 9]))
-    for ino in sorted(changed):
-        if ino == ROOT_INO or r.read_range_of(ino) not in leased_ranges:
+    for ino in sorted(inos):
+        if r.read_range_of(ino) not in leased_ranges:
             continue
-        found = stored.get(partition.prefix + keys.key(keys.INODE, ino))
-        before = None if found is None else decode_inode(found)
+        before = _stored_inode(stored, partition, ino)
         if before is None or not before.links or before.lease in write_leases:
             continue
-        for number, lease in table.leases.items():
+        for lease_id, lease in table.leases.items():
             if lease.quota_dir == before.quota_dir and r.read_range_of(ino) in lease.ranges:
-                raise LeaseConflictError(number, InodeLease(lease.session, lease.quota_dir), ino, shared=True)
+                raise LeaseConflictError(lease_id, InodeLease(lease.session, lease.quota_dir), ino, shared=True)
 
 
-def record_contention(partition: Partition, conflict: r.LeaseConflict) -> None:
-    """Stop granting and renewing read leases on the range that has blocked a command."""
-    table = _load(partition)
-    quota_dir, number = table.leases[conflict.lease].quota_dir, r.read_range_of(conflict.ino)
-    table.contended = [each for each in table.contended if (each.quota_dir, each.range) != (quota_dir, number)]
-    table.contended.append(_Contention(quota_dir, number, partition.state.clock + CONTENDED_MS))
+def record_contention(stored: KeyReader, partition: Partition, blocked: Partition) -> None:
+    """Stop granting and renewing read leases on every range that a command has tried to change in `blocked`.
+
+    If only the conflicting range counted, a reader could lease the command's ranges in turn and block it forever.
+    """
+    inodes = [_stored_inode(stored, blocked, ino) for ino in _changed_inos(stored, blocked)]
+    needed = {(each.quota_dir, r.read_range_of(each.ino)) for each in inodes if each is not None}
+    table, until = _load(partition), partition.state.clock + CONTENDED_MS
+    table.contended = [each for each in table.contended if (each.quota_dir, each.range) not in needed]
+    table.contended += [_Contention(quota_dir, range_index, until) for quota_dir, range_index in sorted(needed)]
     _store(partition, table)
+
+
+def _changed_inos(stored: KeyReader, partition: Partition) -> set[int]:
+    """Return the inodes, except the root, of which a command has changed anything that a mount may have cached."""
+    changed, start = set(partition.inodes), len(partition.prefix)
+    for key, value in partition.keys.items():
+        kind, ino = key[start : start + 1], int.from_bytes(key[start + 1 : start + 9])
+        if kind not in _INODE_KINDS or ino in changed:
+            continue
+        # Any command that reads an inode clears the ID of its former write lease, which queries never return.
+        if kind == keys.INODE and value is not None:
+            before = _stored_inode(stored, partition, ino)
+            if before is not None and replace(before, lease=0) == decode_inode(value):
+                continue
+        changed.add(ino)
+    return changed - {ROOT_INO}
+
+
+def _stored_inode(stored: KeyReader, partition: Partition, ino: int) -> Inode | None:
+    found = stored.get(partition.prefix + keys.key(keys.INODE, ino))
+    return None if found is None else decode_inode(found)
