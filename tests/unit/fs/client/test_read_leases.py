@@ -394,6 +394,13 @@ async def test_reader_cannot_block_a_command_by_leasing_its_ranges_in_turn(scene
     await asyncio.wait_for(removing, 5)
 
 
+def test_contention_in_one_quota_directory_does_not_delay_leases_in_another() -> None:
+    reads, inos = policy.ReadPolicy(), list(range(policy.MIN_INODES))
+    reads.on_contention(5, 0, 0.0)
+    assert [reads.on_read(quota_dir, 0, inos, 1.0) for quota_dir in (5, 6)] == [False, True]
+    assert reads.on_read(5, 0, inos, policy.RETRY_SECONDS)
+
+
 async def test_one_mount_cannot_take_all_read_leases(scene: Scene) -> None:
     request = r.AcquireReadLease(scene.top, 0, [0])
     granted = [(await scene.reader.behind.remote.execute(scene.top, request)).lease for _ in range(20)]

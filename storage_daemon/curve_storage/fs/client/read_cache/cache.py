@@ -119,7 +119,7 @@ class ReadCache:
                 continue
             is_queried = range_index == r.read_range_of(queried_ino)
             counted = inos if is_queried else [each for each in inos if r.read_range_of(each) == range_index]
-            if self._policy.on_read(range_index, counted, now):
+            if self._policy.on_read(inode.quota_dir, range_index, counted, now):
                 lease = lease or self._start_lease(partition_ino, inode.quota_dir)
                 if lease is not None:
                     lease.request(range_index)
@@ -148,10 +148,9 @@ class ReadCache:
 
     async def resolve_conflict(self, ino: int, conflict: r.LeaseConflict) -> None:
         """Release a read lease of this mount that has blocked one of its own commands in the partition of `ino`."""
-        self._policy.on_contention(r.read_range_of(conflict.ino), self._now())
         for lease, task in list(self._leases.items()):
             if lease.partition_ino == partition_ino_of(ino) and lease.id == conflict.lease:
-                lease.end()
+                lease.on_recalled(conflict.ino)
                 await asyncio.wait([task])
                 return
         # The reply that grants the lease may still be on its way, and must not make it valid after its release.

@@ -64,6 +64,11 @@ class ReadLease:
         self.inodes = CachedInodes(self.quota_dir)
         self._due.set()
 
+    def on_recalled(self, ino: int) -> None:
+        """End the lease because a command needs to change an inode, and do not lease its range again for a while."""
+        self._policy.on_contention(self.quota_dir, r.read_range_of(ino), self._remote.clock.monotonic())
+        self.end()
+
     async def run(self) -> None:
         """Acquire and renew the lease until it ends, and then release it. After a failure it is left to expire."""
         watching: asyncio.Task[None] | None = None
@@ -92,7 +97,7 @@ class ReadLease:
         self._wanted.difference_update(wanted)
         for range_index in wanted:
             if range_index not in reply.ranges:
-                self._policy.on_contention(range_index, requested_at)
+                self._policy.on_contention(self.quota_dir, range_index, requested_at)
         if not reply.lease:
             self.end()
             return
@@ -106,6 +111,6 @@ class ReadLease:
             while not self.ended:
                 reply = await self._remote.query(self.partition_ino, r.WatchLease(self.id))
                 if reply.recalled_ino is not None:
-                    self._policy.on_contention(r.read_range_of(reply.recalled_ino), self._remote.clock.monotonic())
+                    self.on_recalled(reply.recalled_ino)
                     break
         self.end()

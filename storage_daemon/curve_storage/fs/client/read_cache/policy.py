@@ -13,7 +13,7 @@ _MAX_TRACKED_RANGES: Final = 1024
 
 
 class _Activity:
-    """The inodes that were read in one range since the monotonic time `since`, which may lie in the future."""
+    """The inodes that were read in one range since the monotonic time `since`."""
 
     def __init__(self, since: float) -> None:
         self.since = since
@@ -25,14 +25,18 @@ class ReadPolicy:
 
     def __init__(self) -> None:
         self._ranges: dict[int, _Activity] = {}
+        self._retry_at: dict[tuple[int, int], float] = {}
+        """When each contended (quota directory, range) may be requested again."""
 
-    def on_read(self, range_index: int, inos: list[int], now: float) -> bool:
+    def on_read(self, quota_dir: int, range_index: int, inos: list[int], now: float) -> bool:
         """Record that a query in a range has returned these inodes, and return whether to lease that range."""
+        if now < self._retry_at.get((quota_dir, range_index), now):
+            return False
         activity = self._ranges.get(range_index)
         if activity is None or now - activity.since > _WINDOW_SECONDS:
-            activity = self._restart(range_index, now)
-        if now < activity.since:
-            return False
+            if activity is None and len(self._ranges) >= _MAX_TRACKED_RANGES:
+                del self._ranges[next(iter(self._ranges))]
+            activity = self._ranges[range_index] = _Activity(now)
         activity.inos.update(inos)
         if len(activity.inos) < MIN_INODES:
             return False
@@ -44,12 +48,7 @@ class ReadPolicy:
         if (activity := self._ranges.get(range_index)) is not None:
             activity.inos.clear()
 
-    def on_contention(self, range_index: int, now: float) -> None:
-        """Ignore the reads in a range for RETRY_SECONDS, because it is being changed."""
-        self._restart(range_index, now + RETRY_SECONDS)
-
-    def _restart(self, range_index: int, since: float) -> _Activity:
-        if range_index not in self._ranges and len(self._ranges) >= _MAX_TRACKED_RANGES:
-            del self._ranges[next(iter(self._ranges))]
-        activity = self._ranges[range_index] = _Activity(since)
-        return activity
+    def on_contention(self, quota_dir: int, range_index: int, now: float) -> None:
+        """Ignore the reads in a range of one quota directory for RETRY_SECONDS, because it is being changed."""
+        self._retry_at = {key: time for key, time in self._retry_at.items() if time > now}
+        self._retry_at[quota_dir, range_index] = now + RETRY_SECONDS
