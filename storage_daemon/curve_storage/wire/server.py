@@ -89,7 +89,11 @@ class Request:
         return self._answered
 
     def reply(self, meta: Buffer = b"", payload: Buffer = b"", *, flush: bool = False) -> None:
-        """Answer the request. With `flush`, the reply is written to the socket before this returns."""
+        """Answer the request.
+
+        With `flush`, the reply does not wait for the end of this iteration of the event loop. It is written at once,
+        or together with the replies to the other requests that have arrived in the same read.
+        """
         if self._answered:
             raise Internal(f"request {self._id} of type {self.type} answered twice")
         self._answered = True
@@ -100,6 +104,8 @@ class Request:
         server.inflight -= 1
         server.inflight_bytes -= len(self.payload)
         if connection.transport is not None:
+            if flush and connection.is_receiving:
+                connection.flush_after_frames, flush = True, False
             try:
                 connection.send(self.type, REPLY, 0, self._id, meta, payload, flush)
             except InvalidArgument as error:
@@ -147,6 +153,7 @@ class ServerConnection(FrameConnection):
         self.refused_at = 0.0
         self._token: bytes = b""
         self._reverify_at = 0.0
+        self.is_receiving = self.flush_after_frames = False
         self._authorized = server.verifier is None
         self._reserved = 0
 
@@ -271,11 +278,14 @@ class ServerConnection(FrameConnection):
         if self.expires and self.server.clock.wall() >= self.expires:
             self._revoke_access(Unauthenticated("the token has expired", todo="Refresh the session for a new one"))
         server = self.server
-        server.receiving = True
+        server.receiving = self.is_receiving = True
         try:
             super().buffer_updated(nbytes)
         finally:
-            server.receiving = False
+            server.receiving = self.is_receiving = False
+        if self.flush_after_frames:
+            self.flush_after_frames = False
+            self.flush()
         if server.after_frames is not None:
             server.after_frames()
 

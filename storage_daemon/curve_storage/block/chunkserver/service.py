@@ -566,7 +566,8 @@ class ChunkService:
             for result in results:
                 if isinstance(result, BaseException):
                     raise result
-        request.reply(b"", target, flush=True)
+        # Under load, the replies of this iteration of the event loop share one system call.
+        request.reply(b"", target, flush=len(self._tasks) == 1)
         self._statistics.record_read(len(target), perf_counter() - started, count)
 
     def info(self, request: Request) -> None:
