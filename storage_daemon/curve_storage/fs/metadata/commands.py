@@ -177,7 +177,6 @@ def _end_session(partition: Partition, session: sessions.MountSession, session_i
         session.on_journal_rejected(partition.state.clock)
     partition.delete(keys.key(keys.OPEN_SESSION, session_id))
     reservations.release_all(partition, session_id)
-    read_leases.release(partition, session_id)
     return leases.release_leases(partition, session)
 
 
@@ -327,6 +326,8 @@ def _execute_mount_command(
                 slices.uncharge_unlinked(partition, partition.inode(command.ino))
             return Reply()
         case r.EndSession():
+            # The read leases of an evicted mount must expire instead, because it may still be using them.
+            read_leases.release(partition, session_id)
             return _end_session(partition, session, session_id)
         case (
             r.FormatPartition()

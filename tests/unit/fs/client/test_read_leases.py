@@ -279,12 +279,13 @@ async def test_reader_sees_its_own_journaled_change_after_its_write_lease_has_ex
         await reader.behind.query(each, r.GetInode(each))
     await settle()
     # The metaserver reports the directory as it was before the journal, and without a write lease.
-    await reader.names(scene.top)
-    assert scene.has_lease()
+    listing = asyncio.create_task(reader.names(scene.top))
+    assert await is_blocked(listing) and scene.has_lease()
     reading = asyncio.create_task(reader.behind.query(directory, r.GetInode(directory)))
     await settle()
     deliver.set()
     assert (await reading).inode.mode & 0o777 == 0o777
+    await listing
 
 
 async def test_late_journal_of_another_mount_recalls_the_lease(scene: Scene, mount: Mount) -> None:
@@ -463,7 +464,7 @@ async def test_lease_is_renewed_while_it_is_used_and_released_when_idle(
     assert not scene.has_lease()
 
 
-@pytest.mark.parametrize("event", ["handover", "restart", "eviction"])
+@pytest.mark.parametrize("event", ["handover", "restart"])
 async def test_lease_ends_with_its_data_process(scene: Scene, mount: Mount, event: str) -> None:
     await scene.fill_cache()
     if event == "handover":
@@ -472,8 +473,43 @@ async def test_lease_ends_with_its_data_process(scene: Scene, mount: Mount, even
         scene.reader.behind.stop()
         await settle()
         assert scene.has_lease()
-        await (mount(2, 2) if event == "restart" else scene.trees.worker.do(r.EvictSession(2)))
+        await mount(2, 2)
     assert not scene.has_lease()
+
+
+async def test_lease_of_an_evicted_mount_lasts_until_it_expires(scene: Scene) -> None:
+    await scene.fill_cache()
+    scene.reader.link.up.clear()
+    await scene.trees.worker.do(r.EvictSession(2))
+    writing = scene.chmod()
+    assert await is_blocked(writing)
+    scene.world.wait(TTL + 1)
+    await asyncio.wait_for(writing, 5)
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+async def test_lookup_waits_for_the_unsent_journal_of_an_expired_write_lease(
+    scene: Scene, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, enabled: bool
+) -> None:
+    reader, call, deliver = scene.reader, scene.reader.link.call, asyncio.Event()
+
+    async def delay_journals(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
+        if kind == r.META_OP and isinstance(r.decode_command(payload), r.ReplayJournal):
+            await deliver.wait()
+        return await call(kind, group, pack, payload, length=length)
+
+    scene.cache.enabled = enabled
+    for number in range(MIN_CHANGES_PER_SECOND):
+        await reader.make(ROOT_INO, b"%d" % number)
+    await reader.behind.sync(await reader.make(scene.directory, b"inner", DIRECTORY))
+    monkeypatch.setattr(reader.link, "call", delay_journals)
+    await reader.do(scene.directory, r.SetAttributes(scene.directory, 2, mode=0o700))
+    scene.world.wait(TTL + 1)
+    clock.now += TTL + 1
+    lookup = asyncio.create_task(reader.behind.query(scene.top, r.Lookup(scene.top, b"directory")))
+    assert await is_blocked(lookup)
+    deliver.set()
+    assert (await asyncio.wait_for(lookup, 5)).inode.mode & 0o777 == 0o700
 
 
 async def test_lease_ends_when_its_cache_exceeds_the_memory_limit(

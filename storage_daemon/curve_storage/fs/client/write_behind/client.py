@@ -199,7 +199,7 @@ class WriteBehindClient(MetadataClient):
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
         # Once a write lease has expired, a read lease can cover its inodes although their journal is still unsent.
         cached = None if self._may_have_unsent_changes(ino) else self.read_cache.answer(ino, query)
-        if cached is not None:
+        if cached is not None and (not self._leases or self._merge_local_inodes(cached, with_slices=False)):
             return check_errno(cached, expected)
         if ino >> INO_BITS not in self._recovered:
             await self._wait_for_recovery(ino)
@@ -244,9 +244,12 @@ class WriteBehindClient(MetadataClient):
             places += reply.entries
         for place in places:
             inode = place.inode
-            if inode is None or not inode.lease:
+            if inode is None:
                 continue
             lease = self._lease_of(inode.ino)
+            # The metaserver reports no lease once it has expired, even if its journal is still unsent.
+            if not inode.lease and (lease is None or not lease.has_pending_entries):
+                continue
             if lease is None or lease.id != inode.lease:
                 return False
             newest: Inode = decode_inode(lease.inodes.by_ino[inode.ino].inode)
