@@ -110,6 +110,7 @@ async def test_prefetched_files_are_downloaded_once_and_within_the_memory_limit(
 ) -> None:
     work = await other.begin()
     nodes = [await other.put(work, b"%d" % number, content(number, 20 * KiB)) for number in range(140)]
+    await other.files.sync(work)
     files = [await one.client.behind.query(node, r.GetSlices(node, 0)) for node in nodes]
     one.files.prefetch(files)
     await asyncio.wait(one.files.objects._blocks.values())
@@ -122,6 +123,7 @@ async def test_prefetched_files_are_downloaded_once_and_within_the_memory_limit(
 async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Process, other: Process) -> None:
     work, objects = await other.begin(), one.files.objects
     nodes = [await other.put(work, b"%d" % number, content(number, 20 * KiB)) for number in range(128)]
+    await other.files.sync(work)
     one.files.prefetch([await one.client.behind.query(node, r.GetSlices(node, 0)) for node in nodes])
     await asyncio.wait(objects._blocks.values())
     large = await objects.write(1000, 0, 12 * MiB, lambda _, size: bytes(size))
@@ -133,6 +135,7 @@ async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Proc
 async def test_prefetch_skips_the_large_object_of_a_truncated_file(one: Process, other: Process) -> None:
     node = await other.put(await other.begin(), b"large", content(1, MiB))
     await other.files.flush_and_execute(0, r.SetAttributes(node, 1, size=100))
+    await other.files.sync(node)
     one.files.prefetch([await one.client.behind.query(node, r.GetSlices(node, 0))])
     assert not one.files.objects._blocks
 
