@@ -438,8 +438,10 @@ class FilesystemOperations(Operations):
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
         passed = self._passthrough is not None and inode in self._passthrough
-        # Commit synchronously, because passthrough readers cannot see staged writes.
-        flags = request.flags | os.O_DIRECT if passed else request.flags
+        # Commit synchronously, because passthrough readers cannot see staged writes. A resent write may already have
+        # been staged by the previous process. If both copies were committed at different times, the second could undo
+        # a change that another mount made after it had seen the first.
+        flags = request.flags | os.O_DIRECT if passed or request.resent else request.flags
         if request.write_flags & abi.WRITE_CACHE:
             await self._files.write_back(request.fuse_request_id, inode, offset, data, flags)
         else:

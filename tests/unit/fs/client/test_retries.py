@@ -44,3 +44,18 @@ async def test_truncating_create_clears_privileges_of_existing_file(world: Any, 
     await asyncio.create_task(one.requests._create(Request(1000, False, 0, 0, 0), ROOT_INO, body))
     inode = await other.files.query_inode(world.node, r.GetInode(world.node))
     assert (stat.S_IMODE(inode.mode), inode.xattr_list_size) == (left, 0)
+
+
+async def test_resent_write_that_was_already_staged_is_committed_before_its_reply(world: Any) -> None:
+    one, other = world.mount(1), world.mount(2)
+    handle = await one.open()
+    await one.write(b"data")
+    one.files.stop()
+    successor = world.mount(1, generation=2)
+    await successor.flush()
+    request = Request(1000, True, 0, 0, 0)
+    await asyncio.create_task(successor.requests.write(request, world.node, handle, 0, memoryview(b"data")))
+    assert await other.read() == b"data"
+    await other.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=0))
+    await successor.flush()
+    assert await other.read(os.O_DIRECT) == b""
