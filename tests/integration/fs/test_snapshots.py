@@ -83,6 +83,11 @@ def test_every_restored_snapshot_is_a_prefix_and_the_store_ends_empty(
         finally:
             stop.set()
         writer.result()
+    # If the process died while it awaited a commit, its successor has uploaded that data again. The second copy counts
+    # as an orphan only once the successor has been replaced too. A listing waits for the takeover of its partition.
+    files.kill(files.data_process(mounted.one))
+    for claim in CLAIMS:
+        assert os.listdir(mounted.one / claim)
     files.on_cluster(restore_without_the_sources)
     for name, source, at_least in taken:
         found = sorted(path.read_bytes() for path in mounted.other.glob(f"{name}*/[0-9]*"))
