@@ -36,7 +36,7 @@ TOP = 1
 @pytest.mark.timeout(900)
 def test_simulation_runs_exercise_faults_and_operations() -> None:
     total: Counter[str] = Counter()
-    for seed in range(1, 16):
+    for seed in range(1, 32):
         total += simulation.run(seed).world.counts
         if all(total[kind] for kind in KINDS):
             break
