@@ -101,7 +101,7 @@ def drawn(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> list[tuple[str, i
 def test_same_base_yields_same_seeds_with_count_or_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     _, _, *repeat = new_seeds.arguments(4711)
     seeds = drawn(monkeypatch, *repeat)
-    assert [kind for kind, _ in seeds] == list(new_seeds.KINDS) * new_seeds.COUNT
+    assert [kind for kind, _ in seeds] == sorted(new_seeds.KINDS) * new_seeds.COUNT
     assert len({seed for _, seed in seeds}) == len(seeds)
     assert drawn(monkeypatch, *repeat, "--seconds", "3600") == seeds
     cut = drawn(monkeypatch, *repeat, "--seconds", "0.000001")
