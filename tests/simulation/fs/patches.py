@@ -178,7 +178,7 @@ def simulated_files(world: Any) -> Iterator[None]:
 
 
 def _override(patch: pytest.MonkeyPatch, settings: dict[str, float], *modules: ModuleType) -> None:
-    """Set each constant in those of the modules that define it."""
+    """Override each named constant in every one of the given modules that defines it."""
     unknown = settings.keys() - {name for module in modules for name in vars(module)}
     assert not unknown, f"these lease settings do not exist in the product: {unknown}"
     for module in modules:

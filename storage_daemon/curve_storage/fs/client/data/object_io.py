@@ -30,9 +30,9 @@ _BlockKey = tuple[int, str]
 """A file's inode number and an object name. Clones share objects, but closing one must not cancel another's read."""
 _MAX_CONCURRENT_UPLOADS: Final = 6
 _MAX_READ_AHEAD_BYTES: Final = 8 * OBJECT_SIZE
-"""The memory limit, in bytes, for the blocks that have been fetched ahead of their readers."""
+"""The memory limit, in bytes, for objects that are downloaded before an application reads them (read-ahead)."""
 _MIN_BLOCK_COST: Final = _MAX_READ_AHEAD_BYTES // 128
-"""The bytes that a small block counts towards that limit, which thereby also bounds the number of requests."""
+"""The minimum bytes that an object counts towards _MAX_READ_AHEAD_BYTES. This limits concurrent downloads too."""
 SPACE_WAIT_SECONDS: Final = 30.0
 """Seconds for which an upload to a full store is retried while the store grows or the worker frees space."""
 _THREAD_STEP_BYTES: Final = MiB

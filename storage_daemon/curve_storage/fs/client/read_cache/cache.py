@@ -24,7 +24,7 @@ _CACHED_QUERIES: Final = frozenset({r.Lookup, r.GetInode, r.ListDirectory, r.Get
 _RECENT_GROUPS: Final = 8
 """How many recently read groups of FILES_PER_GROUP adjacent inode numbers are remembered."""
 _MAX_PREFETCH_DISTANCE: Final = 2
-"""A group of files is prefetched if it is at most this many groups away from one that was read recently."""
+"""The largest distance from a recent read, in groups of FILES_PER_GROUP inodes, at which files are prefetched."""
 
 
 class ReadCache:
@@ -103,6 +103,7 @@ class ReadCache:
                 lease.inodes.add_files(reply, ranges)
         self._bound_memory()
         if self.on_prefetched is not None:
+            # A reader that enters a group in its upper half is probably moving towards lower inode numbers.
             is_descending = ino % r.FILES_PER_GROUP >= r.FILES_PER_GROUP // 2
             self.on_prefetched(list(reversed(reply.files)) if is_descending else reply.files)
         return True

@@ -10,7 +10,7 @@ MIN_CHANGES_PER_SECOND: Final = 3
 INITIAL_BACKOFF: Final = 0.5
 """Seconds without a lease on a directory after another mount has needed it once, for example to list it."""
 BACKOFF_FACTOR: Final = 4
-"""The factor by which the backoff grows with each repetition."""
+"""The factor by which a directory's time without a write lease grows each time that another mount needs it again."""
 _MAX_BACKOFF: Final = 320.0
 _SHORT_BACKOFF: Final = 1.0
 _PAUSE_AFTER_RECALL: Final = 0.2

@@ -28,9 +28,9 @@ from curve_storage.fs.protocol.model import ROOT_INO, Inode
 MAX_READ_LEASES: Final = 128
 """The maximum number of live read leases in one partition."""
 CONTENDED_MS: Final = int(r.LEASE_TTL * 1000) + 5000
-"""The longest time for which a range is not leased after a conflict. It exceeds LEASE_TTL, to let the writer in."""
+"""The most milliseconds for which a range is not leased after a conflict. Existing leases expire before that."""
 _CONTENDED_AFTER_RELEASE_MS: Final = 2000
-"""How long ranges remain contended once none of them is leased any longer, so that the writers can proceed."""
+"""Milliseconds that blocked writers get to retry after the last lease on a contended range has been released."""
 _INODE_KINDS: Final = frozenset({keys.INODE, keys.ENTRY, keys.POSITION, keys.SLICE, keys.XATTR})
 """The kinds of keys that a mount caches. Each begins with the number of the inode that it belongs to."""
 
