@@ -87,7 +87,7 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
     elif not partition.exists or partition.state.dropped:
         return CommandOutcome(missing_partition_error(header), {})
     partition.tick(wall)
-    write_leases = set(partition.state.leases)
+    write_leases = {lease_id for lease_id, lease in partition.state.leases.items() if not lease.reinstated}
     if not header.session:
         try:
             reply = _execute_admin_command(partition, command)
@@ -113,6 +113,8 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
         except (OSError, LeaseConflictError) as error:
             reply = error_reply(command, error)
             partition, session = _roll_back(stored, partition, wall, reply), unchanged_session
+            if isinstance(command, r.ReplayJournal) and reply.leased is not None and reply.leased.shared:
+                leases.reinstate(partition, header.session, command.lease, reply.leased.ino)
         result = encode(reply)
         if reply.leased is not None:
             session.cache_conflict(header, result)

@@ -14,6 +14,8 @@ class InodeLease(msgspec.Struct, array_like=True):
         last_seen: The time of the last renewal, on the partition's clock.
         bytes, files: The lease's share of the quotas. See `LeaseGrant`.
         used_bytes, used_files: How much of the share its journal has used.
+        reinstated: Whether the lease had expired, and only keeps other mounts away until its journal has been applied.
+            Its inodes may be cached under read leases. See `leases.reinstate`.
     """
 
     session: int
@@ -23,6 +25,7 @@ class InodeLease(msgspec.Struct, array_like=True):
     files: int = 0
     used_bytes: int = 0
     used_files: int = 0
+    reinstated: bool = False
 
 
 class Reservation(msgspec.Struct, array_like=True):

@@ -300,6 +300,53 @@ async def test_late_journal_of_another_mount_recalls_the_lease(scene: Scene, mou
     assert await scene.reader.names(work) == [b"late"]
 
 
+async def block_late_journal(scene: Scene, holder: Client) -> tuple[int, asyncio.Task[None]]:
+    """Let a journal that creates `late` wait for a dead reader. Return its directory and the task that syncs it."""
+    work = await holder.busy_in(b"busy", scene.directory)
+    holder.link.up.clear()
+    await holder.make(work, b"late")
+    scene.world.wait(TTL + 1)
+    await scene.fill_cache()
+    scene.reader.link.up.clear()
+    holder.link.up.set()
+    syncing = asyncio.create_task(holder.behind.sync(work))
+    assert await is_blocked(syncing)
+    return work, syncing
+
+
+async def test_third_mount_does_not_overtake_a_late_journal_that_waits_for_a_reader(scene: Scene, mount: Mount) -> None:
+    holder = await mount(4)
+    work, syncing = await block_late_journal(scene, holder)
+    # A lock needs no read lease to end, but it would take the inode away from the expired write lease.
+    locking = asyncio.create_task(scene.writer.do(work, r.SetLock(work, FileLock(0, 1, 0, 100, False, True))))
+    assert await is_blocked(locking)
+    holder.link.up.clear()
+    scene.world.wait(TTL + 1)
+    creating = asyncio.create_task(scene.writer.make(work, b"later"))
+    assert await is_blocked(creating)
+    holder.link.up.set()
+    await asyncio.wait_for(asyncio.gather(syncing, locking, creating), 5)
+    assert await scene.writer.names(work) == [b"late", b"later"]
+
+
+async def test_resent_late_journal_still_waits_for_the_reader_and_gets_no_grant(scene: Scene, mount: Mount) -> None:
+    holder = await mount(4)
+    work, syncing = await block_late_journal(scene, holder)
+    journal = [command for _, command in holder.link.commands if isinstance(command, r.ReplayJournal)][-1]
+    assert (await holder.behind.remote.try_execute(work, journal)).leased.shared
+    assert (await holder.behind.remote.try_execute(work, r.ReplayJournal(journal.lease, 0, []))).grant is None
+    syncing.cancel()
+
+
+async def test_late_journal_of_a_dead_mount_stops_blocking_others(scene: Scene, mount: Mount) -> None:
+    holder = await mount(4)
+    work, syncing = await block_late_journal(scene, holder)
+    holder.link.up.clear()
+    syncing.cancel()
+    scene.world.wait(2 * TTL)
+    await asyncio.wait_for(scene.writer.make(work, b"later"), 5)
+
+
 async def test_clone_of_a_cached_tree_is_visible_and_independent(scene: Scene) -> None:
     before, behind = await scene.fill_cache(), scene.reader.behind
     assert (await behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"b"), expected=(errno.ENOENT,))).errno

@@ -42,6 +42,8 @@ _MAX_XATTR_LIST_SIZE: Final = 256
 """An inode whose list of extended attribute names has more bytes than this is not leased."""
 _MAX_XATTR_VALUE_BYTES: Final = 16 * KiB
 """An inode whose extended attribute values have more bytes than this is not leased."""
+_RESEND_GRACE_MS: Final = 5000
+"""Milliseconds that a mount gets to send its journal again, after the read lease that has blocked it has expired."""
 _INVALIDATION_INCREMENT: Final = 1 << 20
 """What `invalidate_inodes` adds to an inode's version counters. It exceeds what one journal can add to them."""
 _INODE_KEY_LENGTH: Final = 17
@@ -82,9 +84,10 @@ def acquire_lease(
     for capture in state.captures.values():
         if capture.covers(inode.quota_dir) and state.clock < capture.no_leases_until:
             return r.AcquireReply()
-    inode.lease = next(
-        (n for n, each in state.leases.items() if (each.session, each.quota_dir) == (session_id, inode.quota_dir)), 0
-    )
+    inode.lease = 0
+    for lease_id, lease in state.leases.items():
+        if lease.session == session_id and lease.quota_dir == inode.quota_dir and not lease.reinstated:
+            inode.lease = lease_id
     if not inode.lease:
         if len(state.leases) >= MAX_LEASES:
             return r.AcquireReply()
@@ -181,7 +184,7 @@ def replay_journal(
     if request.last:
         del session.journals[request.lease]
         partition.state.leases.pop(request.lease, None)
-    if (lease := partition.state.leases.get(request.lease)) is None:
+    if (lease := partition.state.leases.get(request.lease)) is None or lease.reinstated:
         return r.ReplayReply(applied=applied, journal_open=not request.last)
     lease.used_bytes += size
     lease.used_files += files
@@ -189,6 +192,18 @@ def replay_journal(
         # Without a grant, the mount ends the lease.
         return r.ReplayReply(applied=applied, journal_open=True)
     return r.ReplayReply(applied=applied, journal_open=True, grant=_renew(partition, request.lease, request.need_inos))
+
+
+def reinstate(partition: Partition, session_id: int, lease_id: int, ino: int) -> None:
+    """Make an expired lease block other mounts again, because its journal has to wait for a read lease on `ino`.
+
+    Otherwise any command that touched one of its inodes during that wait would cause the journal to be rejected. The
+    lease outlasts the read lease, but its holder can neither renew it nor add inodes to it.
+    """
+    inode = partition.peek(ino)
+    assert inode is not None
+    last_seen = partition.state.clock + _RESEND_GRACE_MS
+    partition.state.leases[lease_id] = InodeLease(session_id, inode.quota_dir, last_seen, reinstated=True)
 
 
 def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[r.JournaledCommand]) -> tuple[int, int]:
