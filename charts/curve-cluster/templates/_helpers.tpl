@@ -141,9 +141,12 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- range list .Values.spec.storage .Values.spec.metaserver }}
 {{- $claims = concat $claims ((. | default dict).volumeClaimSets | default list) }}
 {{- end }}
+{{- $default := "" }}
+{{- range .Values.storageClasses }}{{ if .default }}{{ $default = .name }}{{ end }}{{ end }}
 {{- range compact $claims }}
-{{- if has .storageClassName $own }}
-{{- fail (printf "the cluster cannot store its data on its own StorageClass %s. Choose a StorageClass of another provider (see docs/how-to/cloud-nodes.md)" .storageClassName) }}
+{{- $class := .storageClassName | default $default }}
+{{- if has $class $own }}
+{{- fail (printf "the cluster cannot store its data on its own StorageClass %s. Choose a StorageClass of another provider (see docs/how-to/cloud-nodes.md)" $class) }}
 {{- end }}
 {{- end }}
 {{- end }}

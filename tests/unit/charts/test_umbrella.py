@@ -23,6 +23,10 @@ from tests.support.control_plane import program
 UMBRELLA = CHARTS / "curve"
 REGISTRY = {"global": {"curveImage": {"registry": "r.example"}}}
 DIGEST = "sha256:" + "0123456789abcdef" * 4
+ETCD_ON_OWN_DEFAULT_CLASS = {
+    "spec": {"etcd": {"volumeClaim": {"size": "1Gi"}}},
+    "storageClasses": [{"name": "curve-block", "default": True}],
+}
 OWN_CLAIMS = {"volumeClaimSets": [{"name": "a", "storageClassName": "curve-block-xfs", "size": "9Gi"}]}
 Objects = list[dict[str, Any]]
 
@@ -75,6 +79,7 @@ def test_platform_values_give_resources_that_the_operator_accepts(path: Path) ->
         ({**REGISTRY, "spec": {}}, "spec"),
         ({**REGISTRY, "cluster": {"spec": {"storage": OWN_CLAIMS}}}, "its own StorageClass curve-block-xfs"),
         ({**REGISTRY, "cluster": {"spec": {"metaserver": OWN_CLAIMS}}}, "its own StorageClass curve-block-xfs"),
+        ({**REGISTRY, "cluster": ETCD_ON_OWN_DEFAULT_CLASS}, "its own StorageClass curve-block"),
     ],
 )
 def test_values_that_cannot_work_are_refused(values: Any, message: str) -> None:
