@@ -26,7 +26,7 @@ def test_every_stage_path_exists() -> None:
 
 
 def test_ci_runs_every_stage() -> None:
-    targets = re.findall(r"^make ([\w -]+) --keep-going", (suite.ROOT / ".ci" / "run").read_text(), re.MULTILINE)[0]
+    targets = re.findall(r"^make ([\w -]+) BUILD_AHEAD", (suite.ROOT / ".ci" / "run").read_text(), re.MULTILINE)[0]
     makefile = (suite.ROOT / "Makefile").read_text()
     recipes = dict(re.findall(r"^([\w-]+):.*\n\t\$\(SUITE\) (.*)$", makefile, re.MULTILINE))
     stages = [stage for target in targets.split() for stage in recipes[target].split()]
