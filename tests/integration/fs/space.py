@@ -57,7 +57,7 @@ class Claim:
         filler = self.paths[0] / "filler"
         with filler.open("wb", buffering=0) as file:
             try:
-                while (excess := _available(self.paths[0]) - free) > 0:
+                while (excess := _free_quota(self.paths[0]) - free) > 0:
                     file.write(os.urandom(min(excess, 4 * MiB)))
                     os.fsync(file.fileno())
             except OSError as error:
@@ -78,6 +78,12 @@ class Claim:
 
     def resize_store(self, size: int, *, check: bool) -> None:
         subprocess.run(["mount", "-o", f"remount,size={size}", self.store], check=check)
+
+
+def _free_quota(path: Path) -> int:
+    """Returns the unused bytes of a claim's quota, even if the store was last reported to have less space."""
+    usage = os.statvfs(path)
+    return usage.f_bfree * usage.f_frsize
 
 
 def _available(path: Path) -> int:

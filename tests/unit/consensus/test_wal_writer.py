@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from types import SimpleNamespace
 
 import pytest
 
@@ -58,7 +59,11 @@ async def run(
     return await asyncio.wait_for(finished.get(), 30)
 
 
-async def test_small_batches_are_written_on_the_event_loop_when_the_disk_is_fast() -> None:
+async def test_small_batches_are_written_on_the_event_loop_when_the_disk_is_fast(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # Stop the writer's clock, because a preemption of 8 ms during a write would make the disk count as slow.
+    monkeypatch.setattr("curve_storage.consensus.wal.writer.time", SimpleNamespace(perf_counter=lambda: 0.0))
     finished: asyncio.Queue[CurveError | None] = asyncio.Queue()
     sync, file = AdaptiveLogWriter(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
     sync.start()

@@ -35,6 +35,14 @@ def label(node: dict[str, str]) -> dict[str, str]:
     return {**node, **named}
 
 
+def is_recreated(socket: Path) -> bool:
+    """Return whether a new socket has replaced one whose modification time was set to zero."""
+    try:
+        return socket.stat().st_mtime > 0
+    except FileNotFoundError:
+        return False
+
+
 async def registered(socket: Path) -> str:
     """Return the driver name that the registration socket reports to the kubelet."""
     channel = unix_channel(socket)
@@ -96,15 +104,15 @@ async def test_driver_reregisters_when_node_gets_a_zone(tmp_path: Path) -> None:
     made = Registration(tmp_path, DRIVER, "/plugins/csi.sock")
     await made.open()
     socket = tmp_path / f"{DRIVER}-reg.sock"
-    first = socket.stat().st_ctime_ns
+    os.utime(socket, (0, 0))
     following = asyncio.create_task(made.keep_registered(facts, period=0.001))
     try:
         async with asyncio.timeout(10):
             while reads < 5:
                 await asyncio.sleep(0.001)
-            assert socket.stat().st_ctime_ns == first, "nothing has changed"
+            assert socket.stat().st_mtime == 0, "nothing has changed"
             labels[topology.ZONE] = "z1"
-            while not socket.exists() or socket.stat().st_ctime_ns == first:
+            while not is_recreated(socket):
                 await asyncio.sleep(0.001)
             assert await registered(socket) == DRIVER
     finally:
@@ -127,11 +135,11 @@ async def test_driver_reregisters_after_failed_first_node_lookup(tmp_path: Path)
 
     await made.open()
     socket = tmp_path / f"{DRIVER}-reg.sock"
-    first = socket.stat().st_ctime_ns
+    os.utime(socket, (0, 0))
     following = asyncio.create_task(made.keep_registered(facts, period=0.001))
     try:
         async with asyncio.timeout(10):
-            while not socket.exists() or socket.stat().st_ctime_ns == first:
+            while not is_recreated(socket):
                 await asyncio.sleep(0.001)
     finally:
         following.cancel()

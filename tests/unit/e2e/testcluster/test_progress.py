@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from curve_storage.clock import ManualClock
 from curve_storage.errors import DeadlineExceeded
 from e2e.smoke import diagnosis
 from e2e.testcluster import cluster, tools
@@ -38,8 +39,8 @@ def test_bars_are_drawn_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setenv("TERM", "xterm")
     terminal, file = Terminal(), io.StringIO()
     for out in (terminal, file):
-        progress = Progress(out)
-        with progress.step("outer", expected=600), progress.step("[inner]"):
+        progress = Progress(out, ManualClock())
+        with progress.step("outer", expected=599), progress.step("[inner]"):
             pass
         assert "[inner]: done in" in out.getvalue()
     assert "about 9:59 left" in terminal.getvalue()

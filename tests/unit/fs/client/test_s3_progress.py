@@ -11,6 +11,7 @@ from socketserver import BaseRequestHandler, ThreadingTCPServer
 import pytest
 
 from curve_storage.errors import NoSpace, Unavailable
+from curve_storage.objectstore import upload_progress
 from curve_storage.objectstore.upload_progress import Connection, UploadMonitor, upload_deadline
 from curve_storage.units import KiB, MiB
 from tests.unit.fs.client.test_s3_errors import Server, server, store_at
@@ -64,6 +65,18 @@ class Forwarder(BaseRequestHandler):
             while data := target.recv(64 * KiB):
                 self.request.sendall(data)
             self.request.shutdown(socket.SHUT_WR)
+
+
+@pytest.fixture(autouse=True)
+def _hide_earlier_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the sockets that earlier tests have left open, because unsent data on one looks like a stalled upload."""
+    read = upload_progress._read_connections
+    earlier = read(0)
+
+    def read_new(now: float) -> dict[str, Connection]:
+        return {name: connection for name, connection in read(now).items() if name not in earlier}
+
+    monkeypatch.setattr(upload_progress, "_read_connections", read_new)
 
 
 @pytest.fixture
