@@ -15,13 +15,15 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, suppress
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from bench.block.compare import checkouts, resolve
-from bench.harness import output, proc_stats
+from bench.harness import output, proc_stats, profilers
 from bench.harness.cluster import mark_of, progress, require, workspace
 from bench.harness.fs_cluster import is_listening, volume_store, wait_until
 from bench.harness.history import ROOT
@@ -47,6 +49,7 @@ _PROCESS_KINDS = {
 """The kinds of processes in the profile, each with words of their command lines."""
 _S3_ADDRESS, _S3_KEY = "127.0.0.1:7070", "benchmark"
 _TIMEOUT = 7200.0
+_PROFILE_HERTZ = 999
 
 Results = dict[str, dict[str, list[dict[str, float]]]]
 """The measurements of each round, by job title and system."""
@@ -103,16 +106,47 @@ def _mount(system: str, options: argparse.Namespace, stack: ExitStack) -> tuple[
     return peer.mounted(), peer.add_mount("second")
 
 
-def _cpu_seconds() -> dict[str, float]:
-    """Return the CPU time of each kind of process in the sandbox."""
-    seconds = dict.fromkeys(_PROCESS_KINDS, 0.0)
+def _process_kinds() -> dict[int, str]:
+    """Return the kind of each of Curve's and the S3 server's processes in the sandbox, by PID."""
+    kinds = {}
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             command = (process / "cmdline").read_text()
             for kind, words in _PROCESS_KINDS.items():
                 if any(word in command for word in words):
-                    seconds[kind] += sum(proc_stats.parse_stat((process / "stat").read_text()))
+                    kinds[int(process.name)] = kind
+    return kinds
+
+
+def _cpu_seconds() -> dict[str, float]:
+    """Return the CPU time of each kind of process in the sandbox."""
+    seconds = dict.fromkeys(_PROCESS_KINDS, 0.0)
+    for pid, kind in _process_kinds().items():
+        with suppress(OSError):
+            seconds[kind] += sum(proc_stats.parse_stat(Path(f"/proc/{pid}/stat").read_text()))
     return seconds
+
+
+@contextmanager
+def _profiling(title: str) -> Iterator[None]:
+    """Sample the daemons with perf during the block, and print the libraries and functions that take the most time."""
+    kinds = _process_kinds()
+    with tempfile.TemporaryDirectory() as directory:
+        attached = profilers.sample_native({str(pid): pid for pid in kinds}, Path(directory), _PROFILE_HERTZ)
+        try:
+            yield
+        finally:
+            attached.stop()
+        samples = profilers.parse_perf_script(profilers.native_samples(Path(directory)), kinds)
+    print(title)
+    for kind, functions in sorted(samples.items()):
+        libraries: Counter[str] = Counter()
+        for function, count in functions.items():
+            library = function.rpartition("[")[2].removesuffix("]")
+            libraries["compiled Curve" if "__mypyc" in library else library.partition(".")[0]] += count
+        print(f"  {kind}: {functions.total() / _PROFILE_HERTZ:.2f} s of CPU time")
+        for counts in libraries, functions:
+            print("   ", ", ".join(f"{name} {share:.0%}" for name, share in profilers.shares(counts, 5)))
 
 
 def measure(step: Step) -> dict[str, float]:
@@ -124,7 +158,7 @@ def measure(step: Step) -> dict[str, float]:
     return {key: round(value, 2) for key, value in {"rate": rate, **spent}.items()}
 
 
-def run_jobs(mounts: dict[str, tuple[Path, Path]], jobs: list[str], rounds: int) -> Results:
+def run_jobs(mounts: dict[str, tuple[Path, Path]], jobs: list[str], rounds: int, *, profile: bool = False) -> Results:
     results: Results = {}
     say = progress()
     for job in jobs:
@@ -137,7 +171,8 @@ def run_jobs(mounts: dict[str, tuple[Path, Path]], jobs: list[str], rounds: int)
             # The writeback of the previous system must not disturb this one.
             os.sync()
             for step in JOBS[job](first / name, second / name):
-                results.setdefault(step.title, {}).setdefault(system, []).append(measure(step))
+                with _profiling(f"{system}: {step.title}") if profile else nullcontext():
+                    results.setdefault(step.title, {}).setdefault(system, []).append(measure(step))
             shutil.rmtree(first / name)
     return results
 
@@ -172,7 +207,7 @@ def _run_in_sandbox(options: argparse.Namespace) -> None:
     _start_s3(options.sandbox / "s3")
     with ExitStack() as stack:
         mounts = {system: _mount(system, options, stack) for system in options.systems}
-        results = medians(run_jobs(mounts, options.jobs, options.rounds))
+        results = medians(run_jobs(mounts, options.jobs, options.rounds, profile=options.profile))
     output.write(options.output, results)
     report(results, options.systems)
 
@@ -183,6 +218,7 @@ def main() -> None:
     parser.add_argument("--jobs", type=output.subset_of(tuple(JOBS)), default=",".join(JOBS))
     parser.add_argument("--baseline", default="e062078", help="the commit of the system `baseline`")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--profile", action="store_true", help="print a profile of each job; this needs perf")
     parser.add_argument("--dir", type=Path, help="directory on the disk to measure")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "side-by-side.json")
     parser.add_argument("--sandbox", type=Path, help=argparse.SUPPRESS)
@@ -190,7 +226,7 @@ def main() -> None:
     if options.sandbox:
         _run_in_sandbox(options)
         return
-    require("tar", "unshare")
+    require("tar", "unshare", *["perf"] * options.profile)
     install({package for system in options.systems for package in files.PACKAGES.get(system, ())})
     if "seaweedfs" in options.systems:
         seaweed.install()
