@@ -23,7 +23,9 @@ from tests.unit.docs.test_commands_and_yaml import chart_values, cluster_schema,
 EXAMPLES = ROOT / "examples"
 # test_systemd_units.py checks the daemons' configuration files.
 FILES = sorted(path for path in EXAMPLES.rglob("*.yaml") if path.parent.name != "systemd")
-HELM_VALUES = [path for path in FILES if path.parent.name in ("dashboard", "monitoring", "read-leases", "second-cluster")]
+HELM_VALUES = [
+    path for path in FILES if path.parent.name in ("dashboard", "monitoring", "read-leases", "second-cluster")
+]
 # These belong to other tools. tests/unit/charts/test_umbrella.py renders the Helm values in them, and
 # e2e/tests/cloudnative_pg.py applies those of CloudNativePG.
 FOREIGN = [path for path in FILES if path.parent.name in ("gitops", "kind", "cloudnative-pg", "prometheus")]
