@@ -45,9 +45,9 @@ _LONG_RUNNING_IDS: Final = _LOST_REQUEST_WINDOW // 2
 # How many requests are read before other work on the event loop gets to run.
 _MAX_BATCH: Final = 32
 # How many empty reads are tried before the session goes back to waiting on the event loop.
-_MAX_BUSY_POLLS: Final = 20
+_MAX_BUSY_POLLS: Final = 60
 # How many times busy polling is skipped after it found no request.
-_BUSY_POLL_COOLDOWN: Final = 16
+_BUSY_POLL_COOLDOWN: Final = 2
 _in_header: Final = abi.IN_HEADER_START.unpack_from
 _caller: Final = abi.IN_HEADER_CALLER.unpack_from
 _io_in: Final = abi.IO_IN_START.unpack_from
