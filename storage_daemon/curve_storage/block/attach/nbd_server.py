@@ -44,6 +44,8 @@ _KNOWN_COMMANDS: Final = {int(command) for command in nbd.Command}
 _MUTATING_COMMANDS: Final = {_WRITE, int(nbd.Command.TRIM), int(nbd.Command.WRITE_ZEROES)}
 _REQUEST_SIZE: Final = nbd.REQUEST.size
 _unpack_request: Final = nbd.REQUEST.unpack_from
+_OFFSET_SIZE: Final = nbd.DATA_CHUNK.size - nbd.CHUNK.size
+_pack_data_chunk: Final = nbd.DATA_CHUNK.pack
 
 
 class NbdServer:
@@ -381,7 +383,7 @@ class _Connection(asyncio.BufferedProtocol):
             server.release_buffer(fast_request.buffer)
         statistics = server.statistics.writes if fast_request.write else server.statistics.reads
         statistics.record(server.clock.monotonic() - fast_request.started, fast_request.length)
-        self._untrack(fast_request, fast_request.length)
+        self._on_request_ended(fast_request.length)
 
     def _start_task(self, coroutine: object, size: int) -> None:
         task: asyncio.Task[None] = self._loop.create_task(coroutine)  # type: ignore[arg-type]
@@ -394,10 +396,10 @@ class _Connection(asyncio.BufferedProtocol):
             self._server.log.error(
                 "an NBD request raised an unexpected exception and was not answered", reason=repr(task.exception())
             )
-        self._untrack(task, size)
+        del self.inflight[task]
+        self._on_request_ended(size)
 
-    def _untrack(self, key: object, size: int) -> None:
-        self.inflight.pop(key, None)
+    def _on_request_ended(self, size: int) -> None:
         self._bytes -= size
         if self._disconnecting and not self.inflight:
             self.hang_up()
@@ -451,14 +453,16 @@ class _Connection(asyncio.BufferedProtocol):
         self._queue_output(nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, cookie))
 
     def _reply_data(self, cookie: int, offset: int, data: Buffer) -> None:
-        large = len(data) >= _JOIN_BELOW
+        size = len(data)
+        large = size >= _JOIN_BELOW
         self._flush_due |= large
         if self._negotiation.structured:
-            size = nbd.CHUNK_OFFSET.size + len(data)
-            head = nbd.CHUNK.pack(nbd.STRUCTURED_REPLY_MAGIC, nbd.CHUNK_DONE, nbd.CHUNK_OFFSET_DATA, cookie, size)
-            self._queue_output(head + nbd.CHUNK_OFFSET.pack(offset))
+            head = _pack_data_chunk(
+                nbd.STRUCTURED_REPLY_MAGIC, nbd.CHUNK_DONE, nbd.CHUNK_OFFSET_DATA, cookie, _OFFSET_SIZE + size, offset
+            )
         else:
-            self._queue_output(nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, cookie))
+            head = nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, cookie)
+        self._out.append(head)
         self._queue_output(data)
         if large:
             self._flush()
