@@ -110,6 +110,23 @@ async def test_bulk_write_updates_a_cached_file_but_does_not_add_one(
     assert await mount.read() == DATA[::-1] and not fetched
 
 
+async def test_small_write_updates_a_cached_file_but_does_not_add_one(world: Any) -> None:
+    creator, mount = world.mount(1), world.mount(2)
+    await creator.open()
+    await creator.write(DATA)
+    await creator.flush()
+    await mount.open()
+    await mount.write(b"first")
+    await mount.flush()
+    assert not mount.files.cache.used
+    assert await mount.read() == b"first" + DATA[5:]
+    await until(lambda: mount.files.cache.used)
+    await mount.write(b"second")
+    await mount.flush()
+    fetched = gets_of(mount)
+    assert await mount.read() == b"second" + DATA[6:] and not fetched
+
+
 async def test_cache_is_reused_after_data_process_restart(world: Any) -> None:
     writer, reader = world.mount(1), world.mount(2)
     await writer.open()

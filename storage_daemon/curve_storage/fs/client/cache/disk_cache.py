@@ -1,7 +1,8 @@
 """A least-recently-used cache of file content on the node's disk.
 
 The cache holds the last seen version of each file. Reads and writes add files to it, except bulk writes such as a large
-copy or the extraction of an archive. Their data is rarely read on the same node once it has left the page cache.
+copy or the extraction of an archive. Their data is rarely read on the same node once it has left the page cache. Small
+writes do not add a file either, because the cache stores only whole pieces (PIECE_SIZE bytes) and fsync waits for it.
 
 The cache contains only committed data, so any failure can be treated as a cache miss. A single thread makes all
 changes, in the order in which they were submitted. A file that an earlier mount has left is adopted when exactly its
@@ -160,13 +161,19 @@ class DiskCache:
         """Copy the data of a committed write into the cache. `read` supplies the bytes of the written `ranges`.
 
         `before` is the inode as it was known when the command was sent, and `after` is the inode in its reply. A bulk
-        write only updates a file that is already cached.
+        write or a small write only updates a file that is already cached.
         """
-        is_bulk = sum(end - start for start, end in ranges) >= _BULK_WRITE_BYTES
-        if self.is_cacheable(after) and (after.ino in self or not is_bulk) and not self._stopped:
+        adds_file = INLINE_LIMIT < sum(end - start for start, end in ranges) < _BULK_WRITE_BYTES
+        if self.is_cacheable(after) and (adds_file or self._has_file(after.ino)) and not self._stopped:
             await self._run_in_worker(
                 lambda: self._attempt(after.ino, lambda: self._advance(before, after, ranges, read))
             )
+
+    def _has_file(self, ino: int) -> bool:
+        """Return whether a file is cached, even if an earlier mount has left it and it has not been indexed yet."""
+        with suppress(OSError):
+            return ino in self or self.find(ino) is not None
+        return False
 
     def on_journaled(self, before: Inode | None, after: Inode, slices: Sequence[Slice]) -> None:
         """Update a file in the background if it is cached, after a write has been appended to a write-behind journal.
