@@ -181,11 +181,10 @@ def _done(request: Request) -> bytes:
 
 
 def _head(request: Request) -> bytes:
-    size = nbd.CHUNK_OFFSET.size + request.length
-    head = nbd.CHUNK.pack(
-        nbd.STRUCTURED_REPLY_MAGIC, nbd.CHUNK_DONE, nbd.CHUNK_OFFSET_DATA, request.cookie, size
-    )  # fmt: skip
-    return head + nbd.CHUNK_OFFSET.pack(request.offset)
+    size = nbd.DATA_OFFSET_SIZE + request.length
+    return nbd.DATA_CHUNK.pack(
+        nbd.STRUCTURED_REPLY_MAGIC, nbd.CHUNK_DONE, nbd.CHUNK_OFFSET_DATA, request.cookie, size, request.offset
+    )
 
 
 def run_frontend(listener: socket.socket, leader: socket.socket, size: int) -> None:

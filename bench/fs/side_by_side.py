@@ -46,7 +46,7 @@ _PROCESS_KINDS = {
     "metaservers": ("metaserver",),
     "store": ("versitygw", "objectserver", "chunkserver"),
 }
-"""The kinds of processes in the profile, each with words of their command lines."""
+"""The kinds of processes whose CPU time is reported, each with words of their command lines."""
 _S3_ADDRESS, _S3_KEY = "127.0.0.1:7070", "benchmark"
 _TIMEOUT = 7200.0
 _PROFILE_HERTZ = 999
@@ -226,7 +226,9 @@ def main() -> None:
     if options.sandbox:
         _run_in_sandbox(options)
         return
-    require("tar", "unshare", *["perf"] * options.profile)
+    require("tar", "unshare")
+    if options.profile:
+        require("perf")
     install({package for system in options.systems for package in files.PACKAGES.get(system, ())})
     if "seaweedfs" in options.systems:
         seaweed.install()

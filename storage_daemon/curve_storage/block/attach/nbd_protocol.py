@@ -30,7 +30,8 @@ OPTION_REPLY: Final = Struct(">QIII")  # magic, option, type, length
 REQUEST: Final = Struct(">IHHQQI")  # magic, flags, type, cookie, offset, length
 SIMPLE_REPLY: Final = Struct(">IIQ")  # magic, error, cookie
 CHUNK: Final = Struct(">IHHQI")  # magic, flags, type, cookie, length
-DATA_CHUNK: Final = Struct(">IHHQIQ")  # the same, and the offset of the data, which counts towards the length
+DATA_CHUNK: Final = Struct(">IHHQIQ")  # magic, flags, type, cookie, length, offset
+DATA_OFFSET_SIZE: Final = 8  # The offset counts towards the length.
 CHUNK_ERROR: Final = Struct(">IH")  # error, message length
 
 

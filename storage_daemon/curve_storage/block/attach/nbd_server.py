@@ -44,7 +44,6 @@ _KNOWN_COMMANDS: Final = {int(command) for command in nbd.Command}
 _MUTATING_COMMANDS: Final = {_WRITE, int(nbd.Command.TRIM), int(nbd.Command.WRITE_ZEROES)}
 _REQUEST_SIZE: Final = nbd.REQUEST.size
 _unpack_request: Final = nbd.REQUEST.unpack_from
-_OFFSET_SIZE: Final = nbd.DATA_CHUNK.size - nbd.CHUNK.size
 _pack_data_chunk: Final = nbd.DATA_CHUNK.pack
 
 
@@ -457,11 +456,13 @@ class _Connection(asyncio.BufferedProtocol):
         large = size >= _JOIN_BELOW
         self._flush_due |= large
         if self._negotiation.structured:
+            length = nbd.DATA_OFFSET_SIZE + size
             head = _pack_data_chunk(
-                nbd.STRUCTURED_REPLY_MAGIC, nbd.CHUNK_DONE, nbd.CHUNK_OFFSET_DATA, cookie, _OFFSET_SIZE + size, offset
+                nbd.STRUCTURED_REPLY_MAGIC, nbd.CHUNK_DONE, nbd.CHUNK_OFFSET_DATA, cookie, length, offset
             )
         else:
             head = nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, cookie)
+        # The header is too small to matter for `_out_size`.
         self._out.append(head)
         self._queue_output(data)
         if large:
