@@ -113,6 +113,7 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
         except (OSError, LeaseConflictError) as error:
             reply = error_reply(command, error)
             partition, session = _roll_back(stored, partition, wall, reply), unchanged_session
+            # Only the journal of an expired lease can conflict with a read lease.
             if isinstance(command, r.ReplayJournal) and reply.leased is not None and reply.leased.shared:
                 leases.reinstate(partition, header.session, command.lease, reply.leased.ino)
         result = encode(reply)

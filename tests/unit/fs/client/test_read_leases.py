@@ -20,7 +20,7 @@ from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.read_cache import cache, inodes, lease, policy
 from curve_storage.fs.client.write_behind.lease_policy import MIN_CHANGES_PER_SECOND
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import read_leases
+from curve_storage.fs.metadata.ops import leases, read_leases
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, FileLock, Slice
@@ -318,7 +318,8 @@ async def test_third_mount_does_not_overtake_a_late_journal_that_waits_for_a_rea
     holder = await mount(4)
     work, syncing = await block_late_journal(scene, holder)
     # A lock needs no read lease to end, but it would take the inode away from the expired write lease.
-    locking = asyncio.create_task(scene.writer.do(work, r.SetLock(work, FileLock(0, 1, 0, 100, False, True))))
+    lock = FileLock(session=0, owner=1, start=0, last=100, exclusive=False)
+    locking = asyncio.create_task(scene.writer.do(work, r.SetLock(work, lock)))
     assert await is_blocked(locking)
     holder.link.up.clear()
     scene.world.wait(TTL + 1)
@@ -345,6 +346,54 @@ async def test_late_journal_of_a_dead_mount_stops_blocking_others(scene: Scene, 
     syncing.cancel()
     scene.world.wait(2 * TTL)
     await asyncio.wait_for(scene.writer.make(work, b"later"), 5)
+
+
+async def test_late_journal_is_protected_for_as_long_as_it_makes_progress(scene: Scene, mount: Mount) -> None:
+    holder, ino = (await mount(4)).behind.remote, scene.files[0]
+    lease_id = (await holder.execute(ino, r.AcquireLease(ino, False, None))).grant.lease
+    batches = [r.ReplayJournal(lease_id, first, [r.SetAttributes(ino, 2, uid=first)]) for first in range(4)]
+    scene.world.wait(TTL + 1)
+    await scene.fill_cache()
+    scene.reader.link.up.clear()
+    assert (await holder.try_execute(ino, batches[0])).leased
+    scene.world.wait(TTL + 1)
+    for batch in batches:
+        await holder.execute(ino, batch)
+        scene.world.wait(TTL - 1)
+        assert (await scene.writer.behind.remote.try_execute(ino, r.SetAttributes(ino, 2, gid=1))).leased
+
+
+async def test_recovered_journal_does_not_wait_behind_one_that_a_reader_blocks(scene: Scene, mount: Mount) -> None:
+    await scene.trees.claim("b")
+    holder = await mount(4)
+    blocked, other = [await holder.busy_in(b"busy", each) for each in (scene.directory, await scene.trees.ino("b"))]
+    holder.link.up.clear()
+    for directory in blocked, other:
+        await holder.make(directory, b"late")
+    holder.behind.stop()
+    scene.world.wait(TTL + 1)
+    await scene.fill_cache()
+    scene.reader.link.up.clear()
+    recovering = asyncio.create_task(mount(4, 2))
+    async with asyncio.timeout(5):
+        while not await scene.writer.names(other):
+            await settle()
+        assert not recovering.done()
+        scene.world.wait(TTL + 1)
+        await recovering
+    assert await scene.writer.names(blocked) == await scene.writer.names(other) == [b"late"]
+
+
+async def test_reinstated_leases_count_towards_the_limit(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leases, "MAX_LEASES", 2)
+    holder, expired = scene.writer.behind.remote, {}
+    for ino in scene.files[:3]:
+        expired[ino] = (await holder.execute(ino, r.AcquireLease(ino, False, None))).grant.lease
+        scene.world.wait(TTL + 1)
+    await scene.fill_cache()
+    for ino, lease_id in expired.items():
+        assert (await holder.try_execute(ino, r.ReplayJournal(lease_id, 0, [r.SetAttributes(ino, 2, uid=1)]))).leased
+    assert len(Partition(scene.world.engine, 1, 0).state.leases) == 2
 
 
 async def test_clone_of_a_cached_tree_is_visible_and_independent(scene: Scene) -> None:

@@ -1,8 +1,8 @@
 """A least-recently-used cache of file content on the node's disk.
 
 The cache holds the last seen version of each file. Reads and writes add files to it, except bulk writes such as a large
-copy or the extraction of an archive. Their data is rarely read on the same node once it has left the page cache. Small
-writes do not add a file either, because the cache stores only whole pieces (PIECE_SIZE bytes) and fsync waits for it.
+copy or the extraction of an archive. Their data is rarely read on the same node once it has left the page cache. Writes
+of up to INLINE_LIMIT bytes do not add a file either, because that would slow down the commits of a database.
 
 The cache contains only committed data, so any failure can be treated as a cache miss. A single thread makes all
 changes, in the order in which they were submitted. A file that an earlier mount has left is adopted when exactly its

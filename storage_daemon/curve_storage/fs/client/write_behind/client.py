@@ -148,15 +148,14 @@ class WriteBehindClient(MetadataClient):
 
     async def _recover_partition(self, ino: int) -> None:
         context = self._context_of(ino)
-        journals: list[Journal] = []
-        for partition, number in self._unrecovered or []:
-            if partition == context.partition:
-                lease = self._create_lease(context, number)
-                lines = await lease.recover()
-                self._inherited_replies.update({line.request_id: line.reply for line in lines if line.request_id})
-                journals.append(lease.journal)
+        numbers = [number for partition, number in self._unrecovered or [] if partition == context.partition]
+        leases = [self._create_lease(context, number) for number in numbers]
+        # Send the journals concurrently, as their process did. While one waited for a failed reader, another mount
+        # could otherwise access the inodes of the next, which would then be rejected.
+        for entries in await gather_or_cancel([lease.recover() for lease in leases]):
+            self._inherited_replies.update({each.request_id: each.reply for each in entries if each.request_id})
         await self.remote.execute(ino, r.ReleaseLeases())
-        self._inherited += journals
+        self._inherited += [lease.journal for lease in leases]
         self._recovered.add(context.partition)
 
     def _context_of(self, ino: int) -> LeaseContext:

@@ -10,7 +10,8 @@ on the partition's clock.
 
 A journal that arrives after its lease has expired is still applied if no command has touched any of its inodes since;
 touching an inode clears its lease ID. Otherwise the whole batch is rejected, as it is if the holder was out of contact
-beyond its time limit (`MountSession.check_silence`). The holder's own commands wait for its journal.
+beyond its time limit (`MountSession.check_silence`). The holder's own commands wait for its journal. If a late
+journal has to wait for a read lease, so do other mounts' requests for its inodes (see `reinstate`).
 
 Each lease is granted a share of every quota that others cannot use, so a journal is never rejected for lack of space.
 """
@@ -185,6 +186,9 @@ def replay_journal(
         del session.journals[request.lease]
         partition.state.leases.pop(request.lease, None)
     if (lease := partition.state.leases.get(request.lease)) is None or lease.reinstated:
+        if lease is not None and changes:
+            # The remaining batches need the protection too.
+            lease.last_seen = max(lease.last_seen, partition.state.clock)
         return r.ReplayReply(applied=applied, journal_open=not request.last)
     lease.used_bytes += size
     lease.used_files += files
@@ -198,10 +202,13 @@ def reinstate(partition: Partition, session_id: int, lease_id: int, ino: int) ->
     """Make an expired lease block other mounts again, because its journal has to wait for a read lease on `ino`.
 
     Otherwise any command that touched one of its inodes during that wait would cause the journal to be rejected. The
-    lease outlasts the read lease, but its holder can neither renew it nor add inodes to it.
+    lease lasts while the journal is blocked or makes progress, but its holder gets no grant and cannot add inodes.
     """
+    if lease_id not in partition.state.leases and len(partition.state.leases) >= MAX_LEASES:
+        return
     inode = partition.peek(ino)
     assert inode is not None
+    # A renewal time in the future makes this lease outlast the read lease.
     last_seen = partition.state.clock + _RESEND_GRACE_MS
     partition.state.leases[lease_id] = InodeLease(session_id, inode.quota_dir, last_seen, reinstated=True)
 

@@ -127,8 +127,8 @@ def is_held(partition: Partition, lease_id: int) -> bool:
 def check_changes(stored: KeyReader, partition: Partition, write_leases: Container[int]) -> None:
     """Raise LeaseConflictError if the command that has just run in `partition` changes an inode under a read lease.
 
-    `stored` has the keys from before the command. `write_leases` has the IDs of the write leases that had never expired
-    by then, and whose inodes therefore no reader can have cached.
+    `stored` has the keys from before the command. `write_leases` has the IDs of the write leases that were live and not
+    reinstated then. No reader can have cached their inodes.
     """
     if partition.get(keys.READ_LEASES) is None or not (inos := _changed_inos(stored, partition)):
         return
