@@ -339,6 +339,19 @@ async def test_resent_late_journal_still_waits_for_the_reader_and_gets_no_grant(
     syncing.cancel()
 
 
+async def test_later_change_of_the_same_mount_does_not_overtake_a_late_journal(scene: Scene, mount: Mount) -> None:
+    holder = await mount(4)
+    work, syncing = await block_late_journal(scene, holder)
+    # No read lease covers this directory.
+    elsewhere = await scene.writer.make(ROOT_INO, b"elsewhere", DIRECTORY)
+    creating = asyncio.create_task(holder.make(elsewhere, b"done"))
+    assert await is_blocked(creating)
+    scene.world.wait(TTL + 1)
+    await asyncio.wait_for(creating, 5)
+    assert await scene.writer.names(work) == [b"late"]
+    await syncing
+
+
 async def test_late_journal_of_a_dead_mount_stops_blocking_others(scene: Scene, mount: Mount) -> None:
     holder = await mount(4)
     work, syncing = await block_late_journal(scene, holder)
@@ -384,14 +397,17 @@ async def test_recovered_journal_does_not_wait_behind_one_that_a_reader_blocks(s
     assert await scene.writer.names(blocked) == await scene.writer.names(other) == [b"late"]
 
 
-async def test_reinstated_leases_count_towards_the_limit(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reinstated_leases_count_towards_the_limit(
+    scene: Scene, mount: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(leases, "MAX_LEASES", 2)
-    holder, expired = scene.writer.behind.remote, {}
-    for ino in scene.files[:3]:
-        expired[ino] = (await holder.execute(ino, r.AcquireLease(ino, False, None))).grant.lease
+    expired = []
+    for session, ino in enumerate(scene.files[:3], 4):
+        holder = (await mount(session)).behind.remote
+        expired.append((holder, ino, (await holder.execute(ino, r.AcquireLease(ino, False, None))).grant.lease))
         scene.world.wait(TTL + 1)
     await scene.fill_cache()
-    for ino, lease_id in expired.items():
+    for holder, ino, lease_id in expired:
         assert (await holder.try_execute(ino, r.ReplayJournal(lease_id, 0, [r.SetAttributes(ino, 2, uid=1)]))).leased
     assert len(Partition(scene.world.engine, 1, 0).state.leases) == 2
 

@@ -366,7 +366,7 @@ class WriteBehindClient(MetadataClient):
     async def _acquire(self, ino: int, directory: int, siblings: r.EntryRange | None) -> bool:
         """Try to lease an inode with any `siblings`, and return False if the command must run without a lease.
 
-        True means that the caller should try again: the inode is now leased, or a conflicting read lease has ended.
+        True means that the caller should try again: the inode is now leased, or a conflicting lease has ended.
 
         No lease is acquired while the kernel may still resend requests of an earlier data process, because only the
         metaservers can recognize those as duplicates.
@@ -384,7 +384,7 @@ class WriteBehindClient(MetadataClient):
             reply = await self.remote.try_execute(ino, r.AcquireLease(ino, context.ino_pool.is_low, siblings))
             if reply.leased is None:
                 return self._on_acquire_reply(context, reply, directory, now)
-        # Wait for a read lease without the lock, because its holder may be down and other PVCs need the lock too.
+        # Wait without the lock, because the holder of a read lease may be down and other PVCs need the lock too.
         await self.remote.wait_for_lease(ino, reply.leased)
         return True
 

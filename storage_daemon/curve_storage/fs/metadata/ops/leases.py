@@ -24,7 +24,7 @@ from typing import Final
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import attributes, journaled
 from curve_storage.fs.metadata.ops.journaled import LeasedPartition
-from curve_storage.fs.metadata.partition import KeyReader, LeaseConflictError, Partition, fail
+from curve_storage.fs.metadata.partition import MAX_TICK_MS, KeyReader, LeaseConflictError, Partition, fail
 from curve_storage.fs.metadata.sessions import MountSession
 from curve_storage.fs.metadata.state import InodeLease
 from curve_storage.fs.protocol import requests as r
@@ -43,8 +43,11 @@ _MAX_XATTR_LIST_SIZE: Final = 256
 """An inode whose list of extended attribute names has more bytes than this is not leased."""
 _MAX_XATTR_VALUE_BYTES: Final = 16 * KiB
 """An inode whose extended attribute values have more bytes than this is not leased."""
-_RESEND_GRACE_MS: Final = 5000
-"""Milliseconds that a mount gets to send its journal again, after the read lease that has blocked it has expired."""
+_RESEND_GRACE_MS: Final = 2 * MAX_TICK_MS
+"""Milliseconds that a mount gets to send its journal again, after the read lease that has blocked it has expired.
+
+A leader election can use up MAX_TICK_MS of them.
+"""
 _INVALIDATION_INCREMENT: Final = 1 << 20
 """What `invalidate_inodes` adds to an inode's version counters. It exceeds what one journal can add to them."""
 _INODE_KEY_LENGTH: Final = 17
@@ -62,6 +65,7 @@ def acquire_lease(
 
     Raises:
         OSError: EBUSY if another mount holds the inode, EAGAIN if this mount does, ESTALE if it does not exist.
+        LeaseConflictError: The mount must first finish the journal of an expired lease.
     """
     # A new journal could contain staged writes that are too old to be applied.
     if session.overdue:
@@ -90,6 +94,7 @@ def acquire_lease(
         if lease.session == session_id and lease.quota_dir == inode.quota_dir and not lease.reinstated:
             inode.lease = lease_id
     if not inode.lease:
+        _require_no_late_journal(partition, session, session_id)
         if len(state.leases) >= MAX_LEASES:
             return r.AcquireReply()
         inode.lease = state.last_lease_id = state.last_lease_id + 1
@@ -99,6 +104,18 @@ def acquire_lease(
     siblings = [] if request.siblings is None else _lease_siblings(partition, inode, request.siblings)
     grant = _renew(partition, inode.lease, request.need_inos)
     return r.AcquireReply(inode=inode, xattrs=xattrs, grant=grant, siblings=siblings)
+
+
+def _require_no_late_journal(partition: Partition, session: MountSession, session_id: int) -> None:
+    """Raise LeaseConflictError if a mount has not finished the journal of an expired lease.
+
+    The journal of a new lease could overtake that one. This check leaves a mount at most one open journal in each quota
+    directory, so its journals can be applied in any order.
+    """
+    for lease_id in session.journals:
+        lease = partition.state.leases.get(lease_id)
+        if lease is None or lease.reinstated:
+            raise LeaseConflictError(lease_id, InodeLease(session_id, 0))
 
 
 def _lease_siblings(partition: Partition, leased: Inode, entries: r.EntryRange) -> list[Inode]:
