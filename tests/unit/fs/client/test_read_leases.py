@@ -352,6 +352,19 @@ async def test_later_change_of_the_same_mount_does_not_overtake_a_late_journal(s
     await syncing
 
 
+@pytest.mark.parametrize("reinstated", [False, True])
+async def test_mount_with_a_late_journal_gets_no_other_lease(scene: Scene, mount: Mount, reinstated: bool) -> None:
+    holder, ino = (await mount(4)).behind.remote, scene.files[0]
+    lease_id = (await holder.execute(ino, r.AcquireLease(ino, True, None))).grant.lease
+    in_other_range = await scene.writer.make(scene.top, b"other")
+    scene.world.wait(TTL + 1)
+    if reinstated:
+        await scene.reader.behind.remote.execute(ino, r.AcquireReadLease(scene.top, 0, [r.read_range_of(ino)]))
+        assert (await holder.try_execute(ino, r.ReplayJournal(lease_id, 0, [r.SetAttributes(ino, 2, uid=1)]))).leased
+    reply = await holder.try_execute(in_other_range, r.AcquireLease(in_other_range, False, None))
+    assert reply.leased.lease == lease_id
+
+
 async def test_late_journal_of_a_dead_mount_stops_blocking_others(scene: Scene, mount: Mount) -> None:
     holder = await mount(4)
     work, syncing = await block_late_journal(scene, holder)
