@@ -5,6 +5,7 @@ Stalls and durations that passing tests print are repeated at the end of the run
 
 from __future__ import annotations
 
+import gc
 import re
 
 import pytest
@@ -19,6 +20,12 @@ settings.load_profile("curve")
 _FIGURE = re.compile(
     r"longest|ready after|bound after|seconds? after|\d s after|csi-sanity \w+:|^(MariaDB|PostgreSQL):"
 )
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules from garbage collection, whose pauses could exceed the short timeouts in tests."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
