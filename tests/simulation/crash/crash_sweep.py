@@ -249,6 +249,9 @@ async def recover(point: Point, workload: Workload, rng: random.Random, all_kept
         member = Member("m", rng.getrandbits(32))
         await member.begin()
         log = member.log.groups[GROUP]
+        if member.log.stalled and member.machine.applied > log.last_index:
+            # The record that completes an interrupted snapshot installation is waiting for a free WAL segment.
+            member.turn()
         index, term = point.acknowledged
         if log.last_index < index or (index > log.base_index and log.term_at(index) != term):
             raise Loss(f"entry {index}@{term} was reported durable; the log ends at {log.last_index}@{log.last_term}")
