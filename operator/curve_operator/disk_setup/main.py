@@ -266,7 +266,7 @@ def _foreign_owner_reason(directory: Path, owner: Owner, what: str) -> str:
     Raises:
         DiskSetupError: The owner cannot be determined.
     """
-    if owner.uid not in _owners(directory):
+    if owner.uid not in _owners(directory) and not _is_unmarked_replacement(directory, owner):
         return f"wipe refused: {what} on {node_name()} does not carry this cluster's marker and was not modified"
     registered = store_owner.cluster_of(directory / store_owner.STORE)
     if registered is None:
@@ -282,6 +282,16 @@ def _foreign_owner_reason(directory: Path, owner: Owner, what: str) -> str:
     if registered and registered != owner.cluster_id:
         return f"wipe refused: {what} on {node_name()} has data of cluster {registered} and was not modified"
     return ""
+
+
+def _is_unmarked_replacement(directory: Path, owner: Owner) -> bool:
+    """Return whether a directory has no marker, and holds nothing but a store that is registered with this cluster.
+
+    If a disk is replaced while its pod exists, the daemon restarts without the init container that writes the marker.
+    """
+    if {entry.name for entry in directory.iterdir()} - {"lost+found"} != {store_owner.STORE}:
+        return False
+    return bool(owner.cluster_id) and store_owner.cluster_of(directory / store_owner.STORE) == owner.cluster_id
 
 
 def _wipe_directory(directory: Path, owner: Owner, skipped: list[str]) -> None:

@@ -152,6 +152,17 @@ def test_wipe_checks_cluster_id_despite_overwritten_marker(
     assert (folder / "store" / "chunk").exists()
 
 
+def test_wipe_empties_a_replaced_directory_without_marker_only_if_it_has_just_our_store(folder: Path) -> None:
+    register(folder, "c-1")
+    assert wipe(folder) == wipe(folder, cluster_id="c-2") == 0
+    (folder / "precious").touch()
+    assert wipe(folder, cluster_id="c-1") == 0
+    assert (folder / "store" / "chunk").exists()
+    (folder / "precious").unlink()
+    assert wipe(folder, cluster_id="c-1") == 0
+    assert list(folder.iterdir()) == []
+
+
 def test_wipe_refuses_directory_of_running_chunkserver(folder: Path, termination: Path) -> None:
     prepare(folder)
     register(folder, "c-1")
