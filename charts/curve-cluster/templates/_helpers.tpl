@@ -142,7 +142,8 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- $claims = concat $claims ((. | default dict).volumeClaimSets | default list) }}
 {{- end }}
 {{- $default := "" }}
-{{- range .Values.storageClasses }}{{ if .default }}{{ $default = .name }}{{ end }}{{ end }}
+{{- /* In an upgrade, a PVC that names no class may already be bound to an earlier default class. */}}
+{{- range .Values.storageClasses }}{{ if and .default $.Release.IsInstall }}{{ $default = .name }}{{ end }}{{ end }}
 {{- range compact $claims }}
 {{- $class := .storageClassName | default $default }}
 {{- if has $class $own }}

@@ -87,6 +87,11 @@ def test_values_that_cannot_work_are_refused(values: Any, message: str) -> None:
         rendered("curve", "curve", values)
 
 
+def test_upgrade_may_make_curve_the_default_class_after_etcd_has_its_claims() -> None:
+    objects = rendered("curve", "curve", {**REGISTRY, "cluster": ETCD_ON_OWN_DEFAULT_CLASS}, "--is-upgrade")
+    assert only(objects, "CurveCluster")["spec"]["etcd"]["volumeClaim"] == {"size": "1Gi"}
+
+
 def test_mirror_and_pull_secrets_reach_every_image(default: Objects) -> None:
     assert etcd.DEFAULT_IMAGE in images(default)
     secrets = [{"name": "mirror"}]
