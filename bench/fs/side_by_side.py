@@ -129,7 +129,7 @@ def _cpu_seconds() -> dict[str, float]:
 
 @contextmanager
 def _profiling(title: str) -> Iterator[None]:
-    """Sample the daemons with perf during the block, and print the libraries and functions that take the most time."""
+    """Profile the daemons with perf during the `with` block, and print their CPU time by library and function."""
     kinds = _process_kinds()
     with tempfile.TemporaryDirectory() as directory:
         attached = profilers.sample_native({str(pid): pid for pid in kinds}, Path(directory), _PROFILE_HERTZ)

@@ -285,7 +285,7 @@ def _foreign_owner_reason(directory: Path, owner: Owner, what: str) -> str:
 
 
 def _is_unmarked_replacement(directory: Path, owner: Owner) -> bool:
-    """Return whether a directory has no marker, and holds nothing but a store that is registered with this cluster.
+    """Return whether a directory lacks the ownership marker file but contains only this cluster's data.
 
     If a disk is replaced while its pod exists, the daemon restarts without the init container that writes the marker.
     """

@@ -81,7 +81,7 @@ class Claim:
 
 
 def _free_quota(path: Path) -> int:
-    """Return the unused bytes of a claim's quota, even if the store was last reported to have less space."""
+    """Return the unused bytes of a claim's quota, regardless of the free space in the object store."""
     usage = os.statvfs(path)
     return usage.f_bfree * usage.f_frsize
 

@@ -36,7 +36,7 @@ def label(node: dict[str, str]) -> dict[str, str]:
 
 
 def is_recreated(socket: Path) -> bool:
-    """Return whether a new socket has replaced one whose modification time was set to zero."""
+    """Return whether the socket file has been recreated. The caller must first set the old file's mtime to zero."""
     try:
         return socket.stat().st_mtime > 0
     except FileNotFoundError:

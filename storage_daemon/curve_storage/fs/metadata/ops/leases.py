@@ -44,9 +44,9 @@ _MAX_XATTR_LIST_SIZE: Final = 256
 _MAX_XATTR_VALUE_BYTES: Final = 16 * KiB
 """An inode whose extended attribute values have more bytes than this is not leased."""
 _RESEND_GRACE_MS: Final = 2 * MAX_TICK_MS
-"""Milliseconds that a mount gets to send its journal again, after the read lease that has blocked it has expired.
+"""The minimum milliseconds by which a reinstated write lease outlasts the read lease that blocks its journal.
 
-A leader election can use up MAX_TICK_MS of them.
+The mount resends the journal during this time. A leader election can use up MAX_TICK_MS of it.
 """
 _INVALIDATION_INCREMENT: Final = 1 << 20
 """What `invalidate_inodes` adds to an inode's version counters. It exceeds what one journal can add to them."""
@@ -204,7 +204,7 @@ def replay_journal(
         partition.state.leases.pop(request.lease, None)
     if (lease := partition.state.leases.get(request.lease)) is None or lease.reinstated:
         if lease is not None and changes:
-            # The remaining batches need the protection too.
+            # Keep other mounts waiting until the journal's remaining batches have arrived.
             lease.last_seen = max(lease.last_seen, partition.state.clock)
         return r.ReplayReply(applied=applied, journal_open=not request.last)
     lease.used_bytes += size
@@ -216,10 +216,11 @@ def replay_journal(
 
 
 def reinstate(partition: Partition, session_id: int, lease_id: int, ino: int) -> None:
-    """Make an expired lease block other mounts again, because its journal has to wait for a read lease on `ino`.
+    """Restore an expired write lease, so that other mounts cannot access its inodes until its journal is applied.
 
-    Otherwise any command that touched one of its inodes during that wait would cause the journal to be rejected. The
-    lease lasts while the journal is blocked or makes progress, but its holder gets no grant and cannot add inodes.
+    Call this when a read lease on `ino` has blocked the journal. Otherwise a command that accessed one of the inodes
+    during that wait would cause the journal to be rejected. The holder cannot make new changes under the restored
+    lease. This does nothing if the partition already has MAX_LEASES other leases.
     """
     if lease_id not in partition.state.leases and len(partition.state.leases) >= MAX_LEASES:
         return
