@@ -291,15 +291,24 @@ class ReserveReply(Reply):
     recalled: bool = False
 
 
+class LeasedEntry(msgspec.Struct, array_like=True):
+    """A leased inode, with its name and position in a directory of the same lease."""
+
+    directory: int
+    name: bytes
+    position: int
+    inode: Inode
+
+
 class AcquireReply(InodeReply):
     """A leased inode with its extended attributes. `grant` is None if the inode cannot be leased.
 
-    `siblings` are the files that were leased with it. They have no extended attributes.
+    `siblings` are the inodes that were leased with it. They have no extended attributes.
     """
 
     xattrs: dict[bytes, bytes] = {}
     grant: LeaseGrant | None = None
-    siblings: list[Inode] = []
+    siblings: list[LeasedEntry] = []
 
 
 class ReplayReply(Reply):
@@ -1201,18 +1210,23 @@ class SetWriteError(BaseCommand[InodeReply], tag=28):
 
 
 class EntryRange(msgspec.Struct, array_like=True):
-    """Up to `limit` entries of a directory, in the order of listings, from the position `start`."""
+    """Up to `limit` entries of a directory, in the order of listings, from the position `start`.
+
+    `last_rmdir` is set while a program removes a whole tree. It holds the parent and the position of the directory that
+    was removed last. The range then includes the contents of subdirectories, and continues from that position.
+    """
 
     directory: Number
     start: Number
     limit: Annotated[int, Meta(gt=0, le=MAX_SIBLINGS)]
+    last_rmdir: tuple[Number, Number] | None = None
 
 
 class AcquireLease(BaseCommand[AcquireReply], tag=40):
     """Give the mount exclusive access to an inode, so that it can change the inode locally.
 
     The inode is added to the mount's lease for its quota directory. `need_inos` also requests new inode numbers.
-    `siblings` also requests the available files in a range of a directory that belongs to that lease.
+    `siblings` also requests the available inodes in a range of a directory that belongs to that lease.
     """
 
     ino: Number

@@ -207,13 +207,11 @@ async def test_locked_file_is_not_leased(mount: Mount) -> None:
 
 
 async def test_series_of_removals_leases_the_following_files_unless_they_are_locked(mount: Mount, world: Any) -> None:
-    one, other = await mount(1), await mount(2)
+    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2)
     work = await other.busy_in(b"a")
     files = [await other.make(work, b"%d" % number) for number in range(40)]
     await other.do(files[12], r.SetLock(files[12], FileLock(2, 1, 0, 9, True)))
     await other.behind.release_leases()
-    now = one.behind.clock.monotonic()
-    one.behind.clock = SimpleNamespace(monotonic=lambda: now)
     # Listings show the newest entry first.
     for number in range(39, 14, -1):
         await one.do(work, r.Remove(work, b"%d" % number, False, 1))
@@ -238,6 +236,61 @@ async def test_series_of_removals_leaves_files_of_a_late_journal_alone(mount: Mo
     late.link.up.set()
     await late.behind.sync(kept)
     assert (await one.behind.query(kept, r.GetInode(kept))).inode.size == len(b"late")
+
+
+async def _create_tree(client: Client, top: int, directories: int) -> list[int]:
+    """Create directories with three files each, and return the directories."""
+    created = [await client.make(top, b"%d" % number, DIRECTORY) for number in range(directories)]
+    for directory in created:
+        for name in (b"x", b"y", b"z"):
+            await client.make(directory, name)
+    return created
+
+
+async def _remove_contents(client: Client, directory: int) -> None:
+    for entry in (await client.behind.query(directory, r.ListDirectory(directory, 0, r.MAX_PAGE_ITEMS))).entries:
+        if entry.inode.is_directory:
+            await _remove_contents(client, entry.inode.ino)
+        await client.do(directory, r.Remove(directory, entry.name, entry.inode.is_directory, 1))
+
+
+async def _mount_with_frozen_policy_clock(mount: Mount) -> Client:
+    """Return a mount whose removals count as consecutive, however slowly the test runs."""
+    client = await mount(1)
+    now = client.behind.clock.monotonic()
+    client.behind.clock = SimpleNamespace(monotonic=lambda: now)
+    return client
+
+
+async def test_removing_a_tree_leases_many_directories_with_one_command(mount: Mount) -> None:
+    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2, take_leases=False)
+    top = await other.make(ROOT_INO, b"top", DIRECTORY)
+    await _create_tree(other, top, 100)
+    await _remove_contents(one, top)
+    assert sum(isinstance(command, r.AcquireLease) for _, command in one.link.commands) < 25
+    assert await one.names(top) == await other.names(top) == []
+
+
+async def test_removing_only_files_leases_no_subdirectory(mount: Mount, world: Any) -> None:
+    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2, take_leases=False)
+    top = await other.make(ROOT_INO, b"top", DIRECTORY)
+    (kept,) = await _create_tree(other, top, 1)
+    for number in range(20):
+        await other.make(top, b"file%d" % number)
+    for number in reversed(range(20)):
+        await one.do(top, r.Remove(top, b"file%d" % number, False, 1))
+    assert _stored_lease(world, top) and not _stored_lease(world, kept)
+
+
+async def test_removing_directories_in_the_root_leases_no_quota_directory(mount: Mount, world: Any) -> None:
+    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2, take_leases=False)
+    world.apply(r.RequestHeader(1, 1, 0), r.CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
+    claim = (await other.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"claim"))).inode.ino
+    for number in range(20):
+        await other.make(ROOT_INO, b"%d" % number, DIRECTORY)
+    for number in reversed(range(20)):
+        await one.do(ROOT_INO, r.Remove(ROOT_INO, b"%d" % number, True, 1))
+    assert _stored_lease(world, world.node) and not _stored_lease(world, claim)
 
 
 def _stored_lease(world: Any, node: int) -> int:

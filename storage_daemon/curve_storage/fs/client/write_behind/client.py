@@ -24,10 +24,9 @@ from curve_storage.fs.client.write_behind.lease import HeldLease, LeaseContext
 from curve_storage.fs.client.write_behind.lease_policy import LeasePolicy
 from curve_storage.fs.client.write_behind.leased_inodes import NotCachedError
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
-from curve_storage.fs.metadata.ops.directories import decode_entry
 from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import INLINE_LIMIT, INO_BITS, Inode, partition_ino_of
+from curve_storage.fs.protocol.model import INLINE_LIMIT, INO_BITS, DirEntry, Inode, partition_ino_of
 from curve_storage.fs.protocol.requests import BaseCommand, BaseQuery, Reply, ReplyT
 from curve_storage.units import MiB
 
@@ -202,7 +201,7 @@ class WriteBehindClient(MetadataClient):
             return check_errno(cached, expected)
         if ino >> INO_BITS not in self._recovered:
             await self._wait_for_recovery(ino)
-        if type(query) is r.GetUsage or (type(query) is r.ListDirectory and self._lease_of(ino) is not None):
+        if type(query) is r.GetUsage or (type(query) is r.ListDirectory and self._must_flush_before_listing(ino)):
             await self._flush_journals(ino)
         while type(query) in _LOCAL_QUERIES and (lease := await self._valid_lease_of(ino)) is not None:
             try:
@@ -230,6 +229,11 @@ class WriteBehindClient(MetadataClient):
             if lease is not None and lease.inodes.by_ino[ino].complete:
                 return await self.query_partition(ino, query, expected=expected)
 
+    def _must_flush_before_listing(self, directory: int) -> bool:
+        """Return whether the metaserver's listing of a leased directory may lack changes that are in the journal."""
+        lease = self._lease_of(directory)
+        return lease is not None and (not lease.is_valid or lease.has_unsent_changes(directory))
+
     def _merge_local_inodes(self, reply: Reply, *, with_slices: bool) -> bool:
         """Replace leased inodes in a metaserver's reply with their newer local copies.
 
@@ -246,6 +250,8 @@ class WriteBehindClient(MetadataClient):
             if inode is None:
                 continue
             lease = self._lease_of(inode.ino)
+            if lease is None and self._may_have_unsent_changes(inode.ino):
+                return False
             # The metaserver reports no lease once it has expired, even if its journal is still unsent.
             if not inode.lease and (lease is None or not lease.has_pending_entries):
                 continue
@@ -325,6 +331,8 @@ class WriteBehindClient(MetadataClient):
                 if not lease.has_capacity:
                     await lease.wait_for_reply()
                     continue
+                if isinstance(command, r.Remove) and command.directory:
+                    self._policy.last_rmdir = ino, lease.inodes.by_ino[ino].position_of(command.name)
                 try:
                     reply = lease.execute(ino, command, request_id)
                 except NotCachedError as unknown:
@@ -355,8 +363,8 @@ class WriteBehindClient(MetadataClient):
         count = min(self._policy.consecutive_removals, r.MAX_SIBLINGS)
         if not isinstance(command, r.Remove) or count < 2:
             return None
-        entry = None if lease is None else lease.inodes.by_ino[command.parent].entries.get(command.name)
-        return r.EntryRange(command.parent, 0 if entry is None else decode_entry(entry).position, count)
+        start = 0 if lease is None else lease.inodes.by_ino[command.parent].position_of(command.name)
+        return r.EntryRange(command.parent, start, count, self._policy.last_rmdir)
 
     def _bound_memory(self) -> None:
         """Start to release the largest lease if the local copies of all leases use more than MAX_LEASE_MEMORY."""
@@ -403,7 +411,11 @@ class WriteBehindClient(MetadataClient):
         lease.on_granted(reply.grant, sent_at)
         lease.inodes.add(reply.inode, reply.xattrs, directory)
         for sibling in reply.siblings:
-            lease.inodes.add(sibling, {}, directory)
+            lease.inodes.add(sibling.inode, {}, sibling.directory)
+            # The directory may have left the lease while the request was in flight.
+            if (parent := lease.inodes.by_ino.get(sibling.directory)) is not None:
+                parent.cache_entry(sibling.name, r.encode(DirEntry(sibling.inode.ino, sibling.position)))
+        lease.fetched_names += len(reply.siblings)
         return True
 
     def _lease_by_id(self, ino: int, number: int) -> HeldLease | None:

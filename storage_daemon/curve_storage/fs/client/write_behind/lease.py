@@ -202,6 +202,10 @@ class HeldLease:
     def has_pending_entries(self) -> bool:
         return bool(self._unsent)
 
+    def has_unsent_changes(self, ino: int) -> bool:
+        """Return whether the journal has a change of this inode that the metaserver has not acknowledged."""
+        return any(ino in each.entry.inos for each in self._unsent)
+
     @property
     def memory_estimate(self) -> int:
         """The estimated bytes of memory that the local copy uses."""

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops.directories import decode_entry
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests import encode
@@ -57,6 +58,11 @@ class LeasedInode:
     def cache_entry(self, name: bytes, entry: bytes | None) -> None:
         """Cache an entry from the metaserver, unless the name has been changed locally in the meantime."""
         self.entries.setdefault(name, entry)
+
+    def position_of(self, name: bytes) -> int:
+        """Return the position of an entry in listings of this directory, or 0 if the entry is not known."""
+        entry = self.entries.get(name)
+        return 0 if entry is None else decode_entry(entry).position
 
 
 class LeasedInodes:

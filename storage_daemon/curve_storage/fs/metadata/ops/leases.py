@@ -118,28 +118,45 @@ def _require_no_late_journal(partition: Partition, session: MountSession, sessio
             raise LeaseConflictError(lease_id, InodeLease(session_id, 0))
 
 
-def _lease_siblings(partition: Partition, leased: Inode, entries: r.EntryRange) -> list[Inode]:
-    """Add the files in a range of a directory to the lease of the inode `leased`, and return them.
+def _lease_siblings(partition: Partition, leased: Inode, entries: r.EntryRange) -> list[r.LeasedEntry]:
+    """Add the inodes in a range of a directory to the lease of the inode `leased`, and return them.
 
-    Nobody has asked for these files yet, so one is skipped if it is locked or if any journal may still change it.
+    Nobody has asked for these inodes yet, so one is skipped if it is locked or if any journal may still change it.
     """
-    directory = leased if entries.directory == leased.ino else partition.peek(entries.directory)
-    if directory is None or directory.lease != leased.lease:
-        return []
+    remaining, is_recursive = entries.limit, entries.last_rmdir is not None
+    pending = _scan_leased_directory(partition, leased.lease, entries.directory, entries.start, remaining)
+    if entries.last_rmdir is not None:
+        parent, position = entries.last_rmdir
+        pending += _scan_leased_directory(partition, leased.lease, parent, position, remaining - len(pending))
     in_use = set(partition.state.leases)
     for session_id in sessions.list_open(partition):
         in_use.update(sessions.load(partition, session_id).journals)
-    start, end = keys.key(keys.POSITION, directory.ino, entries.start), keys.key(keys.POSITION, directory.ino + 1)
     siblings = []
-    for _, value in partition.scan(start, end, entries.limit):
+    while pending and remaining:
+        key, value = pending.pop(0)
+        remaining -= 1
         inode = partition.peek(int.from_bytes(value[:8]))
         if inode is None or inode.ino in partition.inodes or inode.lease in in_use:
             continue
-        if inode.is_file and not inode.xattr_list_size and not partition.get(keys.key(keys.LOCKS, inode.ino)):
-            inode.lease = leased.lease
-            partition.mark_changed(inode)
-            siblings.append(inode)
+        if inode.quota_dir != leased.quota_dir or not (inode.is_file or (inode.is_directory and is_recursive)):
+            continue
+        if inode.xattr_list_size or partition.get(keys.key(keys.LOCKS, inode.ino)):
+            continue
+        inode.lease = leased.lease
+        partition.mark_changed(inode)
+        parent, position = keys.unpack(key, 2)
+        siblings.append(r.LeasedEntry(parent, value[8:], position, inode))
+        if inode.entries:
+            pending = _scan_leased_directory(partition, leased.lease, inode.ino, 0, remaining) + pending
     return siblings
+
+
+def _scan_leased_directory(partition: Partition, lease: int, directory: int, start: int, limit: int) -> list[Pair]:
+    """Return up to `limit` POSITION pairs of a directory from `start`, or none unless it belongs to the lease."""
+    inode = partition.inodes.get(directory) or partition.peek(directory)
+    if inode is None or inode.lease != lease or not limit:
+        return []
+    return partition.scan(keys.key(keys.POSITION, directory, start), keys.key(keys.POSITION, directory + 1), limit)
 
 
 def _read_xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | None:
