@@ -7,8 +7,11 @@ from typing import Final
 MIN_INODES: Final = 32
 """The number of different inodes that a mount must read in a range, within _WINDOW_SECONDS, before it leases it."""
 _WINDOW_SECONDS: Final = 2.0
-RETRY_SECONDS: Final = 10.0
-"""Seconds after which a range is requested again, if it was refused or its lease was recalled."""
+RETRY_SECONDS: Final = 2.0
+"""Seconds after which a range is requested again, if it was refused or its lease was recalled.
+
+The metaserver would refuse an earlier request, to give the blocked writers time to retry.
+"""
 _MAX_TRACKED_RANGES: Final = 1024
 
 
