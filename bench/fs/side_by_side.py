@@ -50,6 +50,8 @@ _PROCESS_KINDS = {
 _S3_ADDRESS, _S3_KEY = "127.0.0.1:7070", "benchmark"
 _TIMEOUT = 7200.0
 _PROFILE_HERTZ = 999
+_PROFILE_STARTUP_SECONDS = 0.2
+"""perf starts to sample a little after it has attached, and would otherwise miss much of a short job."""
 
 Results = dict[str, dict[str, list[dict[str, float]]]]
 """The measurements of each round, by job title and system."""
@@ -134,6 +136,7 @@ def _profiling(title: str) -> Iterator[None]:
     with tempfile.TemporaryDirectory() as directory:
         attached = profilers.sample_native({str(pid): pid for pid in kinds}, Path(directory), _PROFILE_HERTZ)
         try:
+            time.sleep(_PROFILE_STARTUP_SECONDS)
             yield
         finally:
             attached.stop()
