@@ -27,6 +27,7 @@ from curve_storage.aio import eager
 from curve_storage.errors import CurveError, NoSpace
 from curve_storage.fs.client.cache.cached_file import ReadRange, align_down, align_up
 from curve_storage.fs.client.cache.disk_cache import DiskCache
+from curve_storage.fs.client.cache.prefetch import RandomReadPrefetcher
 from curve_storage.fs.client.data.base_version import BaseVersion
 from curve_storage.fs.client.data.object_io import SliceStore, gather_or_undo
 from curve_storage.fs.client.data.reader import ContentReader
@@ -80,7 +81,8 @@ class OpenFile:
         budgets: WriteBudgets,
         on_changed: Callable[[Inode], None],
         on_dropped: Callable[[OpenFile, Exception], None],
-        cache: DiskCache | None = None,
+        cache: DiskCache | None,
+        prefetcher: RandomReadPrefetcher | None,
     ) -> None:
         self.ino = ino
         self.content = ContentReader(ino, metadata, objects)
@@ -102,6 +104,7 @@ class OpenFile:
         self._on_changed = on_changed
         self._on_dropped = on_dropped
         self._cache = cache
+        self._prefetcher = prefetcher
         self._current: StagingFile | None = None
         self._uploads: dict[StagingFile, asyncio.Task[list[Slice]]] = {}
         """The running upload of the first batch of each full staging file. Empty after writes were dropped."""
@@ -230,6 +233,8 @@ class OpenFile:
         # If the version changed during the read, the data may be a mixture of both versions and must not be cached.
         if self.content.update_inode(None).version == inode.version:
             cache.fill(inode, start, data)
+            if self._prefetcher is not None and len(data) < inode.size:
+                self._prefetcher.on_miss(self.content, inode, offset, size)
         return data[offset - start : offset - start + size]
 
     async def flush(self, up_to: StagingFile | None = None) -> None:

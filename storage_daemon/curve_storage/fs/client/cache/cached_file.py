@@ -34,6 +34,8 @@ _PAGE: Final = 4096
 
 Each page has its own digest, so that updating the digest of the whole file (the seal) costs no more for a large file.
 """
+_RWF_NOWAIT: Final = 8
+"""A flag of preadv2(2). `os` lacks it if Python was built with an old C library."""
 _ZEROS: Final = memoryview(bytes(PIECE_SIZE))
 _MAX_MERGED_RANGES: Final = 16
 """If a write has more ranges than this, the 64 KiB pieces that it covers only partly are dropped from the cache."""
@@ -139,10 +141,25 @@ class CachedFile:
     def read(self, start: int, end: int) -> bytes | None:
         """Return the cached bytes between two file offsets, or None if any of them are missing or corrupt."""
         first = align_down(start)
-        data = os.pread(self.descriptor, align_up(end) - first, first)
+        return self._verified_range(os.pread(self.descriptor, align_up(end) - first, first), start, end)
+
+    def read_from_memory(self, start: int, end: int) -> bytes | None:
+        """Read as `read` does, but return None instead of waiting for data that is not in the page cache."""
+        first = align_down(start)
+        buffer = bytearray(align_up(end) - first)
+        try:
+            length = os.preadv(self.descriptor, [buffer], first, _RWF_NOWAIT)
+        # Besides EAGAIN, there are file systems and Python builds that do not support the flag.
+        except (OSError, NotImplementedError):
+            return None
+        return self._verified_range(memoryview(buffer)[:length], start, end)
+
+    def _verified_range(self, data: bytes | memoryview, start: int, end: int) -> bytes | None:
+        """Return a range of the file from the whole pieces around it, or None if their checksums do not match."""
+        first = align_down(start)
         if len(data) < end - first or _compute_checksums(data) != self._read_checksums(first, end):
             return None
-        return data[start - first : end - first]
+        return bytes(data[start - first : end - first])
 
     def put(self, offset: int, data: bytes | bytearray | memoryview) -> None:
         """Write data and its checksums into the cached file at `offset`.

@@ -29,7 +29,7 @@ from weakref import WeakValueDictionary
 from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX, CachedFile, CacheOwner, ContentStamp, ReadRange
 from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode, Slice
 from curve_storage.telemetry import logs
-from curve_storage.units import MiB
+from curve_storage.units import KiB, MiB
 
 T = TypeVar("T")
 MAX_FILES: Final = 50_000
@@ -39,6 +39,8 @@ _MAX_PENDING_BYTES: Final = 16 * MiB
 """The most bytes that may wait to be written to the cache. If the disk is slower, further data is not cached."""
 _BULK_WRITE_BYTES: Final = 16 * MiB
 """Commits of at least this many bytes do not add a file to the cache."""
+_SMALL_READ_BYTES: Final = 256 * KiB
+"""Up to this size, copying data from the page cache takes less time than switching to a thread."""
 _SCAN_BATCH_SIZE: Final = 500
 _TRIM_BATCH_SIZE: Final = 8
 """How many files are evicted at a time from a cache that exceeds its limits. A commit may have to wait for them."""
@@ -77,6 +79,8 @@ class DiskCache:
         self._checks: dict[int, asyncio.Task[None]] = {}
         self._sizes: OrderedDict[int, int] = OrderedDict()
         """The bytes on disk for each inode number, least recently used first."""
+        self._is_indexed = False
+        """Whether `_sizes` includes all files that earlier processes have left."""
         self._open: WeakValueDictionary[int, CachedFile] = WeakValueDictionary()
         self._recent: deque[CachedFile] = deque(maxlen=_MAX_RECENT_FILES)
         self._pinned: set[int] = set()
@@ -102,7 +106,8 @@ class DiskCache:
                 if file.foreign:
                     await self._run_in_worker(lambda: self._find_or_adopt(inode.ino, stamp))
                 if not file.foreign:
-                    return await asyncio.to_thread(file.read, start, end)
+                    data = file.read_from_memory(start, end) if end - start <= _SMALL_READ_BYTES else None
+                    return data or await asyncio.to_thread(file.read, start, end)
         return None
 
     def fill(self, inode: Inode, offset: int, data: bytes | bytearray) -> None:
@@ -199,6 +204,7 @@ class DiskCache:
         with suppress(OSError), os.scandir(self._directory) as entries:
             while await self._run_in_worker(lambda: self._scan(entries)):
                 pass
+            self._is_indexed = True
         while True:
             if self._sizes:
                 with suppress(OSError):
@@ -265,6 +271,8 @@ class DiskCache:
         with self._lock:
             file = self._open.get(ino)
             if file is None:
+                if self._is_indexed and ino not in self._sizes:
+                    return None
                 try:
                     file = self._open[ino] = CachedFile(self._directory / str(ino), self._owner)
                 except FileNotFoundError:

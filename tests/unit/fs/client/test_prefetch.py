@@ -1,0 +1,105 @@
+"""Test which random reads make a mount download whole regions of a file into its disk cache."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.client.cache.prefetch import MAX_DOWNLOADS, MIN_MISSES_PER_FILE, REGION_SIZE
+from curve_storage.fs.protocol.model import PIECE_SIZE
+from tests.unit.fs.client.test_cache import gets_of, until
+
+REGIONS = MAX_DOWNLOADS + 1
+SIZE = REGIONS * REGION_SIZE
+OFFSETS = [(100 + (number + 1) * 67 * PIECE_SIZE) % SIZE for number in range(SIZE // PIECE_SIZE)]
+"""One offset in each checksummed piece of the file, in an order that never looks sequential."""
+
+
+class Reader:
+    """A mount that has opened a file. Downloads of whole regions wait while `link_up` is clear."""
+
+    def __init__(self, world: Any, cache_size: int) -> None:
+        self.data, self.ino = bytearray(random.Random(2).randbytes(SIZE)), world.node
+        self.writer = world.mount(1)
+        world.cache_size = cache_size
+        self.mount = world.mount(2)
+        self.link_up = asyncio.Event()
+        self.link_up.set()
+        self.waiting = self.handle = 0
+        store = self.mount.files.objects.stores.client(0)
+        self._store_get, store.get = store.get, self._get
+        self.gets = gets_of(self.mount)
+
+    @classmethod
+    async def open(cls, world: Any, cache_size: int = 2 * SIZE) -> Reader:
+        reader = cls(world, cache_size)
+        await reader.writer.write(reader.data, flags=os.O_DSYNC)
+        reader.handle = await reader.mount.open()
+        return reader
+
+    async def _get(self, name: str, offset: int, length: int) -> Any:
+        if length == REGION_SIZE:
+            self.waiting += 1
+            try:
+                await self.link_up.wait()
+            finally:
+                self.waiting -= 1
+        return await self._store_get(name, offset, length)
+
+    @property
+    def region_downloads(self) -> int:
+        return sum(length == REGION_SIZE for _, length in self.gets)
+
+    async def read(self, offsets: list[int]) -> None:
+        """Read and verify a few bytes at each offset. With the link up, wait for the background work after each."""
+        files = self.mount.files
+        for offset in offsets:
+            assert await files.read(self.ino, offset, 10, os.O_DIRECT) == self.data[offset : offset + 10]
+            if self.link_up.is_set():
+                await until(lambda: not files.prefetcher._downloads and not files.cache._pending_bytes)
+
+
+async def test_many_random_reads_download_each_region_once(world: Any) -> None:
+    reader = await Reader.open(world)
+    await reader.read(OFFSETS[:MIN_MISSES_PER_FILE])
+    assert reader.region_downloads == 0
+    await reader.read(OFFSETS)
+    assert len(reader.gets) < 2 * MIN_MISSES_PER_FILE
+    await reader.mount.files.cache.clear()
+    await reader.read(OFFSETS)
+    assert reader.region_downloads == REGIONS
+    assert reader.mount.files.prefetcher.downloaded_bytes == SIZE
+
+
+async def test_file_that_would_fill_the_cache_is_not_prefetched(world: Any) -> None:
+    reader = await Reader.open(world, cache_size=SIZE)
+    await reader.read(OFFSETS)
+    assert reader.region_downloads == 0
+
+
+async def test_stalled_downloads_delay_no_read_and_end_when_the_file_is_closed(world: Any) -> None:
+    reader = await Reader.open(world)
+    reader.link_up.clear()
+    await reader.read(OFFSETS)
+    assert reader.waiting == MAX_DOWNLOADS
+    await reader.mount.release(reader.handle)
+    await until(lambda: not reader.waiting)
+
+
+@pytest.mark.parametrize("through_other_mount", [False, True])
+async def test_write_during_a_download_stays_visible_and_ends_prefetching(
+    world: Any, through_other_mount: bool
+) -> None:
+    reader = await Reader.open(world)
+    reader.link_up.clear()
+    await reader.read(OFFSETS[:50])
+    for offset in OFFSETS[50:70]:
+        await (reader.writer if through_other_mount else reader.mount).write(b"new", offset, os.O_DSYNC)
+        reader.data[offset : offset + 3] = b"new"
+    reader.link_up.set()
+    await reader.read(OFFSETS)
+    assert reader.region_downloads == MAX_DOWNLOADS
