@@ -34,7 +34,7 @@ HOT = {
     "fs.client.data": "extents reader staging",
     "fs.client.meta": "client",
     "fs.client.read_cache": "cache inodes policy",
-    "fs.client.write_behind": "client lease lease_policy leased_inodes small_files",
+    "fs.client.write_behind": "client lease lease_policy leased_inodes removals small_files",
     "fs.metadata": "keys partition queries",
     "fs.metadata.ops": "attributes directories journaled leases slices",
     "fs.mount": "fuse_ops kernel_cache passthrough privileges replies size_cache xattr_cache",

@@ -150,7 +150,7 @@ def _sample_mount(mount: FileMount) -> Iterator[Sample]:
         yield _CACHE_BYTES.sample(cache["used"], *labels)
         yield _CACHE_HITS.sample(cache["hits"], *labels)
         yield _CACHE_MISSES.sample(cache["misses"], *labels)
-        yield _CACHE_PREFETCHED.sample(cache["prefetched"], *labels)
+        yield _CACHE_PREFETCHED.sample(cache.get("prefetched", 0), *labels)
     if metadata_cache := report.get("metadata_cache"):
         yield _METADATA_HITS.sample(metadata_cache["hits"], *labels)
         yield _METADATA_MISSES.sample(metadata_cache["misses"], *labels)

@@ -97,7 +97,7 @@ class OpenFileGuard:
             del self._filesystem.files[file.ino]
             self._filesystem.objects.cancel_read_ahead(file.ino)
             if self._filesystem.prefetcher is not None:
-                self._filesystem.prefetcher.forget(file.ino)
+                self._filesystem.prefetcher.on_closed(file.ino)
 
 
 class Filesystem:

@@ -229,11 +229,13 @@ class OpenFile:
             return found
         cache.misses += 1
         start = align_down(offset)
-        data = await self.content.read(start, align_up(offset + size) - start)
+        length = align_up(offset + size) - start
+        is_random = not self.content.continues_last_read(start, length)
+        data = await self.content.read(start, length)
         # If the version changed during the read, the data may be a mixture of both versions and must not be cached.
         if self.content.update_inode(None).version == inode.version:
             cache.fill(inode, start, data)
-            if self._prefetcher is not None and len(data) < inode.size:
+            if self._prefetcher is not None and is_random:
                 self._prefetcher.on_miss(self.content, inode, offset, size)
         return data[offset - start : offset - start + size]
 

@@ -48,8 +48,8 @@ SESSION_TTL: Final = 30.0
 """Seconds without a command after which other mounts may take over a session's locks."""
 DEFAULT_LATE_WRITE_LIMIT: Final = 3600.0
 """The default for the seconds without contact after which a mount's unsynced writes are no longer applied."""
-MAX_SIBLINGS: Final = 128
-"""The maximum number of further files that one `AcquireLease` command leases."""
+MAX_LEASE_AHEAD: Final = 128
+"""The maximum number of further inodes that one `AcquireLease` command leases."""
 LEASE_TTL: Final = 15.0
 """Seconds without renewal after which a lease expires."""
 LEASE_VALID_SECONDS: Final = LEASE_TTL / 3
@@ -303,12 +303,12 @@ class LeasedEntry(msgspec.Struct, array_like=True):
 class AcquireReply(InodeReply):
     """A leased inode with its extended attributes. `grant` is None if the inode cannot be leased.
 
-    `siblings` are the inodes that were leased with it. They have no extended attributes.
+    `ahead` has the inodes that were leased with it. They have no extended attributes.
     """
 
     xattrs: dict[bytes, bytes] = {}
     grant: LeaseGrant | None = None
-    siblings: list[LeasedEntry] = []
+    ahead: list[LeasedEntry] = []
 
 
 class ReplayReply(Reply):
@@ -1210,28 +1210,33 @@ class SetWriteError(BaseCommand[InodeReply], tag=28):
 
 
 class EntryRange(msgspec.Struct, array_like=True):
-    """Up to `limit` entries of a directory, in the order of listings, from the position `start`.
+    """The entries of a directory from the position `start`, in the order of listings.
 
-    `last_rmdir` is set while a program removes a whole tree. It holds the parent and the position of the directory that
-    was removed last. The range then includes the contents of subdirectories, and continues from that position.
+    With `recursive`, each subdirectory is followed by its own entries. Otherwise subdirectories are left out.
     """
 
     directory: Number
     start: Number
-    limit: Annotated[int, Meta(gt=0, le=MAX_SIBLINGS)]
-    last_rmdir: tuple[Number, Number] | None = None
+    recursive: bool = False
+
+
+class LeaseAhead(msgspec.Struct, array_like=True):
+    """The first `limit` entries of some ranges, which a mount expects to remove soon."""
+
+    ranges: Annotated[list[EntryRange], Meta(max_length=2)]
+    limit: Annotated[int, Meta(gt=0, le=MAX_LEASE_AHEAD)]
 
 
 class AcquireLease(BaseCommand[AcquireReply], tag=40):
     """Give the mount exclusive access to an inode, so that it can change the inode locally.
 
     The inode is added to the mount's lease for its quota directory. `need_inos` also requests new inode numbers.
-    `siblings` also requests the available inodes in a range of a directory that belongs to that lease.
+    `ahead` also requests further inodes, if they are available and their directories belong to that lease.
     """
 
     ino: Number
     need_inos: bool = False
-    siblings: EntryRange | None = None
+    ahead: LeaseAhead | None = None
 
 
 class ReleaseInode(BaseCommand[Reply], tag=41):

@@ -21,6 +21,7 @@ from curve_storage.fs.client.write_behind.lease_policy import (
     MIN_CHANGES_PER_SECOND,
     LeasePolicy,
 )
+from curve_storage.fs.client.write_behind.removals import RemovalPredictor
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
@@ -277,6 +278,7 @@ async def test_removing_only_files_leases_no_subdirectory(mount: Mount, world: A
     (kept,) = await _create_tree(other, top, 1)
     for number in range(20):
         await other.make(top, b"file%d" % number)
+    await one.names(top)
     for number in reversed(range(20)):
         await one.do(top, r.Remove(top, b"file%d" % number, False, 1))
     assert _stored_lease(world, top) and not _stored_lease(world, kept)
@@ -288,9 +290,67 @@ async def test_removing_directories_in_the_root_leases_no_quota_directory(mount:
     claim = (await other.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"claim"))).inode.ino
     for number in range(20):
         await other.make(ROOT_INO, b"%d" % number, DIRECTORY)
+    await one.names(ROOT_INO)
     for number in reversed(range(20)):
         await one.do(ROOT_INO, r.Remove(ROOT_INO, b"%d" % number, True, 1))
     assert _stored_lease(world, world.node) and not _stored_lease(world, claim)
+
+
+async def test_removing_a_tree_leases_no_neighboring_tree(mount: Mount, world: Any) -> None:
+    one, other = await _mount_with_frozen_policy_clock(mount), await mount(2, take_leases=False)
+    neighbor, top = [await other.make(ROOT_INO, name, DIRECTORY) for name in (b"neighbor", b"top")]
+    await _create_tree(other, top, 5)
+    await _remove_contents(one, top)
+    await one.do(ROOT_INO, r.Remove(ROOT_INO, b"top", True, 1))
+    assert _stored_lease(world, ROOT_INO) and not _stored_lease(world, neighbor)
+
+
+def test_recall_stops_leasing_subdirectories_ahead_until_the_next_series() -> None:
+    predictor = RemovalPredictor()
+    for now in (0.0, 10.0):
+        predictor.on_listing(5, now)
+        for _ in range(3):
+            predictor.on_change(now, is_removal=True)
+            predictor.on_rmdir(5, 100)
+        assert predictor.predict(5, 101).ranges == [r.EntryRange(5, 101, recursive=True)]
+        predictor.on_recalled()
+        assert predictor.predict(5, 101).ranges == [r.EntryRange(5, 101)]
+
+
+async def test_leasing_ahead_does_not_wait_for_a_read_lease(mount: Mount) -> None:
+    one, reader = await mount(1), await mount(2, take_leases=False)
+    top = await reader.make(ROOT_INO, b"top", DIRECTORY)
+    *_, last = [await reader.make(top, b"%d" % number) for number in range(1 << r.READ_RANGE_BITS)]
+    await reader.do(last, r.AcquireReadLease(0, 0, [r.read_range_of(last)]))
+    ahead = r.LeaseAhead([r.EntryRange(top, 0)], r.MAX_LEASE_AHEAD)
+    reply = await one.behind.remote.try_execute(top, r.AcquireLease(top, ahead=ahead))
+    assert {r.read_range_of(each.inode.ino) for each in reply.ahead} == {r.read_range_of(top)}
+
+
+@pytest.mark.parametrize("expires", [False, True])
+async def test_listing_shows_own_changes_whose_journal_overtakes_its_reply(
+    mount: Mount, world: Any, expires: bool
+) -> None:
+    one = await mount(1)
+    work = await one.busy_in(b"a")
+    file = await one.make(work, b"file")
+    await one.behind.sync(work)
+    call = one.link.call
+
+    async def answer_listing_before_journal(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
+        if kind != r.META_READ or not isinstance(query := r.decode_query(payload), r.ListDirectory):
+            return await call(kind, group, pack, payload, length=length)
+        reply = world.query(r.RequestHeader(1, 1, 0, 1), query)
+        one.link.up.set()
+        await one.behind.sync(work)
+        return SimpleNamespace(payload=r.encode(reply))
+
+    one.link.call = answer_listing_before_journal
+    one.link.up.clear()
+    await one.write(file, b"unsent")
+    world.wait(int(LEASE_TTL) + 1 if expires else 0)
+    (entry,) = (await one.behind.query(work, r.ListDirectory(work, 0, 10))).entries
+    assert entry.inode.size == len(b"unsent")
 
 
 def _stored_lease(world: Any, node: int) -> int:

@@ -143,7 +143,7 @@ class CachedFile:
         first = align_down(start)
         return self._verified_range(os.pread(self.descriptor, align_up(end) - first, first), start, end)
 
-    def read_from_memory(self, start: int, end: int) -> bytes | None:
+    def read_from_page_cache(self, start: int, end: int) -> bytes | None:
         """Read as `read` does, but return None instead of waiting for data that is not in the page cache."""
         first = align_down(start)
         buffer = bytearray(align_up(end) - first)

@@ -106,7 +106,7 @@ class DiskCache:
                 if file.foreign:
                     await self._run_in_worker(lambda: self._find_or_adopt(inode.ino, stamp))
                 if not file.foreign:
-                    data = file.read_from_memory(start, end) if end - start <= _SMALL_READ_BYTES else None
+                    data = file.read_from_page_cache(start, end) if end - start <= _SMALL_READ_BYTES else None
                     return data or await asyncio.to_thread(file.read, start, end)
         return None
 

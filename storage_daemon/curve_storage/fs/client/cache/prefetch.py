@@ -13,18 +13,21 @@ from typing import Final
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.data.reader import ContentReader
-from curve_storage.fs.protocol.model import OBJECT_SIZE, Inode
-from curve_storage.units import KiB
+from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE, Inode
+from curve_storage.units import KiB, MiB
 
 REGION_SIZE: Final = OBJECT_SIZE
 """The size in bytes of the aligned parts in which a file is prefetched."""
 MIN_MISSES_PER_FILE: Final = 16
 """The cache misses after which prefetching starts. Reading only the header and the index of a file causes fewer."""
 MIN_MISSES_PER_REGION: Final = 2
-MAX_DOWNLOADS: Final = 2
+MAX_CONCURRENT_DOWNLOADS: Final = 2
 """The number of regions that one mount prefetches at a time."""
+_MAX_TRACKED_REGIONS: Final = 1024
 _MAX_READ_SIZE: Final = 128 * KiB
 """Reads of more bytes than this are efficient enough without prefetching."""
+_MAX_BUDGET: Final = 256 * MiB
+"""The most bytes that can be prefetched in one burst."""
 
 
 class _FileHistory:
@@ -34,7 +37,7 @@ class _FileHistory:
         self.version = version
         self.misses = 0
         self.misses_by_region: Counter[int] = Counter()
-        self.prefetched_regions: set[int] = set()
+        self.attempted_regions: set[int] = set()
 
 
 class RandomReadPrefetcher:
@@ -43,6 +46,9 @@ class RandomReadPrefetcher:
     Each region is attempted at most once while its file is open. Prefetching stops when the file changes, because a
     change can invalidate its cached data. Files that are larger than half of the cache are not prefetched.
 
+    Prefetched data may be evicted before it is read. A budget limits this waste: each read of the mount earns
+    PIECE_SIZE bytes, which is the least that a cache miss downloads.
+
     Attributes:
         downloaded_bytes: The total size of the regions that were downloaded.
     """
@@ -50,37 +56,50 @@ class RandomReadPrefetcher:
     def __init__(self, cache: DiskCache) -> None:
         self.downloaded_bytes = 0
         self._cache = cache
+        self._budget = _MAX_BUDGET
+        self._credited_reads = 0
         self._files: dict[int, _FileHistory] = {}
         self._downloads: dict[asyncio.Task[None], int] = {}
         """The inode number for each running download."""
 
     def on_miss(self, content: ContentReader, inode: Inode, offset: int, size: int) -> None:
-        """Record a read that missed the cache, and start to download its region if more reads are likely there."""
-        if size > _MAX_READ_SIZE or content.is_sequential:
+        """Record a random read that missed the cache, and start to download its region if more reads are likely."""
+        if size > _MAX_READ_SIZE:
             return
         history = self._files.get(inode.ino)
         if history is None:
             history = self._files[inode.ino] = _FileHistory(inode.version)
         history.misses += 1
-        if history.version != inode.version or history.misses < MIN_MISSES_PER_FILE or not self._fits(inode):
+        if history.version != inode.version or history.misses < MIN_MISSES_PER_FILE:
             return
         region = offset // REGION_SIZE
+        if len(history.misses_by_region) >= _MAX_TRACKED_REGIONS:
+            history.misses_by_region.clear()
         history.misses_by_region[region] += 1
         if (
             history.misses_by_region[region] >= MIN_MISSES_PER_REGION
-            and region not in history.prefetched_regions
-            and len(self._downloads) < MAX_DOWNLOADS
+            and region not in history.attempted_regions
+            and len(self._downloads) < MAX_CONCURRENT_DOWNLOADS
+            and self._take_budget(inode)
         ):
-            history.prefetched_regions.add(region)
+            history.attempted_regions.add(region)
             task = asyncio.create_task(self._download(content, inode, region * REGION_SIZE))
             self._downloads[task] = inode.ino
             task.add_done_callback(self._downloads.pop)
 
-    def _fits(self, inode: Inode) -> bool:
+    def _take_budget(self, inode: Inode) -> bool:
+        """Charge one region to the budget. Return False instead if it is exhausted or the file is too large."""
         try:
-            return inode.size <= self._cache.capacity() // 2
+            half_of_cache = self._cache.capacity() // 2
         except OSError:
             return False
+        reads = self._cache.hits + self._cache.misses
+        self._budget = min(self._budget + (reads - self._credited_reads) * PIECE_SIZE, _MAX_BUDGET, half_of_cache)
+        self._credited_reads = reads
+        if inode.size > half_of_cache or self._budget < REGION_SIZE:
+            return False
+        self._budget -= REGION_SIZE
+        return True
 
     async def _download(self, content: ContentReader, inode: Inode, offset: int) -> None:
         # An application that needs this data gets the error from its own read.
@@ -91,7 +110,7 @@ class RandomReadPrefetcher:
             if content.update_inode(None).version == inode.version:
                 self._cache.fill(inode, offset, data)
 
-    def forget(self, ino: int) -> None:
+    def on_closed(self, ino: int) -> None:
         """Cancel the downloads of a file that is no longer open, and drop its history."""
         if self._files.pop(ino, None) is not None:
             for task, task_ino in self._downloads.items():

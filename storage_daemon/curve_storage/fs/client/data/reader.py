@@ -74,13 +74,11 @@ class ContentReader:
 
     Attributes:
         inode: The newest known inode. No read returns content older than this.
-        is_sequential: Whether the last call of `read` continued the one before it.
     """
 
     def __init__(self, ino: int, metadata: MetadataClient, objects: SliceStore) -> None:
         self.ino = ino
         self.inode: Inode | None = None
-        self.is_sequential = False
         self._metadata = metadata
         self._objects = objects
         self._chunks: OrderedDict[int, _ChunkSlices] = OrderedDict()
@@ -107,10 +105,14 @@ class ContentReader:
         """Return the known inode, fetching it if there is none yet."""
         return self.inode or await self.refresh()
 
+    def continues_last_read(self, offset: int, size: int) -> bool:
+        """Return whether a read of this range would be sequential."""
+        # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
+        return abs(offset - self._next) <= size
+
     async def read(self, offset: int, size: int) -> bytes | bytearray:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
-        # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
-        self.is_sequential = is_sequential = abs(offset - self._next) <= size
+        is_sequential = self.continues_last_read(offset, size)
         self._next, self._sequential_bytes = offset + size, self._sequential_bytes + size if is_sequential else size
         ahead = min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if self._sequential_bytes > size else 0
         return await self.read_range(offset, size, ahead)

@@ -10,7 +10,7 @@ _WINDOW_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 2.0
 """Seconds after which a range is requested again, if it was refused or its lease was recalled.
 
-The metaserver would refuse an earlier request, to give the blocked writers time to retry.
+The metaserver would refuse an earlier request (`_CONTENDED_AFTER_RELEASE_MS` in `fs.metadata.ops.read_leases`).
 """
 _MAX_TRACKED_RANGES: Final = 1024
 

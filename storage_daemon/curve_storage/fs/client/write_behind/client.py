@@ -23,6 +23,7 @@ from curve_storage.fs.client.write_behind.journal import Journal
 from curve_storage.fs.client.write_behind.lease import HeldLease, LeaseContext
 from curve_storage.fs.client.write_behind.lease_policy import LeasePolicy
 from curve_storage.fs.client.write_behind.leased_inodes import NotCachedError
+from curve_storage.fs.client.write_behind.removals import RemovalPredictor
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.protocol import requests as r
@@ -71,6 +72,7 @@ class WriteBehindClient(MetadataClient):
         self._takes_leases = False
         self._uploader: SmallFileUploader | None = None
         self._policy = LeasePolicy()
+        self._removals = RemovalPredictor()
         self._tasks = TaskSet()
         self._contexts: dict[int, LeaseContext] = {}
         self._unrecovered: list[tuple[int, ...]] | None = None
@@ -171,6 +173,7 @@ class WriteBehindClient(MetadataClient):
 
     def _on_contention(self, directory: int) -> None:
         self._policy.on_contention(directory, self.clock.monotonic())
+        self._removals.on_recalled()
 
     def _create_lease(self, context: LeaseContext, number: int) -> HeldLease:
         return HeldLease(number, context, Journal(self._journals / f"{context.partition}.{number}"), self._uploader)
@@ -195,6 +198,8 @@ class WriteBehindClient(MetadataClient):
     # ---- Queries
 
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+        if type(query) is r.ListDirectory:
+            self._removals.on_listing(ino, self.clock.monotonic())
         # Once a write lease has expired, a read lease can cover its inodes although their journal is still unsent.
         cached = None if self._may_have_unsent_changes(ino) else self.read_cache.answer(ino, query)
         if cached is not None and (not self._leases or self._merge_local_inodes(cached, with_slices=False)):
@@ -219,8 +224,9 @@ class WriteBehindClient(MetadataClient):
         if any(ino in lease.leaving for lease in self._leases):
             await self._flush_journals(ino)
         while True:
+            unsent = {each for held in self._leases for each in held.unsent_inos()}
             reply = await self.read_cache.fetch(ino, query, expected)
-            if self._merge_local_inodes(reply, with_slices=type(query) is r.GetSlices):
+            if self._merge_local_inodes(reply, with_slices=type(query) is r.GetSlices, unsent=unsent):
                 return reply
             await self._flush_journals(ino)
             async with self._context_of(ino).acquiring:
@@ -232,13 +238,14 @@ class WriteBehindClient(MetadataClient):
     def _must_flush_before_listing(self, directory: int) -> bool:
         """Return whether the metaserver's listing of a leased directory may lack changes that are in the journal."""
         lease = self._lease_of(directory)
-        return lease is not None and (not lease.is_valid or lease.has_unsent_changes(directory))
+        return lease is not None and (not lease.is_valid or directory in lease.unsent_inos())
 
-    def _merge_local_inodes(self, reply: Reply, *, with_slices: bool) -> bool:
+    def _merge_local_inodes(self, reply: Reply, *, with_slices: bool, unsent: Container[int] = ()) -> bool:
         """Replace leased inodes in a metaserver's reply with their newer local copies.
 
         The metaserver does not have the changes that are still in the journal. Returns False if the reply cannot be
-        corrected, in which case the query must be repeated.
+        corrected, in which case the query must be repeated. `unsent` has the inodes that had unsent changes when
+        the query was sent.
         """
         if not isinstance(reply, r.InodeReply):
             return True
@@ -250,6 +257,10 @@ class WriteBehindClient(MetadataClient):
             if inode is None:
                 continue
             lease = self._lease_of(inode.ino)
+            # The lease may have expired, and its journal may have been applied only after this reply was computed.
+            if not inode.lease and inode.ino in unsent:
+                return False
+            # The inode has left the local copy, but its last changes are still in the journal.
             if lease is None and self._may_have_unsent_changes(inode.ino):
                 return False
             # The metaserver reports no lease once it has expired, even if its journal is still unsent.
@@ -324,7 +335,9 @@ class WriteBehindClient(MetadataClient):
         """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it."""
         changes_namespace, acquired, waited = type(command) in _NAMESPACE_COMMANDS, 0, False
         if changes_namespace and self._takes_leases:
-            self._policy.on_change(self.clock.monotonic(), is_removal=type(command) is r.Remove)
+            now = self.clock.monotonic()
+            self._policy.on_change(now)
+            self._removals.on_change(now, is_removal=type(command) is r.Remove)
         while True:
             missing = ino
             if (lease := await self._valid_lease_of(ino)) is not None:
@@ -332,7 +345,7 @@ class WriteBehindClient(MetadataClient):
                     await lease.wait_for_reply()
                     continue
                 if isinstance(command, r.Remove) and command.directory:
-                    self._policy.last_rmdir = ino, lease.inodes.by_ino[ino].position_of(command.name)
+                    self._removals.on_rmdir(ino, lease.inodes.by_ino[ino].position_of(command.name))
                 try:
                     reply = lease.execute(ino, command, request_id)
                 except NotCachedError as unknown:
@@ -354,25 +367,24 @@ class WriteBehindClient(MetadataClient):
             if (
                 not changes_namespace
                 or acquired > _MAX_ACQUISITIONS_PER_COMMAND
-                or not await self._acquire(missing, ino, self._next_to_remove(lease, command))
+                or not await self._acquire(missing, ino, self._predict_removals(lease, command))
             ):
                 return None
 
-    def _next_to_remove(self, lease: HeldLease | None, command: BaseCommand[ReplyT]) -> r.EntryRange | None:
-        """Return the entries that a program such as `rm -r` is likely to remove next, in the order of listings."""
-        count = min(self._policy.consecutive_removals, r.MAX_SIBLINGS)
-        if not isinstance(command, r.Remove) or count < 2:
+    def _predict_removals(self, lease: HeldLease | None, command: BaseCommand[ReplyT]) -> r.LeaseAhead | None:
+        """Return the entries that are likely to be removed after this command, if it is a removal."""
+        if not isinstance(command, r.Remove):
             return None
-        start = 0 if lease is None else lease.inodes.by_ino[command.parent].position_of(command.name)
-        return r.EntryRange(command.parent, start, count, self._policy.last_rmdir)
+        position = 0 if lease is None else lease.inodes.by_ino[command.parent].position_of(command.name)
+        return self._removals.predict(command.parent, position)
 
     def _bound_memory(self) -> None:
         """Start to release the largest lease if the local copies of all leases use more than MAX_LEASE_MEMORY."""
         if sum([lease.memory_estimate for lease in self._leases if not lease.ending]) > MAX_LEASE_MEMORY:
             max((lease for lease in self._leases if not lease.ending), key=lambda lease: lease.memory_estimate).end()
 
-    async def _acquire(self, ino: int, directory: int, siblings: r.EntryRange | None) -> bool:
-        """Try to lease an inode with any `siblings`, and return False if the command must run without a lease.
+    async def _acquire(self, ino: int, directory: int, ahead: r.LeaseAhead | None) -> bool:
+        """Try to lease an inode and those in `ahead`, and return False if the command must run without a lease.
 
         True means that the caller should try again: the inode is now leased, or a conflicting lease has ended.
 
@@ -389,7 +401,7 @@ class WriteBehindClient(MetadataClient):
             if len(self._leases) >= MAX_LEASES or any(ino in each.leaving for each in self._leases):
                 return False
             now = self.clock.monotonic()
-            reply = await self.remote.try_execute(ino, r.AcquireLease(ino, context.ino_pool.is_low, siblings))
+            reply = await self.remote.try_execute(ino, r.AcquireLease(ino, context.ino_pool.is_low, ahead))
             if reply.leased is None:
                 return self._on_acquire_reply(context, reply, directory, now)
         # Wait without the lock, because the holder of a read lease may be down and other PVCs need the lock too.
@@ -410,12 +422,12 @@ class WriteBehindClient(MetadataClient):
             return False
         lease.on_granted(reply.grant, sent_at)
         lease.inodes.add(reply.inode, reply.xattrs, directory)
-        for sibling in reply.siblings:
-            lease.inodes.add(sibling.inode, {}, sibling.directory)
+        for entry in reply.ahead:
+            lease.inodes.add(entry.inode, {}, entry.directory)
             # The directory may have left the lease while the request was in flight.
-            if (parent := lease.inodes.by_ino.get(sibling.directory)) is not None:
-                parent.cache_entry(sibling.name, r.encode(DirEntry(sibling.inode.ino, sibling.position)))
-        lease.fetched_names += len(reply.siblings)
+            if (parent := lease.inodes.by_ino.get(entry.directory)) is not None:
+                parent.cache_entry(entry.name, r.encode(DirEntry(entry.inode.ino, entry.position)))
+        lease.fetched_names += len(reply.ahead)
         return True
 
     def _lease_by_id(self, ino: int, number: int) -> HeldLease | None:

@@ -202,9 +202,9 @@ class HeldLease:
     def has_pending_entries(self) -> bool:
         return bool(self._unsent)
 
-    def has_unsent_changes(self, ino: int) -> bool:
-        """Return whether the journal has a change of this inode that the metaserver has not acknowledged."""
-        return any(ino in each.entry.inos for each in self._unsent)
+    def unsent_inos(self) -> set[int]:
+        """Return the inodes with changes in the journal that the metaserver has not acknowledged."""
+        return {ino for each in self._unsent for ino in each.entry.inos}
 
     @property
     def memory_estimate(self) -> int:

@@ -26,17 +26,9 @@ class LeasePolicy:
         self._backoffs: OrderedDict[int, tuple[float, float]] = OrderedDict()
         """For each directory, the end of its backoff and the length of the backoff after its last recall."""
         self._paused_until = float("-inf")
-        self.consecutive_removals = 0
-        """How many of the latest changes were removals without a pause. About as many more are expected."""
-        self.last_rmdir: tuple[int, int] | None = None
-        """The parent and the listing position of the last directory among those removals, if there was one."""
 
-    def on_change(self, now: float, *, is_removal: bool = False) -> None:
+    def on_change(self, now: float) -> None:
         """Record that this mount has created, removed or renamed something."""
-        continues = is_removal and bool(self._changes) and now - self._changes[-1] <= 1.0
-        self.consecutive_removals = self.consecutive_removals + 1 if continues else 0
-        if not continues:
-            self.last_rmdir = None
         self._changes.append(now)
 
     def should_acquire(self, directory: int, now: float) -> bool:

@@ -22,7 +22,7 @@ import errno
 from typing import Final
 
 from curve_storage.fs.metadata import keys, sessions
-from curve_storage.fs.metadata.ops import attributes, journaled
+from curve_storage.fs.metadata.ops import attributes, journaled, read_leases
 from curve_storage.fs.metadata.ops.journaled import LeasedPartition
 from curve_storage.fs.metadata.partition import MAX_TICK_MS, KeyReader, LeaseConflictError, Partition, fail
 from curve_storage.fs.metadata.sessions import MountSession
@@ -101,9 +101,9 @@ def acquire_lease(
         state.leases[inode.lease] = InodeLease(session_id, inode.quota_dir)
         session.journals[inode.lease] = 0
     partition.mark_changed(inode)
-    siblings = [] if request.siblings is None else _lease_siblings(partition, inode, request.siblings)
+    ahead = [] if request.ahead is None else _lease_ahead(partition, inode, request.ahead)
     grant = _renew(partition, inode.lease, request.need_inos)
-    return r.AcquireReply(inode=inode, xattrs=xattrs, grant=grant, siblings=siblings)
+    return r.AcquireReply(inode=inode, xattrs=xattrs, grant=grant, ahead=ahead)
 
 
 def _require_no_late_journal(partition: Partition, session: MountSession, session_id: int) -> None:
@@ -118,43 +118,50 @@ def _require_no_late_journal(partition: Partition, session: MountSession, sessio
             raise LeaseConflictError(lease_id, InodeLease(session_id, 0))
 
 
-def _lease_siblings(partition: Partition, leased: Inode, entries: r.EntryRange) -> list[r.LeasedEntry]:
-    """Add the inodes in a range of a directory to the lease of the inode `leased`, and return them.
+def _lease_ahead(partition: Partition, leased: Inode, request: r.LeaseAhead) -> list[r.LeasedEntry]:
+    """Add the files and directories in some ranges of entries to the lease of the inode `leased`, and return them.
 
-    Nobody has asked for these inodes yet, so one is skipped if it is locked or if any journal may still change it.
+    The mount does not need these inodes yet, so those that others use are skipped, as are those with extended
+    attributes. Skipped entries count towards the limit.
     """
-    remaining, is_recursive = entries.limit, entries.last_rmdir is not None
-    pending = _scan_leased_directory(partition, leased.lease, entries.directory, entries.start, remaining)
-    if entries.last_rmdir is not None:
-        parent, position = entries.last_rmdir
-        pending += _scan_leased_directory(partition, leased.lease, parent, position, remaining - len(pending))
     in_use = set(partition.state.leases)
     for session_id in sessions.list_open(partition):
         in_use.update(sessions.load(partition, session_id).journals)
-    siblings = []
-    while pending and remaining:
-        key, value = pending.pop(0)
-        remaining -= 1
-        inode = partition.peek(int.from_bytes(value[:8]))
-        if inode is None or inode.ino in partition.inodes or inode.lease in in_use:
+    read_ranges = read_leases.leased_ranges(partition, leased.quota_dir)
+
+    def is_available(inode: Inode) -> bool:
+        return (
+            inode.quota_dir == leased.quota_dir
+            and inode.ino not in partition.inodes
+            and inode.lease not in in_use
+            and r.read_range_of(inode.ino) not in read_ranges
+            and not inode.xattr_list_size
+            and not partition.get(keys.key(keys.LOCKS, inode.ino))
+        )
+
+    added, remaining = [], request.limit
+    for entries in request.ranges:
+        directory = partition.inodes.get(entries.directory) or partition.peek(entries.directory)
+        if directory is None or directory.lease != leased.lease:
             continue
-        if inode.quota_dir != leased.quota_dir or not (inode.is_file or (inode.is_directory and is_recursive)):
-            continue
-        if inode.xattr_list_size or partition.get(keys.key(keys.LOCKS, inode.ino)):
-            continue
-        inode.lease = leased.lease
-        partition.mark_changed(inode)
-        parent, position = keys.unpack(key, 2)
-        siblings.append(r.LeasedEntry(parent, value[8:], position, inode))
-        if inode.entries:
-            pending = _scan_leased_directory(partition, leased.lease, inode.ino, 0, remaining) + pending
-    return siblings
+        pending = _scan_positions(partition, directory.ino, entries.start, remaining)
+        while pending and remaining:
+            key, value = pending.pop(0)
+            remaining -= 1
+            inode = partition.peek(int.from_bytes(value[:8]))
+            if inode and (inode.is_file or (inode.is_directory and entries.recursive)) and is_available(inode):
+                inode.lease = leased.lease
+                partition.mark_changed(inode)
+                parent, position = keys.unpack(key, 2)
+                added.append(r.LeasedEntry(parent, value[8:], position, inode))
+                if inode.entries:
+                    pending = _scan_positions(partition, inode.ino, 0, remaining) + pending
+    return added
 
 
-def _scan_leased_directory(partition: Partition, lease: int, directory: int, start: int, limit: int) -> list[Pair]:
-    """Return up to `limit` POSITION pairs of a directory from `start`, or none unless it belongs to the lease."""
-    inode = partition.inodes.get(directory) or partition.peek(directory)
-    if inode is None or inode.lease != lease or not limit:
+def _scan_positions(partition: Partition, directory: int, start: int, limit: int) -> list[Pair]:
+    """Return up to `limit` POSITION keys of a directory with their values, from the position `start`."""
+    if not limit:
         return []
     return partition.scan(keys.key(keys.POSITION, directory, start), keys.key(keys.POSITION, directory + 1), limit)
 

@@ -124,6 +124,11 @@ def is_held(partition: Partition, lease_id: int) -> bool:
     return lease_id in _load(partition).leases
 
 
+def leased_ranges(partition: Partition, quota_dir: int) -> set[int]:
+    """Return the ranges of a quota directory on which any mount holds a read lease."""
+    return {each for lease in _load(partition).leases.values() if lease.quota_dir == quota_dir for each in lease.ranges}
+
+
 def check_changes(stored: KeyReader, partition: Partition, write_leases: Container[int]) -> None:
     """Raise LeaseConflictError if the command that has just run in `partition` changes an inode under a read lease.
 
@@ -136,9 +141,9 @@ def check_changes(stored: KeyReader, partition: Partition, write_leases: Contain
     if not table.leases:
         _store(partition, table)
         return
-    leased_ranges = {each for lease in table.leases.values() for each in lease.ranges}
+    all_ranges = {each for lease in table.leases.values() for each in lease.ranges}
     for ino in sorted(inos):
-        if r.read_range_of(ino) not in leased_ranges:
+        if r.read_range_of(ino) not in all_ranges:
             continue
         before = _stored_inode(stored, partition, ino)
         if before is None or not before.links or before.lease in write_leases:

@@ -1,0 +1,67 @@
+"""Predict which entries a program such as `rm -r` will remove next, so that one command can lease all of them."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+from curve_storage.fs.protocol.requests import MAX_LEASE_AHEAD, EntryRange, LeaseAhead
+
+MAX_PAUSE_SECONDS: Final = 1.0
+"""The longest time between two removals of one series, and between a listing and the start of a series."""
+_MAX_TRACKED_LISTINGS: Final = 4096
+
+
+class RemovalPredictor:
+    """Tracks a mount's current series of removals. All times are monotonic seconds.
+
+    A series is expected to go on for as many entries as it has removed so far, in the order of listings. Subdirectories
+    are included only if it has removed a directory and has listed their parent. `rm -r` does not list the directory
+    above the tree that it removes, so the neighboring trees are not leased.
+    """
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._started_at = self._continued_at = float("-inf")
+        self._was_recalled = False
+        self._after_last_rmdir: EntryRange | None = None
+        self._listed_at: OrderedDict[int, float] = OrderedDict()
+
+    def on_listing(self, directory: int, now: float) -> None:
+        """Record that this mount lists a directory."""
+        self._listed_at[directory] = now
+        self._listed_at.move_to_end(directory)
+        if len(self._listed_at) > _MAX_TRACKED_LISTINGS:
+            self._listed_at.popitem(last=False)
+
+    def on_change(self, now: float, *, is_removal: bool) -> None:
+        """Record that this mount creates, removes or renames something. A pause or any other change ends the series."""
+        if is_removal and now - self._continued_at <= MAX_PAUSE_SECONDS:
+            self._count += 1
+        else:
+            self._count, self._started_at, self._was_recalled, self._after_last_rmdir = 0, now, False, None
+        self._continued_at = now
+
+    def on_rmdir(self, parent: int, position: int) -> None:
+        """Record an attempt to remove the subdirectory at a listing position of `parent`."""
+        if self._was_listed(parent):
+            self._listed_at.move_to_end(parent)
+            self._after_last_rmdir = EntryRange(parent, position, recursive=True)
+
+    def on_recalled(self) -> None:
+        """Leave out subdirectories for the rest of the series, because another mount may be using one of them."""
+        self._was_recalled = True
+
+    def predict(self, directory: int, position: int) -> LeaseAhead | None:
+        """Return what to lease together with the entry that is being removed, or None if the series is too short."""
+        if self._count < 2:
+            return None
+        ranges = [EntryRange(directory, position)]
+        if self._after_last_rmdir is not None and not self._was_recalled and self._was_listed(directory):
+            ranges[0].recursive = True
+            if self._after_last_rmdir.directory != directory:
+                ranges.append(self._after_last_rmdir)
+        return LeaseAhead(ranges, min(self._count, MAX_LEASE_AHEAD))
+
+    def _was_listed(self, directory: int) -> bool:
+        return directory in self._listed_at and self._listed_at[directory] >= self._started_at - MAX_PAUSE_SECONDS
