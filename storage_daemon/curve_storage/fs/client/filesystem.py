@@ -118,7 +118,7 @@ class Filesystem:
         cache: DiskCache | None = None,
     ) -> None:
         self.cache = cache
-        self.prefetcher = None if cache is None else RandomReadPrefetcher(cache)
+        self.prefetcher = None if cache is None else RandomReadPrefetcher(cache, clock)
         self.directory = directory
         self.metadata = metadata
         self.objects = objects
@@ -254,7 +254,7 @@ class Filesystem:
                 for _, each in file.slices:
                     # A file that was truncated can still refer to a large object.
                     if each.length <= MAX_JOURNALED_DATA:
-                        self.objects.read_ahead(ino, each, each.offset, each.end, evict_unread=True)
+                        self.objects.prefetch(ino, each)
 
     def add_handle(self, request_id: int, inode: Inode, flags: int) -> int:
         """Record an open file and return its handle. A resent request gets the same handle."""

@@ -231,12 +231,13 @@ class OpenFile:
         start = align_down(offset)
         length = align_up(offset + size) - start
         is_random = not self.content.continues_last_read(start, length)
+        started = self._metadata.clock.monotonic()
         data = await self.content.read(start, length)
         # If the version changed during the read, the data may be a mixture of both versions and must not be cached.
         if self.content.update_inode(None).version == inode.version:
             cache.fill(inode, start, data)
             if self._prefetcher is not None and is_random:
-                self._prefetcher.on_miss(self.content, inode, offset, size)
+                self._prefetcher.on_miss(self.content, inode, offset, size, started)
         return data[offset - start : offset - start + size]
 
     async def flush(self, up_to: StagingFile | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Test which random reads make a mount download whole regions of a file into its disk cache."""
+"""Test when a mount prefetches small files, and the regions of a file that is read in random order."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import asyncio
 import os
 import random
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from curve_storage.errors import Corruption
 from curve_storage.fs.client.cache.prefetch import MAX_CONCURRENT_DOWNLOADS, MIN_MISSES_PER_FILE, REGION_SIZE
+from curve_storage.fs.client.data.object_io import MAX_PREFETCH_BUDGET
 from curve_storage.fs.protocol.model import PIECE_SIZE
 from tests.unit.fs.client.test_cache import gets_of, until
 
@@ -22,7 +24,10 @@ OFFSETS = [(100 + (number + 1) * 67 * PIECE_SIZE) % SIZE for number in range(SIZ
 
 
 class Reader:
-    """A mount that has opened a file. Downloads of whole regions wait while `allow_regions` is clear."""
+    """A mount that has opened a file. Downloads of whole regions wait while `allow_regions` is clear.
+
+    The mount's clock advances only during downloads: by `region_seconds` for a region, and otherwise by one second.
+    """
 
     def __init__(self, world: Any, cache_size: int) -> None:
         self.data, self.ino = bytearray(random.Random(2).randbytes(SIZE)), world.node
@@ -31,7 +36,10 @@ class Reader:
         self.mount = world.mount(2)
         self.allow_regions = asyncio.Event()
         self.allow_regions.set()
-        self.waiting = self.handle = 0
+        self.waiting = self.handle = self._now = 0
+        self.region_seconds = 2
+        files = self.mount.files
+        files.metadata.clock = files.prefetcher._clock = SimpleNamespace(monotonic=lambda: self._now)
         store = self.mount.files.objects.stores.client(0)
         self._store_get, store.get = store.get, self._get
         self.gets = gets_of(self.mount)
@@ -44,6 +52,7 @@ class Reader:
         return reader
 
     async def _get(self, name: str, offset: int, length: int) -> Any:
+        self._now += self.region_seconds if length == REGION_SIZE else 1
         if length == REGION_SIZE:
             self.waiting += 1
             try:
@@ -93,6 +102,37 @@ async def test_budget_limits_prefetching_if_the_data_is_evicted_before_it_is_rea
         await reader.mount.files.cache.clear()
         reader.handle = await reader.mount.open()
     assert SIZE < reader.mount.files.prefetcher.downloaded_bytes <= SIZE + rounds * reads * PIECE_SIZE
+
+
+async def test_slow_link_needs_more_misses_for_each_region(world: Any) -> None:
+    reader = await Reader.open(world)
+    reader.region_seconds = 40
+    await reader.read(OFFSETS[:60])
+    assert reader.region_downloads == 1
+    await reader.read(OFFSETS[60:])
+    assert reader.region_downloads == REGIONS
+
+
+async def test_small_files_are_prefetched_only_while_they_are_read(world: Any) -> None:
+    mount, size = world.mount(1), 4 * PIECE_SIZE
+    objects, gets, burst = mount.files.objects, gets_of(mount), MAX_PREFETCH_BUDGET // size
+    slices = [await objects.write(world.node, 0, size, lambda _, length: bytes(length)) for _ in range(2 * burst)]
+
+    async def count_prefetched(*, read: bool) -> int:
+        count = 0
+        for each in slices:
+            gets.clear()
+            objects.prefetch(world.node, each)
+            await asyncio.gather(*objects._blocks.values())
+            count += len(gets)
+            if read:
+                await objects.read(world.node, each, 0, size)
+            objects.cancel_read_ahead(world.node)
+        return count
+
+    assert await count_prefetched(read=True) == len(slices)
+    assert await count_prefetched(read=False) == burst
+    assert await count_prefetched(read=True) > burst
 
 
 async def test_sequential_reads_are_left_to_read_ahead(world: Any) -> None:

@@ -1,15 +1,17 @@
 """Copy the frequently read parts of a file into the disk cache while an application reads it in random order.
 
-Downloading a few MiB takes about as long as a few small downloads, because latency dominates the cost of a request.
+On a fast link, downloading a few MiB takes as long as a few small downloads, because latency dominates their cost.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from contextlib import suppress
 from typing import Final
 
+from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.data.reader import ContentReader
@@ -31,13 +33,21 @@ _MAX_BUDGET: Final = 256 * MiB
 
 
 class _FileHistory:
-    """The cache misses in one version of an open file."""
+    """The cache misses in one version of an open file, and the seconds that its fastest downloads took."""
 
     def __init__(self, version: int) -> None:
         self.version = version
         self.misses = 0
         self.misses_by_region: Counter[int] = Counter()
         self.attempted_regions: set[int] = set()
+        self.fastest_miss = self.fastest_region = math.inf
+
+    def is_worth_downloading(self, region: int) -> bool:
+        """Return whether the misses in a region have cost at least half of the time that its download would take."""
+        misses = self.misses_by_region[region]
+        if misses < MIN_MISSES_PER_REGION or region in self.attempted_regions:
+            return False
+        return math.isinf(self.fastest_region) or misses * self.fastest_miss >= self.fastest_region / 2
 
 
 class RandomReadPrefetcher:
@@ -53,23 +63,28 @@ class RandomReadPrefetcher:
         downloaded_bytes: The total size of the regions that were downloaded.
     """
 
-    def __init__(self, cache: DiskCache) -> None:
+    def __init__(self, cache: DiskCache, clock: Clock) -> None:
         self.downloaded_bytes = 0
         self._cache = cache
+        self._clock = clock
         self._budget = _MAX_BUDGET
         self._credited_reads = 0
         self._files: dict[int, _FileHistory] = {}
         self._downloads: dict[asyncio.Task[None], int] = {}
         """The inode number for each running download."""
 
-    def on_miss(self, content: ContentReader, inode: Inode, offset: int, size: int) -> None:
-        """Record a random read that missed the cache, and start to download its region if more reads are likely."""
+    def on_miss(self, content: ContentReader, inode: Inode, offset: int, size: int, started: float) -> None:
+        """Record a random read that missed the cache, and start to download its region if more reads are likely.
+
+        `started` is the monotonic time at which the read began. Call this when it has finished.
+        """
         if size > _MAX_READ_SIZE:
             return
         history = self._files.get(inode.ino)
         if history is None:
             history = self._files[inode.ino] = _FileHistory(inode.version)
         history.misses += 1
+        history.fastest_miss = min(history.fastest_miss, self._clock.monotonic() - started)
         if history.version != inode.version or history.misses < MIN_MISSES_PER_FILE:
             return
         region = offset // REGION_SIZE
@@ -77,13 +92,12 @@ class RandomReadPrefetcher:
             history.misses_by_region.clear()
         history.misses_by_region[region] += 1
         if (
-            history.misses_by_region[region] >= MIN_MISSES_PER_REGION
-            and region not in history.attempted_regions
+            history.is_worth_downloading(region)
             and len(self._downloads) < MAX_CONCURRENT_DOWNLOADS
             and self._take_budget(inode)
         ):
             history.attempted_regions.add(region)
-            task = asyncio.create_task(self._download(content, inode, region * REGION_SIZE))
+            task = asyncio.create_task(self._download(content, inode, region * REGION_SIZE, history))
             self._downloads[task] = inode.ino
             task.add_done_callback(self._downloads.pop)
 
@@ -101,10 +115,13 @@ class RandomReadPrefetcher:
         self._budget -= REGION_SIZE
         return True
 
-    async def _download(self, content: ContentReader, inode: Inode, offset: int) -> None:
+    async def _download(self, content: ContentReader, inode: Inode, offset: int, history: _FileHistory) -> None:
         # An application that needs this data gets the error from its own read.
         with suppress(OSError, CurveError):
+            started = self._clock.monotonic()
             data = await content.read_range(offset, REGION_SIZE)
+            if len(data) == REGION_SIZE:
+                history.fastest_region = min(history.fastest_region, self._clock.monotonic() - started)
             self.downloaded_bytes += len(data)
             # If the version changed during the read, the data may be a mixture of both versions.
             if content.update_inode(None).version == inode.version:

@@ -33,6 +33,12 @@ _MAX_READ_AHEAD_BYTES: Final = 8 * OBJECT_SIZE
 """The memory limit, in bytes, for objects that are downloaded before an application reads them (read-ahead)."""
 _MIN_BLOCK_COST: Final = _MAX_READ_AHEAD_BYTES // 128
 """The minimum bytes that an object counts towards _MAX_READ_AHEAD_BYTES. This limits concurrent downloads too."""
+MAX_PREFETCH_BUDGET: Final = 12 * MiB
+"""The most bytes of small files that are prefetched before any of them is read."""
+_BUDGET_PER_USED_BYTE: Final = 1.5
+"""What a prefetched byte earns when it is read. Prefetching sustains itself if two thirds of the data are read."""
+_BUDGET_PER_MISSED_BYTE: Final = 0.125
+"""What a byte earns that is downloaded on demand, so that prefetching can resume when the access pattern changes."""
 SPACE_WAIT_SECONDS: Final = 30.0
 """Seconds for which an upload to a full store is retried while the store grows or the worker frees space."""
 _THREAD_STEP_BYTES: Final = MiB
@@ -89,6 +95,9 @@ class SliceStore:
         """The bytes that each read-ahead block counts towards _MAX_READ_AHEAD_BYTES."""
         self._consumed: set[_BlockKey] = set()
         """The read-ahead blocks that have been read to their end."""
+        self._prefetched: set[_BlockKey] = set()
+        """The blocks that `prefetch` has requested and that have not been read yet."""
+        self._prefetch_budget = float(MAX_PREFETCH_BUDGET)
 
     async def write(self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes]) -> Slice:
         """Upload a range of a file and return the slice that refers to it.
@@ -212,6 +221,9 @@ class SliceStore:
             key = (ino, file_slice.objects.name(ino, block))
             if (whole := self._blocks.get(key)) is not None:
                 self._blocks.move_to_end(key)
+                if key in self._prefetched:
+                    self._prefetched.remove(key)
+                    self._prefetch_budget += _BUDGET_PER_USED_BYTE * file_slice.length
                 if high == min(file_slice.length, (block + 1) * OBJECT_SIZE):
                     self._consumed.add(key)
                 if not whole.done():
@@ -220,10 +232,23 @@ class SliceStore:
             if whole is None or whole.cancelled():
                 first = low // PIECE_SIZE * PIECE_SIZE
                 data = await self._get(ino, file_slice, first, high)
+                self._prefetch_budget += _BUDGET_PER_MISSED_BYTE * len(data)
             else:
                 first, data = block * OBJECT_SIZE, whole.result()
             parts.append(data[low - first : high - first])
         return b"".join(parts)
+
+    def prefetch(self, ino: int, file_slice: Slice) -> None:
+        """Start to download a slice of an unopened small file, unless too many such downloads went unused."""
+        self._prefetch_budget = min(self._prefetch_budget, MAX_PREFETCH_BUDGET)
+        if file_slice.objects is None or file_slice.length > self._prefetch_budget:
+            return
+        key = (ino, file_slice.objects.name(ino, 0))
+        if key not in self._blocks:
+            self.read_ahead(ino, file_slice, file_slice.offset, file_slice.end, evict_unread=True)
+            if key in self._blocks:
+                self._prefetched.add(key)
+                self._prefetch_budget -= file_slice.length
 
     def read_ahead(self, ino: int, file_slice: Slice, start: int, end: int, *, evict_unread: bool) -> None:
         """Start to download, into memory, the objects (blocks) that hold a slice's data between two file offsets.
@@ -273,6 +298,7 @@ class SliceStore:
     def _evict(self, key: _BlockKey) -> None:
         del self._blocks[key], self._costs[key]
         self._consumed.discard(key)
+        self._prefetched.discard(key)
 
     async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes:
         """Download part of one object of a slice, and verify its checksums.
