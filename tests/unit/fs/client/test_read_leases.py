@@ -712,3 +712,14 @@ async def test_import_of_a_dump_drops_the_read_leases(scene: Scene, mount: Mount
         world.engine.write({}, [(keys.prefix(1, 0), keys.prefix(2, 0))])
         await dump.import_partitions(world.mount(0).files.metadata, "copy", [Partition(saved, 1, 0)])
     assert not scene.has_lease() and await walk(await mount(4), scene.top) == before
+
+
+async def test_writer_gets_its_lease_after_recalling_many_readers(scene: Scene, mount: Mount) -> None:
+    for session in range(10, 15):
+        reader = await mount(session)
+        reader.behind.read_cache.enabled = True
+        await scene.fill_cache(reader)
+    writer = await mount(4)
+    await writer.busy_in(b"elsewhere")
+    await writer.do(scene.directory, r.Remove(scene.directory, b"0", False, 1))
+    assert not any(isinstance(command, r.Remove) for _, command in writer.link.commands)

@@ -363,13 +363,15 @@ class WriteBehindClient(MetadataClient):
                 if name is not None:
                     await self._fetch_entry(lease, missing, name)
                     continue
-            acquired += 1
             if (
                 not changes_namespace
-                or acquired > _MAX_ACQUISITIONS_PER_COMMAND
+                or acquired >= _MAX_ACQUISITIONS_PER_COMMAND
                 or not await self._acquire(missing, ino, self._predict_removals(lease, command))
             ):
                 return None
+            # An attempt that has only recalled a lease does not count, because the command has to wait for that anyway.
+            if self._lease_of(missing) is not None:
+                acquired += 1
 
     def _predict_removals(self, lease: HeldLease | None, command: BaseCommand[ReplyT]) -> r.LeaseAhead | None:
         """Return the entries that are likely to be removed after this command, if it is a removal."""

@@ -17,7 +17,8 @@ class RemovalPredictor:
 
     A series is expected to go on for as many entries as it has removed so far, in the order of listings. Subdirectories
     are included only if it has removed a directory and has listed their parent. `rm -r` does not list the directory
-    above the tree that it removes, so the neighboring trees are not leased.
+    above the tree that it removes, so neighboring trees are leased only if another program, such as a shell that
+    expands a wildcard, has just listed them.
     """
 
     def __init__(self) -> None:
