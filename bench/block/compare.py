@@ -32,9 +32,13 @@ from bench.harness import output
 from bench.harness.block_jobs import JOBS, KEYS, run
 from bench.harness.cluster import LogFunction, progress, require
 from bench.harness.history import ROOT
+from e2e.testcluster.images import wheel
+from e2e.testcluster.paths import ClusterPaths
 
 PREFIX = "compare-"
-SOURCES = ("storage_daemon", "operator", "csi")
+COMPILED = "build/compiled"
+"""Where `--compiled` installs the packages of a checkout. They take precedence over its sources."""
+SOURCES = (COMPILED, "storage_daemon", "operator", "csi")
 # The results of commits A and B in one round, each as {job: {target: value}}.
 Round = tuple[Mapping[str, Any], Mapping[str, Any]]
 
@@ -206,6 +210,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--runtime", type=float, default=1.0, help="seconds per job and round")
     parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
+    parser.add_argument("--compiled", action="store_true", help="compile both commits, as the container image does")
     parser.add_argument("--prepare", default="", help="shell command to run in each checkout first")
     parser.add_argument("--output", type=Path, default=Path("build/compare.json"))
     options = parser.parse_args(argv)
@@ -225,6 +230,8 @@ def main() -> None:
         for place in places:
             if options.prepare:
                 subprocess.run(options.prepare, shell=True, cwd=place, env=environment(place), check=True)
+            if options.compiled:
+                wheel.unpack(ClusterPaths.default(), place / COMPILED, place)
             verify(place)
         say("starting and filling both clusters")
         with running_cluster(places[0], options) as a, running_cluster(places[1], options) as b:
