@@ -27,7 +27,7 @@ from bench.harness import output, proc_stats, profilers
 from bench.harness.cluster import mark_of, progress, require, workspace
 from bench.harness.fs_cluster import is_listening, volume_store, wait_until
 from bench.harness.history import ROOT
-from bench.harness.two_mount_jobs import JOBS, Step, sync_directory
+from bench.harness.two_mount_jobs import DEFAULT_JOBS, JOBS, Step, sync_directory
 from bench.peers import ceph, files, gluster, sandbox, seaweed
 from bench.peers.installation import install
 from curve_storage.playground.cluster import Playground
@@ -218,7 +218,7 @@ def _run_in_sandbox(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.fs.side_by_side", description=__doc__)
     parser.add_argument("--systems", type=output.subset_of(SYSTEMS), default=",".join(SYSTEMS))
-    parser.add_argument("--jobs", type=output.subset_of(tuple(JOBS)), default=",".join(JOBS))
+    parser.add_argument("--jobs", type=output.subset_of(tuple(JOBS)), default=",".join(DEFAULT_JOBS))
     parser.add_argument("--baseline", default="e062078", help="the commit of the system `baseline`")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--profile", action="store_true", help="print a profile of each job; this needs perf")

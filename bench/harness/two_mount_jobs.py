@@ -104,14 +104,23 @@ def large_file(first: Path, second: Path) -> Iterator[Step]:
     yield Step("1 MiB reads, cold (MiB/s)", 256, read)
 
 
-def random_reads(first: Path, second: Path) -> Iterator[Step]:
+def _prepare_random_reads(first: Path, second: Path, title: str, count: int) -> Step:
     def read() -> None:
         with (second / "random").open("rb", buffering=0) as file:
-            for start in random.Random(2).sample(range(0, 128 * MiB, 4 * KiB), 300):
+            for start in random.Random(2).sample(range(0, 128 * MiB, 4 * KiB), count):
                 _verify(os.pread(file.fileno(), 4 * KiB, start) == _BLOCK[start % MiB : start % MiB + 4 * KiB], second)
 
     _write_large(first / "random", 128)
-    yield Step("4 KiB random reads, cold (1/s)", 300, read)
+    return Step(title, count, read)
+
+
+def random_reads(first: Path, second: Path) -> Iterator[Step]:
+    yield _prepare_random_reads(first, second, "4 KiB random reads, cold (1/s)", 300)
+
+
+def many_random_reads(first: Path, second: Path) -> Iterator[Step]:
+    """Read the same file as `random_reads`, but for long enough that prefetching has an effect."""
+    yield _prepare_random_reads(first, second, "3,000 random reads of 4 KiB, cold (1/s)", 3000)
 
 
 def synced_appends(first: Path, second: Path) -> Iterator[Step]:
@@ -140,7 +149,8 @@ def database_pages(first: Path, second: Path) -> Iterator[Step]:
     yield Step("Read that file, cold (MiB/s)", 32, lambda: _verify((second / "pages").read_bytes() == image, second))
 
 
-JOBS = {
+DEFAULT_JOBS = {
     job.__name__: job
     for job in (creates, shared_directory, tree, large_file, random_reads, synced_appends, database_pages)
 }
+JOBS = DEFAULT_JOBS | {"many_random_reads": many_random_reads}

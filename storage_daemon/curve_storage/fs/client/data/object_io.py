@@ -36,9 +36,12 @@ _MIN_BLOCK_COST: Final = _MAX_READ_AHEAD_BYTES // 128
 MAX_PREFETCH_BUDGET: Final = 12 * MiB
 """The most bytes of small files that are prefetched before any of them is read."""
 _BUDGET_PER_USED_BYTE: Final = 1.5
-"""What a prefetched byte earns when it is read. Prefetching sustains itself if two thirds of the data are read."""
+"""The budget that each byte of a prefetched slice earns when any part of the slice is first read.
+
+Prefetching therefore continues at full speed if two thirds of the slices are used.
+"""
 _BUDGET_PER_MISSED_BYTE: Final = 0.125
-"""What a byte earns that is downloaded on demand, so that prefetching can resume when the access pattern changes."""
+"""The budget that each byte of an on-demand download earns, so that prefetching can resume after it has stopped."""
 SPACE_WAIT_SECONDS: Final = 30.0
 """Seconds for which an upload to a full store is retried while the store grows or the worker frees space."""
 _THREAD_STEP_BYTES: Final = MiB

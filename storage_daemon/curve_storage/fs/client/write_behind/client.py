@@ -369,7 +369,7 @@ class WriteBehindClient(MetadataClient):
                 or not await self._acquire(missing, ino, self._predict_removals(lease, command))
             ):
                 return None
-            # An attempt that has only recalled a lease does not count, because the command has to wait for that anyway.
+            # Only granted leases count towards the limit, because the command must wait for recalls anyway.
             if self._lease_of(missing) is not None:
                 acquired += 1
 
