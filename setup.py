@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from setuptools import setup
+from setuptools.command.build_ext import build_ext
 
 HOT = {
     "aio": "eager",
@@ -37,11 +39,26 @@ HOT = {
     "fs.client.write_behind": "client lease lease_policy leased_inodes removals small_files",
     "fs.metadata": "keys partition queries",
     "fs.metadata.ops": "attributes directories journaled leases slices",
-    "fs.mount": "fuse_ops kernel_cache passthrough privileges replies size_cache xattr_cache",
+    "fs.mount": "directory_statistics fuse_ops kernel_cache passthrough privileges replies retries size_cache xattr_cache",
     "fuse": "abi buffers dispatch request session statistics",
     "telemetry": "latencies",
     "wire": "channel connection frame messages server",
 }
+
+
+class ParallelBuildExt(build_ext):
+    """Compiles the C files of each extension concurrently. setuptools itself only runs whole extensions in parallel."""
+
+    def build_extensions(self):
+        compile_files = self.compiler.compile
+
+        def compile_concurrently(files, **options):
+            with ThreadPoolExecutor(os.cpu_count()) as pool:
+                return list(pool.map(lambda file: compile_files([file], **options)[0], files))
+
+        self.compiler.compile = compile_concurrently
+        super().build_extensions()
+
 
 arguments = {}
 # Compile only for a real build, because this file is also executed to read the package metadata.
@@ -58,10 +75,12 @@ if os.environ.get("CURVE_COMPILE") == "1" and {"bdist_wheel", "build_ext"} & set
             ["--config-file=pyproject.toml", "--no-incremental", *sources],
             opt_level="2",
             debug_level="0",
-            separate=True,
+            # All modules go into one library. Only then does mypyc know all subclasses, which lets it call methods
+            # directly and await coroutines without raising StopIteration.
+            multi_file=True,
             target_dir="build/mypyc",
         ),
-        "options": {"build_ext": {"parallel": os.cpu_count()}},
+        "cmdclass": {"build_ext": ParallelBuildExt},
     }
 
 if __name__ == "__main__":
