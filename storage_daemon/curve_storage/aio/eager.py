@@ -19,6 +19,7 @@ DoneCallback = Callable[[bool], None]
 
 _callback_stack: Final[list[list[DoneCallback]]] = []
 """The done callbacks of each eager coroutine that is currently running without a task, innermost last."""
+_FINISHED: Final = object()
 
 
 class _SuspendedCoroutine:
@@ -65,15 +66,18 @@ def start(work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
     callbacks: list[DoneCallback] = []
     _callback_stack.append(callbacks)
     try:
-        awaited = work.send(None)
-    except BaseException as end:
+        # This is faster than `send`, because compiled code builds a traceback for every StopIteration that it catches.
+        awaited = next(work.__await__(), _FINISHED)
+    except BaseException as error:
         _callback_stack.pop()
         for callback in callbacks:
-            callback(isinstance(end, asyncio.CancelledError))
-        if isinstance(end, StopIteration):
-            return None
+            callback(isinstance(error, asyncio.CancelledError))
         raise
     _callback_stack.pop()
+    if awaited is _FINISHED:
+        for callback in callbacks:
+            callback(False)
+        return None
     suspended: Any = _SuspendedCoroutine(work, awaited)
     task: asyncio.Task[None] = asyncio.get_running_loop().create_task(suspended)
     for callback in callbacks:

@@ -90,6 +90,7 @@ class Partition:
     Attributes:
         keys: The keys that the request has changed, with their prefix.
         inodes: The inodes that the request has changed.
+        space_changes: What the request adds to the space usage, by quota directory.
         lease: The lease that new inodes belong to, or 0.
         unreturned: Leases that cause a conflict even if they have expired, because their journal is outstanding.
         reserving_session: The session whose quota reservation this request may use, or 0.
@@ -117,7 +118,7 @@ class Partition:
         self._stored = stored
         self._bypass_session = bypass_session
         self._inodes: dict[int, Inode] = {}
-        self._space_changes: dict[int, SpaceUsage] = {}
+        self.space_changes: dict[int, SpaceUsage] = {}
         if state is None and (found := self.get(keys.STATE)) is not None:
             state = decode_state(found)
         self.exists = state is not None
@@ -221,7 +222,7 @@ class Partition:
 
     def delete_inode(self, inode: Inode) -> None:
         self._count_deleted(inode, None)
-        self._count_space(inode, _NO_SPACE_USED)
+        self._count_space(inode, exists=False)
         self.inodes.pop(inode.ino, None)
         self._inodes.pop(inode.ino, None)
         self.delete(keys.key(keys.INODE, inode.ino))
@@ -342,13 +343,14 @@ class Partition:
 
     def space_change(self, quota_dir: int) -> SpaceUsage:
         """Return what this request adds to the space usage of a quota directory, for the caller to modify."""
-        return self._space_changes.setdefault(quota_dir, SpaceUsage())
+        return self.space_changes.setdefault(quota_dir, SpaceUsage())
 
-    def _count_space(self, inode: Inode, space: SpaceUsage) -> None:
-        """Update the space counters by the difference between an inode's new usage, `space`, and its stored usage."""
+    def _count_space(self, inode: Inode, *, exists: bool) -> None:
+        """Record the difference between an inode's new space usage and its stored usage."""
         if inode.last_slice_seq:
             change = self.space_change(inode.quota_dir)
-            change.add(space)
+            if exists:
+                change.add(inode.space)
             if (stored := self.peek(inode.ino)) is not None:
                 change.add(stored.space, -1)
 
@@ -363,20 +365,24 @@ class Partition:
     # ---- Completing a request
 
     def store_inodes(self) -> None:
-        """Store the changed inodes, and the usage that follows from them."""
+        """Store the changed inodes, and add the usage that follows from them to `space_changes`."""
         for ino, inode in self.inodes.items():
             self._count_deleted(inode, None if inode.links or inode.open_unlinked else inode.charged_bytes)
-            self._count_space(inode, inode.space)
+            self._count_space(inode, exists=True)
             self.put(keys.key(keys.INODE, ino), encode(inode))
-        for quota_dir, change in self._space_changes.items():
+
+    def store_space(self, changes: dict[int, SpaceUsage]) -> None:
+        """Add changes of the space usage, by quota directory, to the stored counters."""
+        for quota_dir, change in changes.items():
             if change != _NO_SPACE_USED:
                 self._add_space(quota_dir, change)
                 self._add_space(None, change)
-        self._space_changes.clear()
 
     def changes(self) -> dict[bytes, bytes | None]:
         """Return all keys that the request has changed, with their prefix, including the partition's state."""
         self.store_inodes()
+        self.store_space(self.space_changes)
+        self.space_changes.clear()
         self.put(keys.STATE, encode(self.state))
         return self.keys
 

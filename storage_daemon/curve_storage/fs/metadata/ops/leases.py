@@ -29,7 +29,7 @@ from curve_storage.fs.metadata.sessions import MountSession
 from curve_storage.fs.metadata.state import InodeLease
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, SpaceUsage
 from curve_storage.fs.protocol.requests import INO_RANGE_SIZE, LeaseGrant, Reply
 from curve_storage.units import KiB, MiB
 
@@ -259,8 +259,11 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[r.
     """Apply journal entries and return the bytes and files that they have added to the quota usage."""
     overlay, size, files, charged = _BatchOverlay(stored), 0, 0, None
     newest = partition.number << INO_BITS | partition.state.ino_counter
+    # No entry reads the space counters, so they are updated once for the whole batch.
+    space_changes: dict[int, SpaceUsage] = {}
     for command in changes:
         step = LeasedPartition(overlay, partition.filesystem, partition.number, partition.state, lease)
+        step.space_changes = space_changes
         if isinstance(command, r.CreateInode) and (
             not partition.number << INO_BITS < command.ino <= newest or step.peek(command.ino) is not None
         ):
@@ -273,6 +276,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[r.
     partition.keys.update(overlay.changes)  # This comes first, because both change the quota directory's record.
     if charged is not None:
         partition.charge_quota(charged, size, files, checked=False)
+    partition.store_space(space_changes)
     return size, files
 
 
