@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import random
 import shutil
 import statistics
 import subprocess
@@ -163,10 +164,12 @@ def measure(step: Step) -> dict[str, float]:
 
 def run_jobs(mounts: dict[str, tuple[Path, Path]], jobs: list[str], rounds: int, *, profile: bool = False) -> Results:
     results: Results = {}
-    say = progress()
+    say, rng = progress(), random.Random(0)
     for job in jobs:
         say(job)
-        for system in list(mounts) * rounds:
+        # The order varies, because a system's background work, such as garbage collection, slows down the next one.
+        order = [system for _ in range(rounds) for system in rng.sample(list(mounts), len(mounts))]
+        for system in order:
             first, second = mounts[system]
             name = Path(tempfile.mkdtemp(dir=first)).name
             sync_directory(first)
@@ -220,7 +223,7 @@ def main() -> None:
     parser.add_argument("--systems", type=output.subset_of(SYSTEMS), default=",".join(SYSTEMS))
     parser.add_argument("--jobs", type=output.subset_of(tuple(JOBS)), default=",".join(DEFAULT_JOBS))
     parser.add_argument("--baseline", default="e062078", help="the commit of the system `baseline`")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--profile", action="store_true", help="print a profile of each job; this needs perf")
     parser.add_argument("--dir", type=Path, help="directory on the disk to measure")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "side-by-side.json")
