@@ -145,5 +145,5 @@ HANDLERS: dict[int, Handler] = {
 # write or discard could still be applied after a later one.
 INTERRUPTIBLE: Final = frozenset(
     {abi.Opcode.READ, abi.Opcode.LOOKUP, abi.Opcode.GETATTR, abi.Opcode.READDIR, abi.Opcode.STATFS}
-    | {abi.Opcode.READDIRPLUS, abi.Opcode.GETXATTR, abi.Opcode.SETLKW}
+    | {abi.Opcode.OPENDIR, abi.Opcode.READDIRPLUS, abi.Opcode.GETXATTR, abi.Opcode.SETLKW}
 )

@@ -9,6 +9,7 @@ import mmap
 import os
 import signal
 import struct
+import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -47,6 +48,27 @@ def test_open_finds_the_replacement_while_the_old_file_is_open(here: Path, there
         (here / "new").rename(here / "counter")
         assert (there / "counter").read_text() == "2"
         assert Path(f"/proc/self/fd/{old.fileno()}").read_text() == "1"
+
+
+def test_removing_the_old_name_of_a_renamed_directory_keeps_its_files(here: Path, there: Path) -> None:
+    (there / "staging").mkdir()
+    (there / "staging/file").write_text("data")
+    (here / "staging").rename(here / "published")
+    subprocess.run(["rm", "-rf", there / "staging"], check=True)
+    assert (here / "published/file").read_text() == "data"
+
+
+def test_listing_finds_a_directory_that_another_mount_has_recreated(here: Path, there: Path) -> None:
+    (there / "directory").mkdir()
+    (here / "directory").rmdir()
+    (here / "directory/new").mkdir(parents=True)
+    assert os.listdir(there / "directory") == ["new"]
+
+
+def test_working_directory_can_be_listed_after_another_mount_has_renamed_it(here: Path, there: Path) -> None:
+    (there / "old/child").mkdir(parents=True)
+    script = ["sh", "-c", 'mv "$0/old" "$0/new" && ls', str(here)]
+    assert subprocess.check_output(script, cwd=there / "old") == b"child\n"
 
 
 def rotate_after_lookup(here: Path, there: Path) -> None:

@@ -455,7 +455,7 @@ class Filesystem:
         with self.using(ino) as file:
             last = self.handles.by_inode.get(ino, {}).keys() <= {handle}
             try:
-                if (last or may_write(handle)) and not file.is_clean:
+                if last or may_write(handle):
                     await self._flush_quietly(file)
             finally:
                 version = file.page_versions.pop(handle, None)

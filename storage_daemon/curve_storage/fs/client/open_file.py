@@ -132,11 +132,6 @@ class OpenFile:
         return min(size, stored) - inode.used_bytes
 
     @property
-    def is_clean(self) -> bool:
-        """Whether there are no staged writes, and no change is in progress that a flush would have to wait for."""
-        return not (self.staging_files or self.flushing.locked())
-
-    @property
     def fullness(self) -> float:
         """How full the current staging file is. At 1 or more, it should be flushed."""
         staging_file = self._current
@@ -251,7 +246,7 @@ class OpenFile:
         With `up_to`, commit only up to that sealed staging file, and nothing if it has already been attempted. Raises
         OSError or CurveError if the writes were dropped.
         """
-        if self.is_clean:
+        if not (self.staging_files or self.flushing.locked()):
             return
         async with self.flushing:
             if up_to is None:

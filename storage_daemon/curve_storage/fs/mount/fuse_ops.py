@@ -162,7 +162,7 @@ class FilesystemOperations(Operations):
         await self._is_stale(inode.ino, self._cache.doubtful_names(inode) or [])
 
     async def _check_path(self, request: Request, ino: int) -> None:
-        """Raise ESTALE if the kernel has reached the inode that it wants to change through a name that is now stale.
+        """Raise ESTALE if the kernel has reached the inode of a request through a name that is now stale.
 
         The kernel then resolves the path again and retries. Retries are not checked. Nor are threads with PID 0,
         because their retries could not be recognized.
@@ -300,6 +300,11 @@ class FilesystemOperations(Operations):
 
     async def _readlink(self, request: Request, ino: int, body: memoryview) -> bytes:
         return (await self._files.query_inode(ino, r.GetInode(ino))).target
+
+    async def _opendir(self, request: Request, ino: int, body: memoryview) -> bytes:
+        # Without this check, `rm -r` of a cached name would empty a directory that another mount has renamed.
+        await self._check_path(request, ino)
+        return abi.OPEN_OUT.pack(0, 0, 0)
 
     async def _readdir(self, request: Request, ino: int, body: memoryview, plus: bool = False) -> bytes:
         _, after, size = abi.IO_IN_START.unpack_from(body)
@@ -553,6 +558,7 @@ HANDLERS: Final[dict[int, Callable[[Any, Request, int, memoryview], Awaitable[by
     Opcode.RENAME: FilesystemOperations._rename,
     Opcode.RENAME2: FilesystemOperations._rename2,
     Opcode.READLINK: FilesystemOperations._readlink,
+    Opcode.OPENDIR: FilesystemOperations._opendir,
     Opcode.READDIR: FilesystemOperations._readdir,
     Opcode.READDIRPLUS: FilesystemOperations._readdirplus,
     Opcode.GETATTR: FilesystemOperations._getattr,
