@@ -113,6 +113,16 @@ async def test_slow_link_needs_more_misses_for_each_region(world: Any) -> None:
     assert reader.region_downloads == REGIONS
 
 
+async def test_prefetching_continues_after_one_very_slow_download(world: Any) -> None:
+    reader = await Reader.open(world)
+    reader.region_seconds = 1000
+    await reader.read(OFFSETS[:60])
+    assert reader.region_downloads == 1
+    reader.region_seconds = 2
+    await reader.read(OFFSETS[60:])
+    assert reader.region_downloads == REGIONS
+
+
 async def test_small_files_are_prefetched_only_while_they_are_read(world: Any) -> None:
     mount, size = world.mount(1), 4 * PIECE_SIZE
     objects, gets, burst = mount.files.objects, gets_of(mount), MAX_PREFETCH_BUDGET // size

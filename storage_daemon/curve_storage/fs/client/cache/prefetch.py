@@ -23,6 +23,8 @@ REGION_SIZE: Final = OBJECT_SIZE
 MIN_MISSES_PER_FILE: Final = 16
 """The cache misses after which prefetching starts. Reading only the header and the index of a file causes fewer."""
 MIN_MISSES_PER_REGION: Final = 2
+_SUFFICIENT_MISSES: Final = REGION_SIZE // PIECE_SIZE // 2
+"""This many misses download half of a region, so they justify prefetching it even if the measured times are wrong."""
 MAX_CONCURRENT_DOWNLOADS: Final = 2
 """The number of regions that one mount prefetches at a time."""
 _MAX_TRACKED_REGIONS: Final = 1024
@@ -47,7 +49,9 @@ class _FileHistory:
         misses = self.misses_by_region[region]
         if misses < MIN_MISSES_PER_REGION or region in self.attempted_regions:
             return False
-        return math.isinf(self.fastest_region) or misses * self.fastest_miss >= self.fastest_region / 2
+        if misses >= _SUFFICIENT_MISSES or math.isinf(self.fastest_region):
+            return True
+        return misses * self.fastest_miss >= self.fastest_region / 2
 
 
 class RandomReadPrefetcher:
