@@ -78,7 +78,7 @@ images: setup ## Build the container images of the test cluster, with the compil
 compiled: build/compiled/ready ## Compile the data path with mypyc into build/compiled (for PYTHONPATH)
 
 build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -type f -not -name '*.pyc')
-	@echo "compiled: C extensions of the hot modules (3 to 6 minutes if one of them has changed)"
+	@echo "compiled: C extensions of the hot modules (up to 6 minutes)"
 	@python -m e2e.testcluster.images.wheel build/compiled
 	@touch $@
 

@@ -39,7 +39,8 @@ HOT = {
     "fs.client.write_behind": "client lease lease_policy leased_inodes removals small_files",
     "fs.metadata": "keys partition queries",
     "fs.metadata.ops": "attributes directories journaled leases slices",
-    "fs.mount": "directory_statistics fuse_ops kernel_cache passthrough privileges replies retries size_cache xattr_cache",
+    "fs.mount": "directory_statistics fuse_ops kernel_cache passthrough privileges replies"
+    " retries size_cache xattr_cache",
     "fuse": "abi buffers dispatch request session statistics",
     "telemetry": "latencies",
     "wire": "channel connection frame messages server",
@@ -77,6 +78,8 @@ if os.environ.get("CURVE_COMPILE") == "1" and {"bdist_wheel", "build_ext"} & set
             debug_level="0",
             # All modules go into one library. Only then does mypyc know all subclasses, which lets it call methods
             # directly and await coroutines without raising StopIteration.
+            separate=False,
+            # One C file for each module lets `ParallelBuildExt` use all cores.
             multi_file=True,
             target_dir="build/mypyc",
         ),

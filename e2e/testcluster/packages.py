@@ -35,7 +35,7 @@ FOR_CLUSTER = {
 FOR_COMPILING = {
     "gcc": "compiles the hot modules of the data path",
     "libc6-dev": "headers for it",
-    "ccache": "compiles only what has changed of them",
+    "ccache": "avoids recompiling them when only other modules have changed",
 }
 FOR_TESTS = {
     **_COMMON,

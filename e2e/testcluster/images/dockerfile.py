@@ -139,7 +139,7 @@ class _Builder:
         if not compiled:
             self._step.detail = "building the Curve wheel"
             return wheel.build(self._places, directory, compiled=False)
-        self._step.detail = "compiling the Curve wheel (2 to 5 minutes)"
+        self._step.detail = "compiling the Curve wheel (up to 6 minutes)"
         return wheel.ensure(self._places) if wheel.is_compatible_with_image() else None
 
     def _ensure_base(self) -> None:

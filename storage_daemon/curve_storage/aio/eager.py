@@ -20,6 +20,7 @@ DoneCallback = Callable[[bool], None]
 _callback_stack: Final[list[list[DoneCallback]]] = []
 """The done callbacks of each eager coroutine that is currently running without a task, innermost last."""
 _FINISHED: Final = object()
+"""Stands for the end of a coroutine. None cannot, because `asyncio.sleep(0)` yields it."""
 
 
 class _SuspendedCoroutine:
@@ -66,7 +67,7 @@ def start(work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
     callbacks: list[DoneCallback] = []
     _callback_stack.append(callbacks)
     try:
-        # This is faster than `send`, because compiled code builds a traceback for every StopIteration that it catches.
+        # `next` consumes the StopIteration. With `send`, compiled code would build a traceback in order to catch it.
         awaited = next(work.__await__(), _FINISHED)
     except BaseException as error:
         _callback_stack.pop()

@@ -222,7 +222,7 @@ class Partition:
 
     def delete_inode(self, inode: Inode) -> None:
         self._count_deleted(inode, None)
-        self._count_space(inode, exists=False)
+        self._count_space(inode, deleted=True)
         self.inodes.pop(inode.ino, None)
         self._inodes.pop(inode.ino, None)
         self.delete(keys.key(keys.INODE, inode.ino))
@@ -345,11 +345,11 @@ class Partition:
         """Return what this request adds to the space usage of a quota directory, for the caller to modify."""
         return self.space_changes.setdefault(quota_dir, SpaceUsage())
 
-    def _count_space(self, inode: Inode, *, exists: bool) -> None:
-        """Record the difference between an inode's new space usage and its stored usage."""
+    def _count_space(self, inode: Inode, *, deleted: bool) -> None:
+        """Record the difference between an inode's new space usage, which is none if `deleted`, and the stored one."""
         if inode.last_slice_seq:
             change = self.space_change(inode.quota_dir)
-            if exists:
+            if not deleted:
                 change.add(inode.space)
             if (stored := self.peek(inode.ino)) is not None:
                 change.add(stored.space, -1)
@@ -368,10 +368,10 @@ class Partition:
         """Store the changed inodes, and add the usage that follows from them to `space_changes`."""
         for ino, inode in self.inodes.items():
             self._count_deleted(inode, None if inode.links or inode.open_unlinked else inode.charged_bytes)
-            self._count_space(inode, exists=True)
+            self._count_space(inode, deleted=False)
             self.put(keys.key(keys.INODE, ino), encode(inode))
 
-    def store_space(self, changes: dict[int, SpaceUsage]) -> None:
+    def apply_space_changes(self, changes: dict[int, SpaceUsage]) -> None:
         """Add changes of the space usage, by quota directory, to the stored counters."""
         for quota_dir, change in changes.items():
             if change != _NO_SPACE_USED:
@@ -381,7 +381,7 @@ class Partition:
     def changes(self) -> dict[bytes, bytes | None]:
         """Return all keys that the request has changed, with their prefix, including the partition's state."""
         self.store_inodes()
-        self.store_space(self.space_changes)
+        self.apply_space_changes(self.space_changes)
         self.space_changes.clear()
         self.put(keys.STATE, encode(self.state))
         return self.keys

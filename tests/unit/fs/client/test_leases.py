@@ -26,7 +26,7 @@ from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT_INO, FileLock, Slice
+from curve_storage.fs.protocol.model import ROOT_INO, FileLock, Slice, SpaceUsage
 from curve_storage.fs.protocol.requests import LEASE_TTL
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
@@ -45,6 +45,24 @@ async def test_leased_changes_do_not_wait_for_metaserver_and_are_visible_to_othe
     one.link.up.set()
     assert await listing == [b"%03d" % number for number in range(100)]
     assert (await other.behind.query(work, r.GetSlices(nodes[7], 0))).slices[0][1].data == b"seven"
+
+
+@pytest.mark.parametrize("rejected", [False, True])
+async def test_space_usage_includes_all_entries_of_a_batch_or_none(mount: Mount, world: Any, rejected: bool) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    kept = await one.make(work, b"kept")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    await one.write(kept, b"12345")
+    await one.write(await one.make(work, b"removed"), b"123")
+    await one.do(work, r.Remove(work, b"removed", False, 1))
+    if rejected:
+        world.wait(int(LEASE_TTL) + 1)
+        await other.make(work, b"conflict")
+    one.link.up.set()
+    await one.behind.release_leases()
+    assert Partition(world.engine, 1, 0).space() == (SpaceUsage() if rejected else SpaceUsage(live=5, unlinked=3))
 
 
 async def test_restarted_data_process_replays_journal_once_and_repeats_its_replies(mount: Mount, world: Any) -> None:

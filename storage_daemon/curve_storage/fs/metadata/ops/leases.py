@@ -259,7 +259,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[r.
     """Apply journal entries and return the bytes and files that they have added to the quota usage."""
     overlay, size, files, charged = _BatchOverlay(stored), 0, 0, None
     newest = partition.number << INO_BITS | partition.state.ino_counter
-    # No entry reads the space counters, so they are updated once for the whole batch.
+    # All entries add to this dictionary, so that the space counters are updated once for the whole batch.
     space_changes: dict[int, SpaceUsage] = {}
     for command in changes:
         step = LeasedPartition(overlay, partition.filesystem, partition.number, partition.state, lease)
@@ -276,7 +276,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[r.
     partition.keys.update(overlay.changes)  # This comes first, because both change the quota directory's record.
     if charged is not None:
         partition.charge_quota(charged, size, files, checked=False)
-    partition.store_space(space_changes)
+    partition.apply_space_changes(space_changes)
     return size, files
 
 
