@@ -81,6 +81,19 @@ def rotate_after_lookup(here: Path, there: Path) -> None:
     (here / "new").rename(here / "log")
 
 
+@pytest.mark.parametrize("then_open", ["file", "directory"])
+def test_names_are_revalidated_after_a_file_has_replaced_a_directory(here: Path, there: Path, then_open: str) -> None:
+    (there / "replaced").mkdir()
+    (there / "old").mkdir() if then_open == "directory" else (there / "old").touch()
+    (here / "replaced").rmdir()
+    (here / "replaced").touch()
+    (here / "old").rename(here / "new")
+    with pytest.raises(NotADirectoryError):
+        os.listdir(there / "replaced")
+    with pytest.raises(FileNotFoundError):
+        os.open(there / "old", os.O_RDONLY)
+
+
 def test_file_that_another_mount_has_just_renamed_can_be_overwritten(here: Path, there: Path) -> None:
     rotate_after_lookup(here, there)
     (there / "log.1").write_text("replaced")
@@ -93,16 +106,23 @@ def test_file_that_another_mount_has_just_renamed_can_be_linked(here: Path, ther
     assert [(there / name).read_text() for name in ("log", "link")] == ["new", "old"]
 
 
+@pytest.mark.parametrize("kind", ["file", "directory"])
 def test_open_finds_the_replacement_while_the_data_process_is_replaced(
-    files: FsPlayground, mounted: MountedFilesystem
+    files: FsPlayground, mounted: MountedFilesystem, kind: str
 ) -> None:
     process = files.data_process(mounted.other)
     with ThreadPoolExecutor(1) as pool:
         waits_in = Path(f"/proc/self/task/{pool.submit(threading.get_native_id).result()}/wchan")
-        rotate_after_lookup(mounted.one, mounted.other)
+        path = mounted.other / "log"
+        if kind == "file":
+            rotate_after_lookup(mounted.one, mounted.other)
+        else:
+            path.mkdir()
+            (mounted.one / "log").rename(mounted.one / "log.1")
+            (mounted.one / "log/new").mkdir(parents=True)
         os.kill(process, signal.SIGSTOP)
         try:
-            reading = pool.submit((mounted.other / "log").read_text)
+            reading = pool.submit(lambda: path.read_text() if kind == "file" else "".join(os.listdir(path)))
             until(lambda: "request" in waits_in.read_text())
         finally:
             files.kill(process)

@@ -346,7 +346,7 @@ class Partition:
         return self.space_changes.setdefault(quota_dir, SpaceUsage())
 
     def _count_space(self, inode: Inode, *, deleted: bool) -> None:
-        """Record the difference between an inode's new space usage, which is none if `deleted`, and the stored one."""
+        """Record the difference between an inode's new space usage, which is zero if `deleted`, and the stored one."""
         if inode.last_slice_seq:
             change = self.space_change(inode.quota_dir)
             if not deleted:

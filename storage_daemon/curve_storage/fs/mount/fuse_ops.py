@@ -104,6 +104,8 @@ class FilesystemOperations(Operations):
         self._metadata = filesystem.metadata
         self._locks = LockManager(filesystem)
         self._retries = RetryTracker(filesystem.directory / "retries")
+        self._opendir_retries = RetryTracker(filesystem.directory / "opendir-retries")
+        """These are separate, so that a retry that ends in the kernel cannot exempt a later open of a file."""
         self._sizes = KernelSizeCache(filesystem.clock, self._retries)
         self._stale_lookups: deque[tuple[int, int]] = deque(maxlen=_MAX_STALE_LOOKUPS)
         """The (thread, directory) pairs whose lookup in a removed directory has already failed with ESTALE."""
@@ -162,7 +164,7 @@ class FilesystemOperations(Operations):
         await self._is_stale(inode.ino, self._cache.doubtful_names(inode) or [])
 
     async def _check_path(self, request: Request, ino: int) -> None:
-        """Raise ESTALE if the kernel has reached the inode of a request through a name that is now stale.
+        """Raise ESTALE if the kernel has reached the inode that it wants to change through a name that is now stale.
 
         The kernel then resolves the path again and retries. Retries are not checked. Nor are threads with PID 0,
         because their retries could not be recognized.
@@ -183,6 +185,9 @@ class FilesystemOperations(Operations):
         """
         name, since = _names(body)[0], self._cache.epoch
         reply = await self._metadata.query(ino, r.Lookup(ino, name), expected=_MISSING)
+        if reply.inode is None or not reply.inode.is_directory:
+            # The retry of an OPENDIR may end with this reply, so the thread's next one must be checked.
+            self._opendir_retries.consume_retry(request)
         if reply.errno:
             self._cache.forget((ino, name))
         if reply.errno == errno.ESTALE and (request.pid, ino) not in self._stale_lookups:
@@ -302,8 +307,19 @@ class FilesystemOperations(Operations):
         return (await self._files.query_inode(ino, r.GetInode(ino))).target
 
     async def _opendir(self, request: Request, ino: int, body: memoryview) -> bytes:
-        # Without this check, `rm -r` of a cached name would empty a directory that another mount has renamed.
-        await self._check_path(request, ino)
+        """Open a directory, or raise ESTALE if the kernel may have reached it by a stale name.
+
+        Otherwise `rm -r` would empty a directory that another mount has renamed. As in `_check_path`, retries and
+        threads with PID 0 are not checked.
+        """
+        # The retry of a file's open ends here if a directory has replaced the file.
+        self._retries.consume_retry(request)
+        if request.pid and not self._opendir_retries.consume_retry(request):
+            name = self._cache.newest_name_of(ino)
+            is_stale = self._cache.has_inherited_names() if name is None else await self._is_stale(ino, [name])
+            if is_stale:
+                self._opendir_retries.on_refused(request)
+                raise _error(errno.ESTALE)
         return abi.OPEN_OUT.pack(0, 0, 0)
 
     async def _readdir(self, request: Request, ino: int, body: memoryview, plus: bool = False) -> bytes:

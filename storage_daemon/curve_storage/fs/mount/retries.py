@@ -46,10 +46,10 @@ class RetryTracker:
         """Return whether the thread's last retry has reached this inode by a lookup in this data process."""
         return self._resolved.get(thread) == ino
 
-    def is_retry(self, request: Request) -> bool:
+    def consume_retry(self, request: Request) -> bool:
         """Return whether this is the first request to be checked since its thread was refused.
 
-        A resent request gets the same answer as the original.
+        The thread's next request no longer counts as a retry. A resent request gets the same answer as the original.
         """
         if request.pid not in self._threads:
             return False

@@ -93,7 +93,7 @@ class KernelSizeCache:
         """
         if not request.pid:
             return request.resent or self._is_uncached(ino)
-        return self._retries.is_retry(request)
+        return self._retries.consume_retry(request)
 
     def _expire(self) -> None:
         oldest = self._clock.monotonic() - _TRACKING_SECONDS

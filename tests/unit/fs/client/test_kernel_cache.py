@@ -87,7 +87,7 @@ async def test_open_that_a_lock_has_overtaken_still_checks_its_name(world: Any) 
 
 def test_next_data_process_recognizes_a_retry(tmp_path: Path) -> None:
     def is_retry(request_id: int, thread: int = 70_000) -> bool:
-        return RetryTracker(tmp_path / "retries").is_retry(Request(request_id, True, 0, 0, thread))
+        return RetryTracker(tmp_path / "retries").consume_retry(Request(request_id, True, 0, 0, thread))
 
     RetryTracker(tmp_path / "retries").on_refused(Request(2, False, 0, 0, 70_000))
     assert not is_retry(4, thread=7)

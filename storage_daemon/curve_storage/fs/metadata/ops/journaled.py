@@ -21,8 +21,8 @@ class LeasedPartition(Partition):
     """A view of a partition that is restricted to the inodes of one lease. Accessing others fails with ESTALE.
 
     Quotas are not enforced. Instead, `added_bytes` and `added_files` accumulate what the caller must charge to the
-    quota directory of the inode `charged`. Commands must not read the space counters, which a mount does not have and
-    which a metaserver updates only after the whole batch.
+    quota directory of the inode `charged`. Commands must not read the space counters. A mount does not have them, and
+    a metaserver updates them only after the whole batch.
     """
 
     def __init__(self, stored: KeyReader, filesystem: int, number: int, state: PartitionState, lease: int) -> None:
