@@ -65,10 +65,12 @@ def test_listing_finds_a_directory_that_another_mount_has_recreated(here: Path, 
     assert os.listdir(there / "directory") == ["new"]
 
 
-def test_working_directory_can_be_listed_after_another_mount_has_renamed_it(here: Path, there: Path) -> None:
-    (there / "old/child").mkdir(parents=True)
-    script = ["sh", "-c", 'mv "$0/old" "$0/new" && ls', str(here)]
-    assert subprocess.check_output(script, cwd=there / "old") == b"child\n"
+@pytest.mark.parametrize("path", [".", "link/"])
+def test_working_directory_can_be_listed_after_another_mount_has_renamed_it(here: Path, there: Path, path: str) -> None:
+    (there / "old").mkdir()
+    (there / "old/link").symlink_to(".")
+    script = ["sh", "-c", 'mv "$0/old" "$0/new" && ls "$1"', str(here), path]
+    assert subprocess.check_output(script, cwd=there / "old") == b"link\n"
 
 
 def rotate_after_lookup(here: Path, there: Path) -> None:
@@ -106,23 +108,16 @@ def test_file_that_another_mount_has_just_renamed_can_be_linked(here: Path, ther
     assert [(there / name).read_text() for name in ("log", "link")] == ["new", "old"]
 
 
-@pytest.mark.parametrize("kind", ["file", "directory"])
 def test_open_finds_the_replacement_while_the_data_process_is_replaced(
-    files: FsPlayground, mounted: MountedFilesystem, kind: str
+    files: FsPlayground, mounted: MountedFilesystem
 ) -> None:
     process = files.data_process(mounted.other)
     with ThreadPoolExecutor(1) as pool:
         waits_in = Path(f"/proc/self/task/{pool.submit(threading.get_native_id).result()}/wchan")
-        path = mounted.other / "log"
-        if kind == "file":
-            rotate_after_lookup(mounted.one, mounted.other)
-        else:
-            path.mkdir()
-            (mounted.one / "log").rename(mounted.one / "log.1")
-            (mounted.one / "log/new").mkdir(parents=True)
+        rotate_after_lookup(mounted.one, mounted.other)
         os.kill(process, signal.SIGSTOP)
         try:
-            reading = pool.submit(lambda: path.read_text() if kind == "file" else "".join(os.listdir(path)))
+            reading = pool.submit((mounted.other / "log").read_text)
             until(lambda: "request" in waits_in.read_text())
         finally:
             files.kill(process)

@@ -310,14 +310,17 @@ class FilesystemOperations(Operations):
         """Open a directory, or raise ESTALE if the kernel may have reached it by a stale name.
 
         Otherwise `rm -r` would empty a directory that another mount has renamed. As in `_check_path`, retries and
-        threads with PID 0 are not checked.
+        threads with PID 0 are not checked. Unlike for files, an unknown name does not count as stale, because mount
+        points and working directories are opened without one, and overlayfs does not retry.
         """
         # The retry of a file's open ends here if a directory has replaced the file.
         self._retries.consume_retry(request)
         if request.pid and not self._opendir_retries.consume_retry(request):
             name = self._cache.newest_name_of(ino)
-            is_stale = self._cache.has_inherited_names() if name is None else await self._is_stale(ino, [name])
-            if is_stale:
+            if name is not None and await self._is_stale(ino, [name]):
+                # The kernel has now expired the name, so it must not fail opens that reach the directory another way.
+                if name == self._cache.newest_name_of(ino):
+                    self._cache.forget(name)
                 self._opendir_retries.on_refused(request)
                 raise _error(errno.ESTALE)
         return abi.OPEN_OUT.pack(0, 0, 0)

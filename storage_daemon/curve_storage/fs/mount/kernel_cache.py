@@ -131,11 +131,13 @@ class KernelCache:
         return [key for key in sorted(self._names_of.get(ino, ())) if self._cached_until.get(key, now) > now]
 
     def newest_name_of(self, ino: int) -> tuple[int, bytes] | None:
-        """Return the (parent inode, name) entry that was last sent for an inode, even if it has expired, or None.
+        """Return the (parent inode, name) entry that was last sent for an inode, or None if none was sent recently.
 
-        The kernel keeps only this name for a directory.
+        The kernel keeps only this name for a directory. It may have expired since an open has resolved it.
         """
-        return max(sorted(self._names_of.get(ino, ())), key=lambda key: self._names[key].sent_at, default=None)
+        oldest = self._now() - _TRACKING_SECONDS
+        recent = [key for key in sorted(self._names_of.get(ino, ())) if self._names[key].sent_at >= oldest]
+        return max(recent, key=lambda key: self._names[key].sent_at, default=None)
 
     def has_inherited_names(self) -> bool:
         """Return whether the kernel may still use names from the previous data process, which are not tracked."""
