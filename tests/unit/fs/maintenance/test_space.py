@@ -12,9 +12,11 @@ from unittest.mock import Mock
 import pytest
 
 from curve_storage.errors import PermissionDenied
+from curve_storage.fs.admin.lifecycle import MIN_RETENTION
 from curve_storage.fs.client import write_budget
 from curve_storage.fs.maintenance import garbage
 from curve_storage.fs.metadata.ops import space
+from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.mount import replies
 from curve_storage.fs.protocol import model
 from curve_storage.fs.protocol import requests as r
@@ -98,6 +100,23 @@ async def test_early_collection_waits_until_every_mount_has_reported_its_open_fi
     await report()
     await report()
     assert await worker.collect() == MiB
+
+
+async def test_short_retention_keeps_unlinked_files_while_a_mount_restarts(world: Any, worker: Any) -> None:
+    partition = Partition(world.engine, 1, 0)
+    partition.state.retention_ms = MIN_RETENTION * 1000
+    world.engine.write(partition.changes())
+    mount = world.mount(1)
+    await mount.files.metadata.execute(ROOT_INO, r.RenewSession(limit=3_600_000, open_files_reported=True))
+    await mount.write(b"data", flags=os.O_DSYNC)
+    await worker.do(r.Remove(ROOT_INO, b"file", False, 1))
+    world.wait(int(r.SESSION_TTL) - 1)
+    await worker.collect(early=False)
+    assert await mount.read(os.O_DIRECT) == b"data"
+    # A mount that never returns must not prevent the collection.
+    world.wait(2)
+    await worker.collect(early=False)
+    assert Partition(world.engine, 1, 0).peek(world.node) is None
 
 
 async def test_objects_are_held_for_a_dump_beyond_the_retention_period(world: Any, worker: Any) -> None:

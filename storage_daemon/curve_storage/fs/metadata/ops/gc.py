@@ -21,7 +21,7 @@ from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import locks, slices, space
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import OBJECT_SIZE, Inode
-from curve_storage.fs.protocol.requests import CollectGarbage, DeletionBacklog, GarbageSlice, Reply
+from curve_storage.fs.protocol.requests import SESSION_TTL, CollectGarbage, DeletionBacklog, GarbageSlice, Reply
 
 _MAX_INODES_PER_STEP: Final = 128
 """The maximum number of unlinked inodes that one step removes, and of inodes in deleted directories."""
@@ -75,8 +75,10 @@ def _due_inodes(partition: Partition, limit: int, early: bool) -> list[tuple[byt
     """Return the keys of up to `limit` unlinked inodes that may be removed."""
     now = partition.state.clock
     before = now - partition.state.retention_ms
+    reported = min([now, *(each.reported_until for each in sessions.list_open(partition).values())])
+    # A short retention period can end during a failover, before a mount has been able to report its open files.
+    before = min(before, max(reported, now - int(SESSION_TTL * 1000)))
     if early:
-        reported = min([now, *(each.reported_until for each in sessions.list_open(partition).values())])
         before = max(before, reported - _OPEN_MARGIN_MS)
     return partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, max(0, before)), limit)
 
