@@ -58,9 +58,7 @@ class StagingFile:
         self.base_version: BaseVersion | None = None
         self.partly_committed = False
         self._seed = 0
-        self._name = f"{ino}.{number}"
-        # Every small file and every fsync creates a staging file, and a `Path` takes much longer to build.
-        self._path = f"{directory}/{self._name}"
+        self._path = directory / f"{ino}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         file_size = os.fstat(self._file).st_size
         while self.size + _HEADER_SIZE <= file_size:
@@ -82,7 +80,7 @@ class StagingFile:
 
     @property
     def path(self) -> Path:
-        return Path(self._path)
+        return self._path
 
     def _read_header(self, at: int) -> tuple[int, ...] | None:
         """Return the fields of the record header at a position, or None if it is corrupt."""
@@ -101,7 +99,7 @@ class StagingFile:
         while at < self.size:
             fields = self._read_header(at)
             if fields is None or crc32c(os.pread(self._file, fields[1], at + _HEADER_SIZE)) != fields[3]:
-                raise OSError(errno.EIO, "the staging file is corrupt", self._path)
+                raise OSError(errno.EIO, "the staging file is corrupt", str(self._path))
             at += _HEADER_SIZE + fields[1]
             yield _HEADER_SIZE + fields[1]
 
@@ -116,7 +114,7 @@ class StagingFile:
                 or len(whole) < self.size
                 or crc32c(view[at + _HEADER_SIZE : at + _HEADER_SIZE + fields[1]]) != fields[3]
             ):
-                raise OSError(errno.EIO, "the staging file is corrupt", self._path)
+                raise OSError(errno.EIO, "the staging file is corrupt", str(self._path))
             at += _HEADER_SIZE + fields[1]
         return [
             b"".join([view[low + shift : high + shift] for low, high, shift in self.extents.within(start, end)])
@@ -139,7 +137,7 @@ class StagingFile:
         written = os.pwritev(self._file, (head, data), self.size)
         if written != _HEADER_SIZE + len(data):
             os.ftruncate(self._file, self.size)
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
 
     def mark_committed(self, end: int) -> None:
         """Record that the staged writes below the file offset `end` are committed, so that they are not sent again.
@@ -182,7 +180,7 @@ class StagingFile:
         for low, high, shift in self.extents.within(start, end):
             found.append((low, os.pread(self._file, high - low, low + shift)))
             if len(found[-1][1]) != high - low:
-                raise OSError(errno.EIO, "the staging file is truncated", self._path)
+                raise OSError(errno.EIO, "the staging file is truncated", str(self._path))
         return found
 
     def read(self, offset: int, length: int) -> bytes:
@@ -203,13 +201,12 @@ class StagingFile:
         The mount's next data process computes the same ID after a crash, so the commit is applied only once. The ID is
         far above those of the kernel's FUSE requests.
         """
-        facts = f"{self._name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
+        facts = f"{self._path.name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
         return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2
 
     def remove(self) -> None:
         self.resolved = True
-        with suppress(FileNotFoundError):
-            os.unlink(self._path)
+        self._path.unlink(missing_ok=True)
         self.close()
 
     def close(self) -> None:
