@@ -20,7 +20,7 @@ DoneCallback = Callable[[bool], None]
 _callback_stack: Final[list[list[DoneCallback]]] = []
 """The done callbacks of each eager coroutine that is currently running without a task, innermost last."""
 _FINISHED: Final = object()
-"""Stands for the end of a coroutine. None cannot, because `asyncio.sleep(0)` yields it."""
+"""A sentinel for a coroutine that has finished. None is unsuitable, because `asyncio.sleep(0)` yields None."""
 
 
 class _SuspendedCoroutine:

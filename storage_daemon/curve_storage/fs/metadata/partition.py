@@ -346,7 +346,7 @@ class Partition:
         return self.space_changes.setdefault(quota_dir, SpaceUsage())
 
     def _count_space(self, inode: Inode, *, deleted: bool) -> None:
-        """Record the difference between an inode's new space usage, which is zero if `deleted`, and the stored one."""
+        """Add the change in an inode's space usage to `space_changes`. A deleted inode uses no space."""
         if inode.last_slice_seq:
             change = self.space_change(inode.quota_dir)
             if not deleted:
@@ -372,7 +372,7 @@ class Partition:
             self.put(keys.key(keys.INODE, ino), encode(inode))
 
     def apply_space_changes(self, changes: dict[int, SpaceUsage]) -> None:
-        """Add changes of the space usage, by quota directory, to the stored counters."""
+        """Update the space counters of the partition and its quota directories, given each directory's change."""
         for quota_dir, change in changes.items():
             if change != _NO_SPACE_USED:
                 self._add_space(quota_dir, change)

@@ -105,7 +105,11 @@ class FilesystemOperations(Operations):
         self._locks = LockManager(filesystem)
         self._retries = RetryTracker(filesystem.directory / "retries")
         self._opendir_retries = RetryTracker(filesystem.directory / "opendir-retries")
-        """These are separate, so that a retry that ends in the kernel cannot exempt a later open of a file."""
+        """Tracks the threads whose OPENDIR request failed with ESTALE and will be retried by the kernel.
+
+        The kernel can fail a retry without sending another OPENDIR. If files shared this tracker, the thread's next
+        open of a file would be mistaken for that retry, and its name would not be revalidated.
+        """
         self._sizes = KernelSizeCache(filesystem.clock, self._retries)
         self._stale_lookups: deque[tuple[int, int]] = deque(maxlen=_MAX_STALE_LOOKUPS)
         """The (thread, directory) pairs whose lookup in a removed directory has already failed with ESTALE."""
@@ -307,7 +311,7 @@ class FilesystemOperations(Operations):
         return (await self._files.query_inode(ino, r.GetInode(ino))).target
 
     async def _opendir(self, request: Request, ino: int, body: memoryview) -> bytes:
-        """Open a directory, or raise ESTALE if the kernel may have reached it by a stale name.
+        """Open a directory, or raise ESTALE if the name that the kernel has cached no longer refers to it.
 
         Otherwise `rm -r` would empty a directory that another mount has renamed. As in `_check_path`, retries and
         threads with PID 0 are not checked. Unlike for files, an unknown name does not count as stale, because mount

@@ -131,9 +131,10 @@ class KernelCache:
         return [key for key in sorted(self._names_of.get(ino, ())) if self._cached_until.get(key, now) > now]
 
     def newest_name_of(self, ino: int) -> tuple[int, bytes] | None:
-        """Return the (parent inode, name) entry that was last sent for an inode, or None if none was sent recently.
+        """Return the last (parent inode, name) entry that the kernel received for an inode.
 
-        The kernel keeps only this name for a directory. It may have expired since an open has resolved it.
+        Returns None if it received none within _TRACKING_SECONDS. The kernel keeps only this name for a directory.
+        Expired names are included, because an open in progress may have used one.
         """
         oldest = self._now() - _TRACKING_SECONDS
         recent = [key for key in sorted(self._names_of.get(ino, ())) if self._names[key].sent_at >= oldest]

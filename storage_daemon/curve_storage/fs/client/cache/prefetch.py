@@ -24,7 +24,10 @@ MIN_MISSES_PER_FILE: Final = 16
 """The cache misses after which prefetching starts. Reading only the header and the index of a file causes fewer."""
 MIN_MISSES_PER_REGION: Final = 2
 _SUFFICIENT_MISSES: Final = REGION_SIZE // PIECE_SIZE // 2
-"""This many misses download half of a region, so they justify prefetching it even if the measured times are wrong."""
+"""The number of cache misses after which a region is worth prefetching, regardless of the measured download times.
+
+These misses have already downloaded half as many bytes as the region has.
+"""
 MAX_CONCURRENT_DOWNLOADS: Final = 2
 """The number of regions that one mount prefetches at a time."""
 _MAX_TRACKED_REGIONS: Final = 1024
