@@ -95,6 +95,31 @@ def tree(first: Path, second: Path) -> Iterator[Step]:
     yield Step("rm -r (files/s)", count, lambda: shutil.rmtree(first / "tree"))
 
 
+def _make_small_directories(top: Path) -> list[str]:
+    """Create 400 directories with five empty files each, and return the files' paths relative to `top`."""
+    paths = [f"{outer}/{inner}/{name}" for outer in range(20) for inner in range(20) for name in range(5)]
+    for path in paths:
+        (top / path).parent.mkdir(parents=True, exist_ok=True)
+        (top / path).touch()
+    sync_directory(top)
+    return paths
+
+
+def small_directories(first: Path, second: Path) -> Iterator[Step]:
+    """Walk one tree like `find`, and check the files of another by their names like `git status`."""
+    paths = _make_small_directories(first / "walked")
+
+    def walk() -> None:
+        _verify(sum(len(files) for _, _, files in os.walk(second / "walked")) == len(paths), second)
+
+    def check() -> None:
+        _verify(all((second / "checked" / path).is_file() for path in paths), second)
+
+    yield Step("Walk small directories, cold (files/s)", len(paths), walk)
+    _make_small_directories(first / "checked")
+    yield Step("stat without listing, cold (files/s)", len(paths), check)
+
+
 def large_file(first: Path, second: Path) -> Iterator[Step]:
     def read() -> None:
         with (second / "large").open("rb", buffering=0) as file:
@@ -153,4 +178,4 @@ DEFAULT_JOBS = {
     job.__name__: job
     for job in (creates, shared_directory, tree, large_file, random_reads, synced_appends, database_pages)
 }
-JOBS = DEFAULT_JOBS | {"many_random_reads": many_random_reads}
+JOBS = DEFAULT_JOBS | {job.__name__: job for job in (many_random_reads, small_directories)}

@@ -149,6 +149,13 @@ def simulated_files(world: Any) -> Iterator[None]:
         world.counts["cached replies"] += reply is not None
         return reply
 
+    prefetch_listings = read_cache.ReadCache._prefetch_listings
+
+    async def prefetched_listings(self: Any, directory: int) -> bool:
+        has_fetched = await prefetch_listings(self, directory)
+        world.counts["prefetched listings"] += has_fetched
+        return has_fetched
+
     with simulated(world), pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
         # Killed processes leave coroutines behind that never started.
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
@@ -174,6 +181,7 @@ def simulated_files(world: Any) -> Iterator[None]:
         _override(patch, world.lease_settings, client, lease, lease_policy)
         _override(patch, world.read_lease_settings, read_cache, read_lease, read_policy, read_leases, requests)
         patch.setattr(read_cache.ReadCache, "answer", answered)
+        patch.setattr(read_cache.ReadCache, "_prefetch_listings", prefetched_listings)
         yield
 
 

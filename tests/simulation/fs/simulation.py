@@ -380,6 +380,7 @@ class FilesLife(ClusterRun):
         }
         for node in self.world.nodes:
             node.read_leases = rng.random() < 0.8
+        self.world.read_lease_settings["MISSES_BEFORE_LISTING"] = rng.choice((1, 3))
 
     def clients(self) -> list[Process]:
         servers = self.world.object_servers.machines.values() if self.world.object_servers else ()

@@ -220,5 +220,6 @@ def test_mount_that_is_cut_off_does_not_answer_from_an_expired_read_lease() -> N
 
 @pytest.mark.timeout(900)
 def test_replies_from_read_leases_are_linearizable_under_faults() -> None:
-    counts = [simulation.run(seed, focus="read leases").world.counts["cached replies"] for seed in (1, 2)]
-    assert sum(counts) > 100, counts
+    counts = [simulation.run(seed, focus="read leases").world.counts for seed in (1, 2)]
+    assert sum(each["cached replies"] for each in counts) > 100, counts
+    assert sum(each["prefetched listings"] for each in counts) > 10, counts

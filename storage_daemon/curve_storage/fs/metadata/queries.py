@@ -29,12 +29,13 @@ from curve_storage.fs.metadata.partition import (
     KeyReader,
     LeaseConflictError,
     Partition,
+    decode_inode,
     error_reply,
     fail,
     missing_partition_error,
 )
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_JOURNALED_DATA, Inode
+from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_JOURNALED_DATA, ROOT_INO, Inode
 from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, ListedEntry, Reply, RequestHeader
 from curve_storage.units import MiB
 
@@ -88,6 +89,8 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
             return _get_xattr(partition, query)
         case r.GetSmallFiles():
             return _get_small_files(partition, query.ino)
+        case r.GetListings():
+            return _get_listings(partition, query.ino)
         case r.NextChunk():
             partition.find(query.ino)
             start = keys.key(keys.SLICE, query.ino)
@@ -214,6 +217,29 @@ def _list_directory(partition: Partition, query: r.ListDirectory) -> r.ListReply
         if (size := size + len(inode.target)) > _MAX_REPLY_BYTES:
             return reply
     reply.is_last = len(reply.entries) < query.limit
+    return reply
+
+
+def _get_listings(partition: Partition, wanted: int) -> r.ListingsReply:
+    reply, anchor = r.ListingsReply(), partition.peek(wanted)
+    if anchor is None:
+        return reply
+    first, remaining, size = wanted - wanted % r.INODES_PER_LISTING_GROUP, MAX_PAGE_ITEMS, 0
+    start, end = keys.key(keys.INODE, first), keys.key(keys.INODE, first + r.INODES_PER_LISTING_GROUP)
+    for _, value in partition.scan(start, end):
+        inode = decode_inode(value)
+        if not inode.is_directory or not inode.links or inode.ino == ROOT_INO:
+            continue
+        if inode.quota_dir != anchor.quota_dir or inode.entries > remaining:
+            continue
+        remaining -= inode.entries
+        try:
+            listing = _list_directory(partition, r.ListDirectory(inode.ino, 0, inode.entries + 1))
+        except LeaseConflictError:
+            continue
+        if (size := size + sum([len(each.inode.target) for each in listing.entries])) > _MAX_REPLY_BYTES:
+            break
+        reply.listings.append(listing)
     return reply
 
 

@@ -65,6 +65,8 @@ MAX_READ_RANGES: Final = 64
 """The maximum number of ranges in one read lease."""
 FILES_PER_GROUP: Final = 32
 """The size of the aligned group of inode numbers that one `GetSmallFiles` query examines."""
+INODES_PER_LISTING_GROUP: Final = 256
+"""The size of the aligned group of inode numbers that one `GetListings` query examines."""
 MAX_UNSENT_ENTRIES: Final = 512
 """The maximum number of journal entries that a lease may have unsent.
 
@@ -337,6 +339,12 @@ class ListReply(InodeReply):
 
     entries: list[ListedEntry] = []
     is_last: bool = False
+
+
+class ListingsReply(Reply):
+    """The complete listings of some directories."""
+
+    listings: list[ListReply] = []
 
 
 class XattrReply(Reply):
@@ -1334,6 +1342,16 @@ class GetSmallFiles(BaseQuery[SmallFilesReply], tag=94):
     ino: Number
 
 
+class GetListings(BaseQuery[ListingsReply], tag=95):
+    """List the directories that are in the same group of INODES_PER_LISTING_GROUP numbers and quota directory as `ino`.
+
+    The reply has up to MAX_PAGE_ITEMS entries in total, and leaves out the directories that do not fit. It also leaves
+    out those that could be listed only by recalling a write lease.
+    """
+
+    ino: Number
+
+
 class NextChunk(BaseQuery[NextChunkReply], tag=69):
     """Return the first chunk at or after `chunk` that has slices. Fails with ENXIO if there is none."""
 
@@ -1511,7 +1529,7 @@ Query = (
     | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
     | ListLocks | GetDeletionBacklog | FindUnlinked | GetWriteBudget | GetSpace | ListChangedChunks | PeekInode
     | ListSessions | ListTrash | SnapshotQuery | DescribePartition | ListReferrals | GetStores | ListUnchangedFiles
-    | ChoosePartition | GetSmallFiles
+    | ChoosePartition | GetSmallFiles | GetListings
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import stat
 import time
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
@@ -19,7 +20,7 @@ from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.read_cache import cache, inodes, lease, policy
 from curve_storage.fs.client.write_behind.lease_policy import MIN_CHANGES_PER_SECOND
-from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata import keys, queries
 from curve_storage.fs.metadata.ops import leases, read_leases
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
@@ -640,7 +641,11 @@ async def test_lookup_waits_for_the_unsent_journal_of_an_expired_write_lease(
 async def test_lease_ends_when_its_cache_exceeds_the_memory_limit(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await scene.fill_cache()
+    # Missing names take no memory in a directory that has been listed, so `top` must not be.
+    monkeypatch.setattr(cache, "MISSES_BEFORE_LISTING", 1000)
+    await scene.reader.names(scene.directory)
+    await settle()
+    await scene.reader.behind.query(scene.top, r.GetInode(scene.top))
     (held,) = scene.cache._leases
     limit = held.inodes.memory_estimate + 10_000
     monkeypatch.setattr(cache, "MAX_MEMORY", limit)
@@ -649,6 +654,94 @@ async def test_lease_ends_when_its_cache_exceeds_the_memory_limit(
         assert held.inodes.memory_estimate <= limit
     await settle()
     assert held.ended and not scene.has_lease()
+
+
+# ---- Listings
+
+
+async def add_directories(scene: Scene, count: int) -> list[int]:
+    """Create directories with one file each, and give the reader a lease without letting it see them."""
+    directories = [await scene.writer.make(scene.top, b"sub%d" % number, DIRECTORY) for number in range(count)]
+    for each in directories:
+        await scene.writer.make(each, b"file")
+    await scene.reader.names(scene.directory)
+    await settle()
+    assert scene.has_lease()
+    scene.reader.link.queries.clear()
+    return directories
+
+
+async def prefetch_listings(scene: Scene) -> None:
+    for number in range(cache.MISSES_BEFORE_LISTING):
+        await scene.reader.behind.query(scene.top, r.Lookup(scene.top, b"absent%d" % number), expected=(errno.ENOENT,))
+    assert scene.reader.link.queries[-1] == r.GetListings(scene.top)
+    scene.reader.link.queries.clear()
+
+
+async def test_first_walk_of_many_directories_needs_few_requests(scene: Scene) -> None:
+    await add_directories(scene, 50)
+    assert await walk(scene.reader, scene.top) == await walk(scene.writer, scene.top)
+    assert [type(each) for each in scene.reader.link.queries] == [r.GetInode, r.Lookup, r.ListDirectory, r.GetListings]
+
+
+@pytest.mark.parametrize("limit", [1, 7, FILES, FILES + 1])
+async def test_pages_of_a_prefetched_listing_equal_those_of_the_metaserver(scene: Scene, limit: int) -> None:
+    await add_directories(scene, 0)
+    await prefetch_listings(scene)
+    query, is_last = r.ListDirectory(scene.directory, 0, limit), False
+    while not is_last:
+        page = await scene.writer.behind.query(scene.directory, query)
+        assert await scene.reader.behind.query(scene.directory, query) == page
+        if not (is_last := page.is_last):
+            query = r.ListDirectory(scene.directory, page.entries[-1].position, limit)
+    assert scene.reader.link.queries == []
+
+
+@pytest.mark.parametrize(("name", "error"), [(b"absent", errno.ENOENT), (b"x" * 256, errno.ENAMETOOLONG)])
+async def test_lookup_that_causes_a_prefetch_fails_as_on_the_metaserver(scene: Scene, name: bytes, error: int) -> None:
+    await add_directories(scene, 0)
+    for number in range(cache.MISSES_BEFORE_LISTING):
+        with pytest.raises(OSError) as failure:
+            await scene.reader.behind.query(scene.top, r.Lookup(scene.top, name + b"%d" % number))
+        assert failure.value.errno == error
+    assert any(isinstance(each, r.GetListings) for each in scene.reader.link.queries)
+
+
+@pytest.mark.parametrize("change", CHANGES)
+async def test_change_is_visible_after_listings_were_prefetched(scene: Scene, change: str) -> None:
+    await add_directories(scene, 0)
+    await prefetch_listings(scene)
+    before = await walk(scene.reader, scene.top)
+    assert scene.reader.link.queries == []
+    await CHANGES[change](scene.writer, scene.directory, scene.files[0])
+    assert before != await walk(scene.reader, scene.top) == await walk(scene.writer, scene.top)
+
+
+async def test_listings_omit_directories_that_are_large_removed_leased_or_in_another_quota_directory(
+    scene: Scene, mount: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queries, "MAX_PAGE_ITEMS", FILES - 1)
+    names = b"plain", b"removed", b"leased", b"with a leased file"
+    plain, _, leased, parent = [await scene.writer.make(scene.directory, name, DIRECTORY) for name in names]
+    await scene.writer.do(scene.directory, r.Remove(scene.directory, b"removed", True, 2))
+    await scene.trees.claim("b")
+    holder = await mount(4)
+    for ino in leased, await scene.writer.make(parent, b"file"):
+        assert (await holder.behind.remote.execute(ino, r.AcquireLease(ino, False, None))).grant
+    assert await scene.trees.ino("b") < r.INODES_PER_LISTING_GROUP
+    reply = await asyncio.wait_for(scene.reader.behind.query(leased, r.GetListings(leased)), 5)
+    assert [each.inode.ino for each in reply.listings] == [scene.top, plain]
+
+
+async def test_listings_with_long_symbolic_links_fit_into_a_reply(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queries, "_MAX_REPLY_BYTES", 10_000)
+    directories = await add_directories(scene, 4)
+    for each in directories:
+        await scene.writer.do(each, r.CreateInode(each, b"link", stat.S_IFLNK | 0o777, 0, 0, 0, 1, target=b"x" * 4000))
+    reply = await scene.reader.behind.query(scene.top, r.GetListings(scene.top))
+    assert [each.inode.ino for each in reply.listings] == [scene.top, scene.directory, *directories[:2]]
 
 
 # ---- Small files

@@ -9,7 +9,7 @@ from collections.abc import Callable, Container
 from typing import Final, cast
 
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.client.meta.client import RemoteMetadataClient, check_errno
 from curve_storage.fs.client.read_cache.inodes import is_leasable
 from curve_storage.fs.client.read_cache.lease import ReadLease
 from curve_storage.fs.client.read_cache.policy import ReadPolicy
@@ -20,6 +20,8 @@ from curve_storage.units import MiB
 
 MAX_MEMORY: Final = 32 * MiB
 """The memory limit, in bytes, for the caches of all read leases. Beyond it, the largest lease ends."""
+MISSES_BEFORE_LISTING: Final = 3
+"""After this many cache misses in a group of directories with adjacent inode numbers, all of them are listed."""
 _CACHED_QUERIES: Final = frozenset({r.Lookup, r.GetInode, r.ListDirectory, r.GetSlices})
 _RECENT_GROUPS: Final = 8
 """How many recently read groups of FILES_PER_GROUP adjacent inode numbers are remembered."""
@@ -69,10 +71,8 @@ class ReadCache:
         if not self.enabled or type(query) not in _CACHED_QUERIES:
             return await self._remote.query_partition(ino, query, expected=expected)
         self.misses += 1
-        if isinstance(query, r.GetSlices) and not (query.chunk or query.after) and await self._prefetch(ino):
-            cached = self.answer(ino, query)
-            if cached is not None:
-                return cast(ReplyT, cached)
+        if await self._prefetch(ino, query) and (cached := self.answer(ino, query)) is not None:
+            return check_errno(cached, expected)
         before = [(lease, lease.ranges, ino in lease.inodes.by_ino) for lease in self._leases]
         reply = await self._remote.query_partition(ino, query, expected=expected)
         for lease, ranges, was_cached in before:
@@ -84,7 +84,31 @@ class ReadCache:
             self._request_leases(ino, reply.inode, reply)
         return reply
 
-    async def _prefetch(self, ino: int) -> bool:
+    async def _prefetch(self, ino: int, query: object) -> bool:
+        """After a cache miss, fetch what similar queries about nearby inodes will need. Return whether it did."""
+        if isinstance(query, (r.Lookup, r.ListDirectory)):
+            return await self._prefetch_listings(ino)
+        return isinstance(query, r.GetSlices) and not (query.chunk or query.after) and await self._prefetch_files(ino)
+
+    async def _prefetch_listings(self, directory: int) -> bool:
+        """List all directories near one if they have caused several cache misses. Return whether it did.
+
+        Each lease does this at most once for each group of inode numbers.
+        """
+        group = directory // r.INODES_PER_LISTING_GROUP
+        holders = self._holders_of(directory)
+        for lease, _ in holders:
+            lease.directory_misses[group] += 1
+        if not any([lease.directory_misses[group] == MISSES_BEFORE_LISTING for lease, _ in holders]):
+            return False
+        reply = await self._remote.query_partition(directory, r.GetListings(directory))
+        for lease, ranges in holders:
+            if not lease.ended:
+                lease.inodes.add_listings(reply, ranges)
+        self._bound_memory()
+        return True
+
+    async def _prefetch_files(self, ino: int) -> bool:
         """Fetch all small files near an inode if files near it have just been read too. Return whether it did.
 
         Programs read the files of a directory in roughly the order of their creation, or in the reverse order.
@@ -93,7 +117,7 @@ class ReadCache:
         is_near = any([abs(group - each) <= _MAX_PREFETCH_DISTANCE for each in self._opened_groups])
         if group not in self._opened_groups:
             self._opened_groups.append(group)
-        holders = [(each, each.ranges) for each in self._leases if r.read_range_of(ino) in each.ranges]
+        holders = self._holders_of(ino)
         if not (is_near and holders) or group in self._fetched_groups:
             return False
         self._fetched_groups.append(group)
@@ -107,6 +131,10 @@ class ReadCache:
             is_descending = ino % r.FILES_PER_GROUP >= r.FILES_PER_GROUP // 2
             self.on_prefetched(list(reversed(reply.files)) if is_descending else reply.files)
         return True
+
+    def _holders_of(self, ino: int) -> list[tuple[ReadLease, frozenset[int]]]:
+        """Return the leases on an inode's range, each with the ranges that it has now."""
+        return [(each, each.ranges) for each in self._leases if r.read_range_of(ino) in each.ranges]
 
     def _request_leases(self, queried_ino: int, inode: Inode, reply: Reply) -> None:
         """Count a reply towards the ranges of the inode that was asked about and of the inodes that were returned."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import errno
+from bisect import bisect_right
+from operator import attrgetter
 from typing import Final
 
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT_INO, Inode
+from curve_storage.fs.protocol.model import MAX_NAME_LENGTH, ROOT_INO, Inode
 
 _BYTES_PER_INODE: Final = 600
 """The estimated bytes of memory for one inode."""
@@ -15,6 +17,7 @@ _BYTES_PER_NAME: Final = 150
 _MAX_PREFETCHED_FILES: Final = 8 * r.FILES_PER_GROUP
 """The number of small files whose slices are kept. The kernel caches their content after the first read."""
 _NO_SUCH_NAME: Final = r.InodeReply(errno.ENOENT)
+_POSITION: Final = attrgetter("position")
 
 
 def is_leasable(inode: Inode) -> bool:
@@ -43,6 +46,8 @@ class CachedInodes:
         self._names: dict[int, dict[bytes, int]] = {}
         """For each directory, the inode number of each known name, or 0 if the name does not exist."""
         self._pages: dict[tuple[int, int, int], r.ListReply] = {}
+        self._listings: dict[int, list[r.ListedEntry]] = {}
+        """The entries of each directory that is cached completely, in the order of their positions."""
         self._slices: dict[int, r.SlicesReply] = {}
 
     def answer(self, inode: Inode, query: object) -> r.Reply | None:
@@ -52,12 +57,18 @@ class CachedInodes:
         if isinstance(query, r.Lookup):
             names = self._names.get(inode.ino)
             ino = None if names is None else names.get(query.name)
-            if ino == 0:
+            # A name that is too long fails with ENAMETOOLONG instead.
+            if ino == 0 or (ino is None and inode.ino in self._listings and len(query.name) <= MAX_NAME_LENGTH):
                 return _NO_SUCH_NAME
             child = None if ino is None else self.by_ino.get(ino)
             return None if child is None else r.InodeReply(inode=child)
         if isinstance(query, r.ListDirectory):
-            return self._pages.get((inode.ino, query.after, query.limit))
+            entries = self._listings.get(inode.ino)
+            if entries is None:
+                return self._pages.get((inode.ino, query.after, query.limit))
+            start = bisect_right(entries, query.after, key=_POSITION)
+            page = entries[start : start + query.limit]
+            return r.ListReply(inode=inode, entries=page, is_last=len(page) < query.limit)
         if isinstance(query, r.GetSlices) and not (query.chunk or query.after or query.find_shared):
             return self._slices.get(inode.ino)
         if isinstance(query, r.GetXattr) and not inode.xattr_list_size:
@@ -83,18 +94,28 @@ class CachedInodes:
 
     def add_page(self, query: r.ListDirectory, reply: r.ListReply, ranges: frozenset[int]) -> None:
         """Cache the inodes and names of a listing, and the page itself if the lease protects all of them."""
-        is_complete = has_names = reply.inode is not None and self.add_inode(reply.inode, ranges) is not None
+        is_protected = has_names = reply.inode is not None and self.add_inode(reply.inode, ranges) is not None
         for entry in reply.entries:
             if has_names:
                 self.add_name(query.ino, entry.name, entry.inode.ino)
             known = self.add_inode(entry.inode, ranges)
             if known is None:
-                is_complete = False
+                is_protected = False
             else:
                 entry.inode = known
-        if is_complete:
+        if not is_protected or query.ino in self._listings:
+            return
+        if reply.is_last and not query.after:
+            self._listings[query.ino] = reply.entries
+        else:
             self._pages[query.ino, query.after, query.limit] = reply
-            self.memory_estimate += _BYTES_PER_INODE + sum([_BYTES_PER_NAME + len(each.name) for each in reply.entries])
+        self.memory_estimate += _BYTES_PER_INODE + sum([_BYTES_PER_NAME + len(each.name) for each in reply.entries])
+
+    def add_listings(self, reply: r.ListingsReply, ranges: frozenset[int]) -> None:
+        """Cache each listing as `add_page` does."""
+        for listing in reply.listings:
+            assert listing.inode is not None
+            self.add_page(r.ListDirectory(listing.inode.ino, 0, r.MAX_PAGE_ITEMS), listing, ranges)
 
     def add_files(self, reply: r.SmallFilesReply, ranges: frozenset[int]) -> None:
         """Cache the inodes and slices of small files, and drop the slices that were added longest ago."""

@@ -6,6 +6,7 @@ A lease ends when a command needs one of its inodes, when it has not been used f
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from contextlib import suppress
 from typing import Final
 
@@ -29,6 +30,8 @@ class ReadLease:
         inodes: The cached metadata. It may be used only while `is_valid` returns True.
         ended: Whether the mount has stopped using the lease. It never becomes valid again.
         used_at: The monotonic time at which the cache last answered a query.
+        directory_misses: The number of lookups and listings in the granted ranges that the cache could not answer, by
+            the group of INODES_PER_LISTING_GROUP inode numbers to which the directory belongs.
     """
 
     def __init__(self, remote: RemoteMetadataClient, policy: ReadPolicy, partition_ino: int, quota_dir: int) -> None:
@@ -39,6 +42,7 @@ class ReadLease:
         self.inodes = CachedInodes(quota_dir)
         self.ended = False
         self.used_at = remote.clock.monotonic()
+        self.directory_misses: Counter[int] = Counter()
         self._remote = remote
         self._policy = policy
         self._wanted: set[int] = set()
