@@ -21,7 +21,8 @@ HOT = {
     "aio": "eager",
     "block.attach": "device nbd_protocol nbd_server volume_file",
     "block.chunkserver": "service statistics",
-    "block.chunkserver.copyset": "chunk_directory commands layer_stack layer_table state_machine writer_table",
+    "block.chunkserver.copyset": "allocations chunk_directory commands layer_stack layer_table state_machine"
+    " writer_table",
     "block.chunkserver.disk": "block_bitmap chunk_file crc_combine",
     "block.chunkserver.integrity": "layered_read verified_read",
     "block.client": "batching data_path range_lock segment_map split throttle volume",

@@ -172,6 +172,8 @@ class _Connection(asyncio.BufferedProtocol):
         self._large: memoryview | None = None
         self._large_request: Callable[[], None] | None = None
         self._bytes = 0
+        # The monotonic time at which the requests that are being parsed count as started.
+        self._parsed_at = 0.0
         self._out: list[Buffer] = []
         self._out_size = 0
         self._flush_due = False
@@ -238,6 +240,7 @@ class _Connection(asyncio.BufferedProtocol):
             self._large = None
             begin, self._large_request = self._large_request, None
             assert begin is not None
+            self._parsed_at = self._server.clock.monotonic()
             begin()
         else:
             self._end += nbytes
@@ -246,6 +249,7 @@ class _Connection(asyncio.BufferedProtocol):
     # -- Parsing requests
 
     def _parse(self) -> None:
+        self._parsed_at = self._server.clock.monotonic()
         try:
             if self._negotiation.transmission is None and not self._negotiate():
                 return
@@ -361,7 +365,7 @@ class _Connection(asyncio.BufferedProtocol):
             self._start_task(self._write(flags, cookie, offset, data, buffer), len(data))
 
     def _track_fast_request(self, fast_request: _FastRequest) -> None:
-        self.inflight[fast_request] = fast_request.started = self._server.clock.monotonic()
+        self.inflight[fast_request] = fast_request.started = self._parsed_at
         self._bytes += fast_request.length
 
     def on_fast_done(self, fast_request: _FastRequest, data: Buffer, error: BaseException | None) -> None:
