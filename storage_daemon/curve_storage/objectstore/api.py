@@ -10,6 +10,8 @@ import re
 from collections.abc import AsyncIterator
 from typing import Final, NamedTuple, Protocol
 
+from curve_storage.units import MiB
+
 MARKER_NAME: Final = "filesystem"
 """The name of the marker object that identifies the file system. A store without it is not the right store."""
 OBJECT_NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
@@ -23,6 +25,15 @@ VOLUME_LABEL: Final = "object-store"
 def release_marker(session: int) -> str:
     """Return the name of the object whose presence makes an object server refuse the mount with this session ID."""
     return f"{session:016x}{RELEASED_SUFFIX}"
+
+
+def copy_if_small(data: bytes | memoryview) -> bytes | memoryview:
+    """Return less than 1 MiB of data as `bytes`, and anything larger as it is.
+
+    Copying large downloads would slow down sequential reads. A small view, however, would keep the much larger buffer
+    that it belongs to in memory.
+    """
+    return bytes(data) if len(data) < MiB else data
 
 
 class StoreSpace(NamedTuple):
@@ -63,8 +74,8 @@ class ObjectStore(Protocol):
         """
         ...
 
-    async def get(self, name: str, offset: int, length: int) -> bytes:
-        """Read a range of an object. The result is shorter if the object ends earlier.
+    async def get(self, name: str, offset: int, length: int) -> bytes | memoryview:
+        """Read a range of an object. The result is shorter if the object ends earlier, and must not be modified.
 
         Raises:
             NotFound: The object does not exist.

@@ -23,7 +23,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.api import StoreSpace
+from curve_storage.objectstore.api import StoreSpace, copy_if_small
 from curve_storage.objectstore.protocol import MAX_DELETE_NAMES, ObjectRequest, address_of, encode
 from curve_storage.wire.channel import Channel, ChannelPool
 
@@ -70,8 +70,8 @@ class ObjectServerClient:
     async def put(self, name: str, data: bytes | memoryview) -> None:
         await self._call(protocol.PUT, ObjectRequest(self._filesystem, name, checksum=crc32c(data)), data)
 
-    async def get(self, name: str, offset: int, length: int) -> bytes:
-        return bytes(await self._call(protocol.GET, ObjectRequest(self._filesystem, name, offset, length)))
+    async def get(self, name: str, offset: int, length: int) -> bytes | memoryview:
+        return copy_if_small(await self._call(protocol.GET, ObjectRequest(self._filesystem, name, offset, length)))
 
     async def delete(self, names: list[str]) -> None:
         for first in range(0, len(names), MAX_DELETE_NAMES):

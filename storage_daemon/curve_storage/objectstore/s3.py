@@ -15,7 +15,7 @@ import obstore.store
 from obstore.exceptions import BaseError
 
 from curve_storage.errors import Corruption, InvalidArgument, NoSpace, NotFound, Unavailable
-from curve_storage.objectstore.api import MARKER_NAME
+from curve_storage.objectstore.api import MARKER_NAME, copy_if_small
 from curve_storage.objectstore.transfers import TransferWindow
 from curve_storage.objectstore.upload_progress import UploadMonitor
 from curve_storage.system.native_threads import wait_for_native_threads
@@ -250,7 +250,7 @@ class S3Store:
             with suppress(NotFound):
                 await self._get_range(MARKER_NAME, 0, 1)
 
-    async def get(self, name: str, offset: int, length: int) -> bytes:
+    async def get(self, name: str, offset: int, length: int) -> bytes | memoryview:
         with self._errors():
             try:
                 if length < _MIN_WINDOWED_BYTES:
@@ -271,9 +271,10 @@ class S3Store:
                     todo="Check the object's storage class, encryption key and access policy",
                 ) from error
 
-    async def _get_range(self, name: str, offset: int, length: int) -> bytes:
+    async def _get_range(self, name: str, offset: int, length: int) -> bytes | memoryview:
         try:
-            return bytes(await obstore.get_range_async(self._client(), name, start=offset, length=length))
+            data = await obstore.get_range_async(self._client(), name, start=offset, length=length)
+            return copy_if_small(memoryview(data))
         except FileNotFoundError as error:
             if "NoSuchBucket" in str(error):
                 raise

@@ -74,7 +74,7 @@ class Repository:
         name = format.object_name(backup_id, chunk)
         with self._naming(name):
             try:
-                encoded = await self._limited(self._store.get(name, 0, chunk.length))
+                encoded = bytes(await self._limited(self._store.get(name, 0, chunk.length)))
             except NotFound:
                 raise Corruption("it is missing") from None
             return await asyncio.to_thread(format.decode_chunk, encoded, chunk.digest)
@@ -98,7 +98,7 @@ class Repository:
     async def _read_index(self, backup_id: str, length: int) -> tuple[BackupHeader, bytes]:
         await self._prepare()
         with self._naming(_INDEX + backup_id):
-            data = await self._limited(self._store.get(_INDEX + backup_id, 0, length))
+            data = bytes(await self._limited(self._store.get(_INDEX + backup_id, 0, length)))
             header = format.decode_header(data)
             if header.id != backup_id:
                 raise Corruption(f"it belongs to backup {header.id}")

@@ -285,7 +285,7 @@ async def copy_objects(partitions: list[Partition], sources: Sequence[ObjectStor
 
     async def copy() -> None:
         for ino, name, size in objects:
-            data = b""
+            data: bytes | memoryview = b""
             for source in sources:
                 with suppress(NotFound):
                     data = max(data, await source.get(name, 0, size), key=len)

@@ -269,7 +269,7 @@ class Filesystem:
             file.kernel_size, file.announced_version = inode.size, inode.version
         return handle
 
-    async def read(self, ino: int, offset: int, size: int, flags: int) -> bytes | bytearray:
+    async def read(self, ino: int, offset: int, size: int, flags: int) -> bytes | bytearray | memoryview:
         with self.using(ino) as file:
             # These reads bypass the page cache, so the kernel does not refresh the attributes before them.
             if flags & (os.O_DIRECT | os.O_APPEND):

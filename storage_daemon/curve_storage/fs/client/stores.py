@@ -130,7 +130,7 @@ class StoreSet:
                 raise Unavailable(error.what, where=error.where, todo=error.todo) from error
         return self.client(store_id)
 
-    async def get(self, store_id: int, name: str, offset: int, length: int) -> bytes:
+    async def get(self, store_id: int, name: str, offset: int, length: int) -> bytes | memoryview:
         """Read a range of an object that was written to `store_id`. Raises as `ObjectStore.get`."""
         now = asyncio.get_running_loop().time
         while True:

@@ -59,7 +59,7 @@ The put limits are below the server's overall limits, so that reads and deletes 
 example by a full pool.
 """
 
-Handler = Callable[[Request, ObjectRequest, ObjectStore], Awaitable[bytes | None]]
+Handler = Callable[[Request, ObjectRequest, ObjectStore], Awaitable[bytes | memoryview | None]]
 
 log = logs.get("objectserver")
 
@@ -122,13 +122,15 @@ class ObjectService:
             )
         self._start(request, self._run_in_store(work, request, object_request))
 
-    async def _run_in_store(self, work: Handler, request: Request, object_request: ObjectRequest) -> bytes | None:
+    async def _run_in_store(
+        self, work: Handler, request: Request, object_request: ObjectRequest
+    ) -> bytes | memoryview | None:
         async with self._backend.store_for(object_request) as store:
             if session := _session(request):
                 await _refuse_released(store, session)
             return await work(request, object_request, store)
 
-    def _start(self, request: Request, work: Awaitable[bytes | None]) -> None:
+    def _start(self, request: Request, work: Awaitable[bytes | memoryview | None]) -> None:
         self._tasks.spawn(_reply(request, work))
 
     async def _put(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> None:
@@ -162,7 +164,7 @@ class ObjectService:
         finally:
             self._puts, self._put_bytes = self._puts - 1, self._put_bytes - size
 
-    async def _get(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:
+    async def _get(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes | memoryview:
         if object_request.name != MARKER_NAME:
             _check_name(object_request.name)
         connection, reading = request.connection, self._reading
@@ -187,7 +189,7 @@ class ObjectService:
             reading[connection] = reading.get(connection, 0) - object_request.length
 
 
-async def _reply(request: Request, work: Awaitable[bytes | None]) -> None:
+async def _reply(request: Request, work: Awaitable[bytes | memoryview | None]) -> None:
     try:
         result = await work
     except CurveError as error:

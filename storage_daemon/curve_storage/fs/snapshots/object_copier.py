@@ -27,7 +27,8 @@ def reader_of(session: MaintenanceSession) -> ObjectReader:
     async def read(item: TreeSlice, block: int) -> bytes:
         start = item.file_slice.offset + block * OBJECT_SIZE
         try:
-            return await objects.read(item.ino, item.file_slice, start, min(start + OBJECT_SIZE, item.file_slice.end))
+            end = min(start + OBJECT_SIZE, item.file_slice.end)
+            return bytes(await objects.read(item.ino, item.file_slice, start, end))
         except NotFound as error:
             raise Corruption(
                 "cannot read the snapshot: one of its objects is missing from the object store",

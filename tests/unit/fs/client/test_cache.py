@@ -291,6 +291,19 @@ async def test_sequential_reads_trigger_readahead_and_random_reads_do_not(world:
     assert len(fetched) == 7
 
 
+async def test_only_large_reads_share_the_memory_of_a_downloaded_object(world: Any) -> None:
+    objects, data = world.mount(1).files.objects, random.Random(3).randbytes(OBJECT_SIZE)
+    file_slice = await objects.write(world.node, 0, OBJECT_SIZE, lambda offset, size: data[offset : offset + size])
+    objects.read_ahead(world.node, file_slice, 0, OBJECT_SIZE, evict_unread=True)
+    first, second, small = [
+        await objects.read(world.node, file_slice, start, end)
+        for start, end in ((0, MiB), (MiB, 2 * MiB), (2 * MiB, 2 * MiB + PIECE_SIZE))
+    ]
+    assert b"".join((first, second, small)) == data[: 2 * MiB + PIECE_SIZE]
+    assert memoryview(first).obj is memoryview(second).obj
+    assert len(memoryview(small).obj) == PIECE_SIZE
+
+
 async def test_staging_files_upload_with_bounded_concurrency_and_commit_in_order(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

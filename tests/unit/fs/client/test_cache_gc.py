@@ -202,6 +202,30 @@ def test_retained_cache_goes_to_one_mount_of_identical_file_system(tmp_path: Pat
     assert got == [False, b"2", b"2", b"1", False]
 
 
+@pytest.mark.parametrize("size", [17 * KiB, PIECE_SIZE, len(DATA)])
+async def test_file_that_is_cached_in_one_step_equals_one_that_is_cached_in_parts(tmp_path: Path, size: int) -> None:
+    inode, data, found = version(1, size), DATA[:size], []
+    for name, parts in ("whole", [data]), ("parts", [b"", data]):
+        cache = DiskCache(tmp_path / name, LIMITS, CacheOwner("one", 1))
+        for part in parts:
+            await cache.fill_and_wait(inode, 0, part)
+        found.append({each.name: each.read_bytes() for each in (tmp_path / name).iterdir()})
+        assert await passed_through(DiskCache(tmp_path / name, LIMITS, CacheOwner("one", 2)), inode) == data
+    assert found[0] == found[1]
+
+
+async def test_checksum_file_without_data_is_replaced(tmp_path: Path) -> None:
+    inode, cache = version(1, len(DATA)), DiskCache(tmp_path, LIMITS, CacheOwner())
+    (tmp_path / f"{inode.ino}{cached_file.CHECKSUM_SUFFIX}").write_bytes(b"\xff" * 5000)
+    indexing = asyncio.create_task(cache.run())
+    async with asyncio.timeout(30):
+        while not cache._is_indexed:
+            await asyncio.sleep(0.001)
+    indexing.cancel()
+    await cache.fill_and_wait(inode, 0, DATA[:PIECE_SIZE])
+    assert await cache.count_cached(inode, 0, len(DATA)) == PIECE_SIZE
+
+
 async def test_cache_files_of_another_file_system_are_ignored(tmp_path: Path) -> None:
     inode = version(1, len(DATA))
     await DiskCache(tmp_path, LIMITS, CacheOwner("one", 1)).on_written(

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
+from curve_storage.fs.client.data.object_io import checksum_pieces
 from curve_storage.fs.protocol.model import PIECE_SIZE, Inode
 from curve_storage.units import MiB
 
@@ -34,6 +35,8 @@ _PAGE: Final = 4096
 
 Each page has its own digest, so that updating the digest of the whole file (the seal) costs no more for a large file.
 """
+MAX_WHOLE_SIZE: Final = _PAGE // 4 * PIECE_SIZE
+"""The size in bytes of the largest file whose checksums fit into one page."""
 _RWF_NOWAIT: Final = 8
 """A flag of preadv2(2). `os` lacks it if Python was built with an old C library."""
 _ZEROS: Final = memoryview(bytes(PIECE_SIZE))
@@ -93,18 +96,18 @@ class CachedFile:
     descriptor = _sums = -1
 
     def __init__(self, path: Path, owner: CacheOwner, *, new: bool = False) -> None:
-        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if new else 0)
-        self.descriptor = os.open(path, flags, 0o600)
-        self._sums = os.open(f"{path}{CHECKSUM_SUFFIX}", flags, 0o600)
-        *stamp, self._seal, mount, checked = _HEADER.unpack(
-            os.pread(self._sums, _HEADER.size, 0).ljust(_HEADER.size, b"\0")
-        )
+        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if new else 0)
+        self.descriptor = os.open(path, flags | (os.O_EXCL if new else 0), 0o600)
+        # A power loss can leave a checksum file without its data file.
+        self._sums = os.open(f"{path}{CHECKSUM_SUFFIX}", flags | (os.O_TRUNC if new else 0), 0o600)
+        header = b"" if new else os.pread(self._sums, _HEADER.size, 0)
+        *stamp, self._seal, mount, checked = _HEADER.unpack(header.ljust(_HEADER.size, b"\0"))
         self.stamp = ContentStamp(*stamp)
         self.foreign = not new and mount != owner.mount
         self.verified = new or (bool(checked) and not self.foreign)
         self._mount = owner.mount
         self._name = f"{owner.filesystem} {path.name}"
-        self._digests: dict[int, int] | None = None
+        self._digests: dict[int, int] | None = {} if new else None
         """The digest of each page of checksums, or None if they have not been computed yet."""
         self._changed: set[int] = set()
         self._total = 0
@@ -169,6 +172,17 @@ class CachedFile:
         _write(self.descriptor, data, offset)
         self._write_checksums(offset, _compute_checksums(data).tobytes())
 
+    def put_whole(self, stamp: ContentStamp, data: bytes | bytearray | memoryview) -> None:
+        """Write the complete content of one version, of at most MAX_WHOLE_SIZE bytes, into a new file.
+
+        The result equals that of `set_stamp`, `put` and `seal`, but takes only two system calls. Each of them makes the
+        event loop hand over the GIL, which slows down programs that read many small files.
+        """
+        sums = _compute_checksums(data).tobytes()
+        _write(self.descriptor, data, 0)
+        self._update_digest(0, sums)
+        self._write_header(stamp, self._seal_of(stamp), sums)
+
     def _write_checksums(self, offset: int, sums: bytes) -> None:
         at = _checksum_offset(offset) - _HEADER.size
         self._changed.update(range(at // _PAGE, (at + len(sums) - 1) // _PAGE + 1))
@@ -200,8 +214,8 @@ class CachedFile:
         """
         self._write_header(self.stamp, self._seal_of(self.stamp))
 
-    def _write_header(self, stamp: ContentStamp, seal: int) -> None:
-        _write(self._sums, _HEADER.pack(*stamp, seal, self._mount, self.verified), 0)
+    def _write_header(self, stamp: ContentStamp, seal: int, sums: bytes = b"") -> None:
+        _write(self._sums, _HEADER.pack(*stamp, seal, self._mount, self.verified) + sums, 0)
         self.stamp, self._seal = stamp, seal
 
     def _seal_of(self, stamp: ContentStamp) -> int:
@@ -209,13 +223,16 @@ class CachedFile:
             pages = -((_HEADER.size - os.fstat(self._sums).st_size) // _PAGE)
             self._digests, self._changed, self._total = {}, set(range(pages)), 0
         for page in self._changed:
-            sums = os.pread(self._sums, _PAGE, _HEADER.size + page * _PAGE)
-            self._total ^= self._digests.pop(page, 0)
-            if sums != _ZEROS[: len(sums)]:
-                self._digests[page] = _digest(page.to_bytes(8) + sums.rstrip(b"\0"))
-                self._total ^= self._digests[page]
+            self._update_digest(page, os.pread(self._sums, _PAGE, _HEADER.size + page * _PAGE))
         self._changed.clear()
         return _digest(f"{self._name} {tuple(stamp)} {self._total}".encode())
+
+    def _update_digest(self, page: int, sums: bytes) -> None:
+        assert self._digests is not None
+        self._total ^= self._digests.pop(page, 0)
+        if significant := sums.rstrip(b"\0"):
+            self._digests[page] = _digest(page.to_bytes(8) + significant)
+            self._total ^= self._digests[page]
 
     def adopt(self, stamp: ContentStamp) -> bool:
         """Take over a cache file that an earlier mount has left, and return whether it is usable.
@@ -289,9 +306,8 @@ def _digest(data: bytes) -> int:
 
 
 def _compute_checksums(data: bytes | bytearray | memoryview) -> array[int]:
-    view = memoryview(data)
-    sums = [crc32c(view[at : at + PIECE_SIZE]) for at in range(0, len(view), PIECE_SIZE)]
-    if missing := -len(view) % PIECE_SIZE:
+    sums = checksum_pieces(data)
+    if missing := -len(data) % PIECE_SIZE:
         sums[-1] = crc32c(_ZEROS[:missing], sums[-1])
     return array("I", [each or 1 for each in sums])
 

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
+from curve_storage.fs.client.cache import cached_file
 from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX, CachedFile, CacheOwner, ContentStamp, ReadRange
 from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode, Slice
 from curve_storage.telemetry import logs
@@ -110,7 +111,7 @@ class DiskCache:
                     return data or await asyncio.to_thread(file.read, start, end)
         return None
 
-    def fill(self, inode: Inode, offset: int, data: bytes | bytearray) -> None:
+    def fill(self, inode: Inode, offset: int, data: bytes | bytearray | memoryview) -> None:
         """Write data that was read from the object store into the cache in the background, if there is space.
 
         `data` must consist of whole pieces (PIECE_SIZE bytes) of this version of the file, and must not be modified
@@ -124,7 +125,7 @@ class DiskCache:
 
         self._submit_if_idle(ino, len(data), put)
 
-    async def fill_and_wait(self, inode: Inode, offset: int, data: bytes | bytearray) -> None:
+    async def fill_and_wait(self, inode: Inode, offset: int, data: bytes | bytearray | memoryview) -> None:
         """Like `fill`, but wait for a busy disk instead of dropping the data. Raises OSError, such as ENOSPC."""
         ino, stamp = inode.ino, ContentStamp.of(inode)
 
@@ -262,7 +263,7 @@ class DiskCache:
             try:
                 return work()
             finally:
-                self._update_size(ino, file)
+                self._update_size(ino, file.used)
 
         return await self._run_in_worker(change)
 
@@ -318,7 +319,7 @@ class DiskCache:
             return None
         return file
 
-    def _put(self, ino: int, stamp: ContentStamp, offset: int, data: bytes | bytearray) -> bool:
+    def _put(self, ino: int, stamp: ContentStamp, offset: int, data: bytes | bytearray | memoryview) -> bool:
         """Write file data to the cache, unless it has a newer version of the file. Return False if it is full."""
         file = self._find_or_adopt(ino, stamp)
         if file is not None and file.stamp.version > stamp.version:
@@ -330,10 +331,13 @@ class DiskCache:
         present = file.count_cached(offset, offset + len(data)) if file is not None and data else 0
         if not self._make_space(len(data) - present, ino):
             return False
-        if (file := file or self._create_file(ino, stamp)) is not None:
+        if file is None and len(data) == stamp.size <= cached_file.MAX_WHOLE_SIZE:
+            if self._create_file(ino, stamp, data) is not None:
+                self._update_size(ino, cached_file.estimate_disk_usage(stamp.size))
+        elif (file := file or self._create_file(ino, stamp)) is not None:
             file.put(offset, data)
             file.seal()
-            self._update_size(ino, file)
+            self._update_size(ino, file.used)
         return True
 
     def _advance(self, before: Inode | None, after: Inode, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
@@ -355,14 +359,22 @@ class DiskCache:
             file = self._create_file(ino, ContentStamp(0, 0, 0, size))
         if file is not None:
             file.advance(stamp, ranges, read)
-            self._update_size(ino, file)
+            self._update_size(ino, file.used)
 
-    def _create_file(self, ino: int, stamp: ContentStamp) -> CachedFile | None:
-        """Replace an inode's cached file with an empty one. The old file is not reused, because it may be mapped."""
-        if not self._drop(ino):
+    def _create_file(
+        self, ino: int, stamp: ContentStamp, content: bytes | bytearray | memoryview | None = None
+    ) -> CachedFile | None:
+        """Replace an inode's cached file with one that is empty or complete. Return None if the old one is pinned.
+
+        The old file is not reused, because it may be mapped.
+        """
+        if (ino in self._sizes or not self._is_indexed) and not self._drop(ino):
             return None
         file = CachedFile(self._directory / str(ino), self._owner, new=True)
-        file.set_stamp(stamp)
+        if content is None:
+            file.set_stamp(stamp)
+        else:
+            file.put_whole(stamp, content)
         with self._lock:
             self._open[ino] = file
             self._recent.append(file)
@@ -389,8 +401,7 @@ class DiskCache:
                 os.close(held)
         return True
 
-    def _update_size(self, ino: int, file: CachedFile) -> None:
-        used = file.used
+    def _update_size(self, ino: int, used: int) -> None:
         with self._lock:
             self.used += used - self._sizes.pop(ino, 0)
             self._sizes[ino] = used

@@ -23,6 +23,7 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, OBJECT_SIZE, PIECE_SIZE, Slice, SliceObjects
 from curve_storage.fs.protocol.requests import RequestSpace
+from curve_storage.objectstore.api import copy_if_small
 from curve_storage.units import MiB
 
 T = TypeVar("T")
@@ -93,7 +94,7 @@ class SliceStore:
         self._uploads = asyncio.Semaphore(_MAX_CONCURRENT_UPLOADS)
         self._buffers: list[memoryview] = []
         self._idle: asyncio.TimerHandle | None = None
-        self._blocks: OrderedDict[_BlockKey, asyncio.Task[bytes]] = OrderedDict()
+        self._blocks: OrderedDict[_BlockKey, asyncio.Task[bytes | memoryview]] = OrderedDict()
         self._costs: dict[_BlockKey, int] = {}
         """The bytes that each read-ahead block counts towards _MAX_READ_AHEAD_BYTES."""
         self._consumed: set[_BlockKey] = set()
@@ -213,7 +214,7 @@ class SliceStore:
             await eager.ensure_task()
             await self.stores.delete(store, names)
 
-    async def read(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes:
+    async def read(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes | memoryview:
         """Return the bytes of a slice between two file offsets. Raises NotFound or Corruption."""
         start, end = start - file_slice.offset, end - file_slice.offset
         if file_slice.objects is None:
@@ -238,8 +239,8 @@ class SliceStore:
                 self._prefetch_budget += _BUDGET_PER_MISSED_BYTE * len(data)
             else:
                 first, data = block * OBJECT_SIZE, whole.result()
-            parts.append(data[low - first : high - first])
-        return b"".join(parts)
+            parts.append(memoryview(data)[low - first : high - first])
+        return copy_if_small(parts[0]) if len(parts) == 1 else b"".join(parts)
 
     def prefetch(self, ino: int, file_slice: Slice) -> None:
         """Start to download a slice of an unopened small file, unless too many such downloads went unused."""
@@ -288,7 +289,7 @@ class SliceStore:
             self._evict(victims[0])
         return True
 
-    def _on_fetched(self, key: _BlockKey, task: asyncio.Task[bytes]) -> None:
+    def _on_fetched(self, key: _BlockKey, task: asyncio.Task[bytes | memoryview]) -> None:
         if (task.cancelled() or task.exception()) and self._blocks.get(key) is task:
             self._evict(key)
 
@@ -303,7 +304,7 @@ class SliceStore:
         self._consumed.discard(key)
         self._prefetched.discard(key)
 
-    async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes:
+    async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes | memoryview:
         """Download part of one object of a slice, and verify its checksums.
 
         `start` and `end` are byte offsets within the slice. `start` must be a multiple of PIECE_SIZE, the unit of
@@ -346,8 +347,14 @@ class SliceStore:
             task.cancel()
 
 
-def checksums_of(data: bytes) -> bytes:
-    """Return the CRC32C of every PIECE_SIZE bytes of the data, as little-endian u32 values."""
+def checksum_pieces(data: bytes | bytearray | memoryview) -> list[int]:
+    """Return the CRC32C of every PIECE_SIZE bytes of the data."""
     view = memoryview(data)
-    sums = [crc32c(view[at : at + PIECE_SIZE]) for at in range(0, len(data), PIECE_SIZE)]
+    # Keep the GIL, because handing it to another thread and back takes longer than the checksum of one piece.
+    return [crc32c(view[at : at + PIECE_SIZE], gil_release_mode=0) for at in range(0, len(view), PIECE_SIZE)]
+
+
+def checksums_of(data: bytes | memoryview) -> bytes:
+    """Return the result of `checksum_pieces` as little-endian u32 values."""
+    sums = checksum_pieces(data)
     return struct.pack(f"<{len(sums)}I", *sums)

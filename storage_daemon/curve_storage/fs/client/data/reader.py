@@ -110,14 +110,14 @@ class ContentReader:
         # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
         return abs(offset - self._next) <= size
 
-    async def read(self, offset: int, size: int) -> bytes | bytearray:
+    async def read(self, offset: int, size: int) -> bytes | bytearray | memoryview:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
         is_sequential = self.continues_last_read(offset, size)
         self._next, self._sequential_bytes = offset + size, self._sequential_bytes + size if is_sequential else size
         ahead = min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if self._sequential_bytes > size else 0
         return await self.read_range(offset, size, ahead)
 
-    async def read_range(self, offset: int, size: int, ahead: int = 0) -> bytes | bytearray:
+    async def read_range(self, offset: int, size: int, ahead: int = 0) -> bytes | bytearray | memoryview:
         """Read as `read` does, but without detecting sequential access. `ahead` is the read-ahead in bytes."""
         while True:
             before = await self.get_inode()
@@ -134,7 +134,7 @@ class ContentReader:
                     todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
                 ) from missing
 
-    async def _read(self, start: int, end: int, ahead: int) -> bytes | bytearray:
+    async def _read(self, start: int, end: int, ahead: int) -> bytes | bytearray | memoryview:
         if start >= end:
             return b""
         parts = await self._parts(start, end)
@@ -162,9 +162,9 @@ class ContentReader:
             parts += [part for part in (await self._load_chunk(chunk_index)).within(start, end) if not part[2].is_hole]
         return parts
 
-    async def _fetch(self, parts: list[_Part]) -> dict[int, tuple[int, bytes]]:
+    async def _fetch(self, parts: list[_Part]) -> dict[int, tuple[int, bytes | memoryview]]:
         """Download the data of these parts, and return its file offset and bytes by the `id` of each slice."""
-        fetched: dict[int, tuple[int, bytes]] = {}
+        fetched: dict[int, tuple[int, bytes | memoryview]] = {}
         spans = _join_by_slice(parts)
         for first in range(0, len(spans), _MAX_CONCURRENT_FETCHES):
             batch = spans[first : first + _MAX_CONCURRENT_FETCHES]

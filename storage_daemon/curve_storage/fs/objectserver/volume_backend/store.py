@@ -31,7 +31,7 @@ from curve_storage.fs.objectserver.volume_backend.extents import Extent, merge, 
 from curve_storage.fs.objectserver.volume_backend.index import Index, IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
-from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, StoreSpace
+from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, StoreSpace, copy_if_small
 from curve_storage.units import BLOCK_SIZE
 
 T = TypeVar("T")
@@ -225,7 +225,7 @@ class VolumeObjectStore:
         if replaced is None:
             raise self._missing_namespace_error(namespace)
 
-    async def _get(self, namespace: int, name: str, offset: int, length: int) -> bytes:
+    async def _get(self, namespace: int, name: str, offset: int, length: int) -> bytes | memoryview:
         entry, namespace_exists = await self._database.run(partial(self._find, namespace, name))
         if entry is None:
             # Skip the fencing check for the probe that tests whether a mount was released. It precedes every request,
@@ -251,7 +251,8 @@ class VolumeObjectStore:
                     parts += await gather_all(
                         [self._device.read(*extent) for extent in extents[at : at + _MAX_CONCURRENT_EXTENTS]]
                     )
-            data = bytes((parts[0] if len(parts) == 1 else memoryview(b"".join(parts)))[within : within + end - offset])
+            blocks = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
+            data = copy_if_small(blocks[within : within + end - offset])
             if len(data) == entry.size and crc32c(data) != entry.checksum:
                 await self._pages.sync()
                 raise Corruption(
@@ -474,7 +475,7 @@ class _Namespace:
     async def put(self, name: str, data: bytes | memoryview) -> None:
         await self._start(self._store._put(self._namespace, name, bytes(data)))
 
-    async def get(self, name: str, offset: int, length: int) -> bytes:
+    async def get(self, name: str, offset: int, length: int) -> bytes | memoryview:
         if offset < 0 or length < 0:
             raise InvalidArgument(
                 f"cannot read an invalid range of {length} bytes at offset {offset}",
