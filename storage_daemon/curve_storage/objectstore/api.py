@@ -20,6 +20,7 @@ RELEASED_SUFFIX: Final = "/released"
 """The name suffix of an object that marks a mount as released. An object server refuses that mount's token."""
 VOLUME_LABEL: Final = "object-store"
 """The label of a block volume on which object servers keep their objects."""
+_MIN_VIEW_BYTES: Final = MiB
 
 
 def release_marker(session: int) -> str:
@@ -28,12 +29,12 @@ def release_marker(session: int) -> str:
 
 
 def copy_if_small(data: bytes | memoryview) -> bytes | memoryview:
-    """Return less than 1 MiB of data as `bytes`, and anything larger as it is.
+    """Copy data into `bytes` if it is shorter than _MIN_VIEW_BYTES, and otherwise return it unchanged.
 
     Copying large downloads would slow down sequential reads. A small view, however, would keep the much larger buffer
     that it belongs to in memory.
     """
-    return bytes(data) if len(data) < MiB else data
+    return bytes(data) if len(data) < _MIN_VIEW_BYTES else data
 
 
 class StoreSpace(NamedTuple):

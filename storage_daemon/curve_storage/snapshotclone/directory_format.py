@@ -18,8 +18,8 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from curve_storage.errors import Corruption
-from curve_storage.fs.client.data.object_io import checksums_of
 from curve_storage.fs.metadata.ops.attributes import xattr_size
+from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import (
     CHUNK_SIZE,
     INLINE_LIMIT,
@@ -246,7 +246,7 @@ class PageBuilder:
         elif isinstance(item, Hole) or self._admit_inline(item):
             self.items.append(TreeSlice(item.index, 0, Slice(item.offset, item.length, data=data)))
         else:
-            objects = SliceObjects(0, len(self.objects), checksums_of(data))
+            objects = SliceObjects(0, len(self.objects), encode_checksums(data))
             self.items.append(TreeSlice(item.index, 0, Slice(item.offset, item.length, objects)))
             self.objects.append(data)
         self._item_bytes += len(_encode(self.items[-1]))

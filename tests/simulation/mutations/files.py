@@ -12,7 +12,7 @@ from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import eviction
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.data import staging
-from curve_storage.fs.client.data.object_io import SliceStore, checksums_of
+from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.locks import LockManager
 from curve_storage.fs.client.read_cache.lease import ReadLease
@@ -25,6 +25,7 @@ from curve_storage.fs.metadata.partition import BYPASS_NO_LEASES, LeaseConflictE
 from curve_storage.fs.metaserver.kv_store import FrozenView
 from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
+from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import Slice, SliceObjects
 from curve_storage.fs.protocol.requests import REQUEST_HEADER, EvictSession, RequestHeader, Write
 from tests.simulation.mutations.registry import FILES, mutation
@@ -219,7 +220,7 @@ def small_file_uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
     original = SliceStore.upload_inline
 
     async def store_data(self: SliceStore, node: int, record: Slice) -> Slice:
-        objects = SliceObjects(self._session, self._count + 1, checksums_of(record.data))
+        objects = SliceObjects(self._session, self._count + 1, encode_checksums(record.data))
         eager.start(original(self, node, record))
         return Slice(record.offset, record.length, objects)
 

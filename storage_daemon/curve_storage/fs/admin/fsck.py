@@ -20,13 +20,13 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Corruption, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fs.admin import dump, quotas, referrals
 from curve_storage.fs.admin.lifecycle import admin_access, has_objects_without_marker
-from curve_storage.fs.client.data.object_io import checksums_of
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.metadata import consistency, keys
 from curve_storage.fs.metadata.ops import other_partitions, sharing
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore
+from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, OBJECT_SIZE, PIECE_SIZE, ROOT_INO, Slice
 from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, ExportPage, GetSlices, GetStores, ReadView
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, list_pages
@@ -281,7 +281,7 @@ class FilesystemCheck:
             return f"is corrupt or unreadable ({error.what})"
         if len(data) != length:
             return "is too short"
-        return "" if expected.startswith(checksums_of(data)) else "is corrupt"
+        return "" if expected.startswith(encode_checksums(data)) else "is corrupt"
 
     async def _slice_exists(self, ino: int, seq: int, file_slice: Slice) -> bool:
         """Return whether a slice from the exported metadata is still part of the live file or of a snapshot.

@@ -38,6 +38,7 @@ from curve_storage.fs.client.open_file import OpenFile, errno_of
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_INT64, MAX_JOURNALED_DATA, Inode
+from curve_storage.fuse.ops import Buffer
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
 
@@ -269,7 +270,7 @@ class Filesystem:
             file.kernel_size, file.announced_version = inode.size, inode.version
         return handle
 
-    async def read(self, ino: int, offset: int, size: int, flags: int) -> bytes | bytearray | memoryview:
+    async def read(self, ino: int, offset: int, size: int, flags: int) -> Buffer:
         with self.using(ino) as file:
             # These reads bypass the page cache, so the kernel does not refresh the attributes before them.
             if flags & (os.O_DIRECT | os.O_APPEND):

@@ -43,6 +43,7 @@ from curve_storage.fs.protocol.requests import (
     SetWriteError,
     Write,
 )
+from curve_storage.fuse.ops import Buffer
 from curve_storage.units import MiB
 
 FLUSH_THRESHOLD: Final = 16 * MiB
@@ -202,7 +203,7 @@ class OpenFile:
         for task in self._uploads.values():
             task.cancel()
 
-    async def read(self, offset: int, size: int) -> bytes | bytearray | memoryview:
+    async def read(self, offset: int, size: int) -> Buffer:
         """Read a range of the committed content, overlaid with the staged writes."""
         # Read the staged data first. A concurrent flush removes it, but only after the committed content includes it.
         staged = [part for staging_file in self.staging_files for part in staging_file.parts(offset, offset + size)]
@@ -218,7 +219,7 @@ class OpenFile:
             data[start - offset : start - offset + len(part)] = part
         return data
 
-    async def _read_committed(self, offset: int, size: int) -> bytes | bytearray | memoryview:
+    async def _read_committed(self, offset: int, size: int) -> Buffer:
         """Read committed content through the disk cache."""
         inode, cache = await self.content.get_inode(), self._cache
         if cache is None or not cache.is_cacheable(inode) or offset >= inode.size:

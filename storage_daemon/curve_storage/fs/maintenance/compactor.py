@@ -24,12 +24,13 @@ from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import Corruption, CurveError, NoSpace, NotFound, Unavailable
 from curve_storage.fs.admin import paths
 from curve_storage.fs.admin.lifecycle import check_mount_levels
-from curve_storage.fs.client.data.object_io import SliceStore, checksums_of
+from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.policy import Conditions, NumberedSlice, Plan
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, Inode, Slice, SliceObjects
 
 _MAX_LOADED_SLICES: Final = 4 * r.MAX_COMPACTED_SLICES
@@ -233,7 +234,7 @@ class Compactor:
             data = await self._read(ino, plan, start, end)
             # A cancelled upload could still create its object, after the cleanup has tried to delete it.
             await asyncio.shield(self._uploads.spawn(self._session.stores.put(store, name, data)))
-            return checksums_of(data)
+            return encode_checksums(data)
 
     async def _read(self, ino: int, plan: Plan, start: int, end: int) -> bytes:
         """Read and verify a range of the removed slices, fetching each slice once even if others interrupt it."""

@@ -224,7 +224,7 @@ def _get_listings(partition: Partition, wanted: int) -> r.ListingsReply:
     reply, anchor = r.ListingsReply(), partition.peek(wanted)
     if anchor is None:
         return reply
-    first, remaining, size = wanted - wanted % r.INODES_PER_LISTING_GROUP, MAX_PAGE_ITEMS, 0
+    first, remaining, target_bytes = wanted - wanted % r.INODES_PER_LISTING_GROUP, MAX_PAGE_ITEMS, 0
     start, end = keys.key(keys.INODE, first), keys.key(keys.INODE, first + r.INODES_PER_LISTING_GROUP)
     for _, value in partition.scan(start, end):
         inode = decode_inode(value)
@@ -232,12 +232,15 @@ def _get_listings(partition: Partition, wanted: int) -> r.ListingsReply:
             continue
         if inode.quota_dir != anchor.quota_dir or inode.entries > remaining:
             continue
+        # A directory counts even if it is left out below, so that the work of one query is bounded.
         remaining -= inode.entries
         try:
+            # Asking for one more entry than there are makes the reply set `is_last`.
             listing = _list_directory(partition, r.ListDirectory(inode.ino, 0, inode.entries + 1))
         except LeaseConflictError:
             continue
-        if (size := size + sum([len(each.inode.target) for each in listing.entries])) > _MAX_REPLY_BYTES:
+        target_bytes += sum([len(each.inode.target) for each in listing.entries])
+        if target_bytes > _MAX_REPLY_BYTES:
             break
         reply.listings.append(listing)
     return reply

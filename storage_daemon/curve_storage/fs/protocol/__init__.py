@@ -5,6 +5,7 @@ copyset (a Raft group) of metaservers. File data is stored in an object store, a
 slices. This package does no I/O of its own.
 
 - `model`: inodes, slices, locks, quotas and their limits.
+- `checksums`: the checksums of file data.
 - `requests`: the commands and queries that clients send to a partition, and their replies.
 - `snapshots`: the records of snapshots, and the items in which they store directory trees.
 - `store_table`: the list of a file system's object stores, and the rules for changing it.

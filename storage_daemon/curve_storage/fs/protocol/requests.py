@@ -1345,8 +1345,8 @@ class GetSmallFiles(BaseQuery[SmallFilesReply], tag=94):
 class GetListings(BaseQuery[ListingsReply], tag=95):
     """List the directories that are in the same group of INODES_PER_LISTING_GROUP numbers and quota directory as `ino`.
 
-    The reply has up to MAX_PAGE_ITEMS entries in total, and leaves out the directories that do not fit. It also leaves
-    out those that could be listed only by recalling a write lease.
+    The reply has up to MAX_PAGE_ITEMS entries and 1 MiB of symbolic link targets in total. It leaves out the
+    directories that do not fit, and those that could be listed only by recalling a write lease.
     """
 
     ino: Number

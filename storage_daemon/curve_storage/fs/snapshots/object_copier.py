@@ -9,8 +9,9 @@ from typing import Final
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Corruption, NotFound, Unavailable
-from curve_storage.fs.client.data.object_io import SliceStore, checksums_of
+from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE
 from curve_storage.fs.protocol.snapshots import TreeItem, TreeSlice
 
@@ -74,7 +75,7 @@ class ObjectCopier:
         async with self._slots, asyncio.timeout(_STORE_TIMEOUT):
             data = await self._read(item, block)
             checksums = source.objects.checksums[start // PIECE_SIZE * 4 :]
-            if len(data) != length or not checksums.startswith(checksums_of(data)):
+            if len(data) != length or not checksums.startswith(encode_checksums(data)):
                 raise Corruption(
                     "cannot restore an object: its length or checksum does not match",
                     where=source.objects.name(item.ino, block),

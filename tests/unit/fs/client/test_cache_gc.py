@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import filecmp
 import itertools
 import os
 import random
@@ -13,7 +14,7 @@ from typing import Any
 import pytest
 
 from curve_storage.fs.client.cache import cached_file, retained
-from curve_storage.fs.client.cache.cached_file import CacheOwner, ContentStamp
+from curve_storage.fs.client.cache.cached_file import CachedFile, CacheOwner, ContentStamp
 from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
 from curve_storage.fs.client.cache.passthrough_refresh import BackingFileUpdater
 from curve_storage.fs.protocol import requests as r
@@ -202,28 +203,30 @@ def test_retained_cache_goes_to_one_mount_of_identical_file_system(tmp_path: Pat
     assert got == [False, b"2", b"2", b"1", False]
 
 
-@pytest.mark.parametrize("size", [17 * KiB, PIECE_SIZE, len(DATA)])
-async def test_file_that_is_cached_in_one_step_equals_one_that_is_cached_in_parts(tmp_path: Path, size: int) -> None:
-    inode, data, found = version(1, size), DATA[:size], []
-    for name, parts in ("whole", [data]), ("parts", [b"", data]):
-        cache = DiskCache(tmp_path / name, LIMITS, CacheOwner("one", 1))
-        for part in parts:
-            await cache.fill_and_wait(inode, 0, part)
-        found.append({each.name: each.read_bytes() for each in (tmp_path / name).iterdir()})
-        assert await passed_through(DiskCache(tmp_path / name, LIMITS, CacheOwner("one", 2)), inode) == data
-    assert found[0] == found[1]
+@pytest.mark.parametrize("size", [17 * KiB, PIECE_SIZE, cached_file.MAX_PUT_WHOLE_BYTES])
+def test_put_whole_writes_the_same_files_as_separate_steps(tmp_path: Path, size: int) -> None:
+    stamp, data = ContentStamp.of(version(1, size)), DATA[:size].ljust(size, b"x")
+    for name in "whole", "steps":
+        (tmp_path / name).mkdir()
+    CachedFile(tmp_path / "whole" / "7", CacheOwner(), new=True).put_whole(stamp, data)
+    file = CachedFile(tmp_path / "steps" / "7", CacheOwner(), new=True)
+    file.set_stamp(stamp)
+    file.put(0, data)
+    file.seal()
+    for name in "7", f"7{cached_file.CHECKSUM_SUFFIX}":
+        assert filecmp.cmp(tmp_path / "whole" / name, tmp_path / "steps" / name, shallow=False)
 
 
-async def test_checksum_file_without_data_is_replaced(tmp_path: Path) -> None:
-    inode, cache = version(1, len(DATA)), DiskCache(tmp_path, LIMITS, CacheOwner())
-    (tmp_path / f"{inode.ino}{cached_file.CHECKSUM_SUFFIX}").write_bytes(b"\xff" * 5000)
-    indexing = asyncio.create_task(cache.run())
-    async with asyncio.timeout(30):
-        while not cache._is_indexed:
-            await asyncio.sleep(0.001)
-    indexing.cancel()
-    await cache.fill_and_wait(inode, 0, DATA[:PIECE_SIZE])
-    assert await cache.count_cached(inode, 0, len(DATA)) == PIECE_SIZE
+async def test_file_that_is_read_at_once_is_counted_and_reused_by_the_next_mount(tmp_path: Path) -> None:
+    inode, cache = version(1, len(DATA)), DiskCache(tmp_path, LIMITS, CacheOwner("one", 1))
+    await cache.fill_and_wait(inode, 0, DATA)
+    assert cache.used == sum(512 * each.stat().st_blocks for each in tmp_path.iterdir())
+    assert await passed_through(DiskCache(tmp_path, LIMITS, CacheOwner("one", 2)), inode) == DATA
+
+
+def test_new_file_ignores_checksums_that_a_power_loss_has_left_without_data(tmp_path: Path) -> None:
+    (tmp_path / f"7{cached_file.CHECKSUM_SUFFIX}").write_bytes(b"\xff" * 5000)
+    assert CachedFile(tmp_path / "7", CacheOwner(), new=True).count_cached(0, len(DATA)) == 0
 
 
 async def test_cache_files_of_another_file_system_are_ignored(tmp_path: Path) -> None:

@@ -643,8 +643,7 @@ async def test_lease_ends_when_its_cache_exceeds_the_memory_limit(
 ) -> None:
     # Missing names take no memory in a directory that has been listed, so `top` must not be.
     monkeypatch.setattr(cache, "MISSES_BEFORE_LISTING", 1000)
-    await scene.reader.names(scene.directory)
-    await settle()
+    await acquire_lease(scene)
     await scene.reader.behind.query(scene.top, r.GetInode(scene.top))
     (held,) = scene.cache._leases
     limit = held.inodes.memory_estimate + 10_000
@@ -659,34 +658,40 @@ async def test_lease_ends_when_its_cache_exceeds_the_memory_limit(
 # ---- Listings
 
 
-async def add_directories(scene: Scene, count: int) -> list[int]:
-    """Create directories with one file each, and give the reader a lease without letting it see them."""
-    directories = [await scene.writer.make(scene.top, b"sub%d" % number, DIRECTORY) for number in range(count)]
-    for each in directories:
-        await scene.writer.make(each, b"file")
+async def acquire_lease(scene: Scene) -> None:
+    """Give the reader a lease whose cache is still empty."""
     await scene.reader.names(scene.directory)
     await settle()
     assert scene.has_lease()
     scene.reader.link.queries.clear()
+
+
+async def add_directories(scene: Scene, count: int) -> list[int]:
+    """Create directories with one file each in the quota directory."""
+    directories = [await scene.writer.make(scene.top, b"sub%d" % number, DIRECTORY) for number in range(count)]
+    for each in directories:
+        await scene.writer.make(each, b"file")
     return directories
 
 
 async def prefetch_listings(scene: Scene) -> None:
+    hits = scene.cache.hits
     for number in range(cache.MISSES_BEFORE_LISTING):
         await scene.reader.behind.query(scene.top, r.Lookup(scene.top, b"absent%d" % number), expected=(errno.ENOENT,))
-    assert scene.reader.link.queries[-1] == r.GetListings(scene.top)
+    assert scene.reader.link.queries[-1] == r.GetListings(scene.top) and scene.cache.hits == hits
     scene.reader.link.queries.clear()
 
 
 async def test_first_walk_of_many_directories_needs_few_requests(scene: Scene) -> None:
     await add_directories(scene, 50)
+    await acquire_lease(scene)
     assert await walk(scene.reader, scene.top) == await walk(scene.writer, scene.top)
     assert [type(each) for each in scene.reader.link.queries] == [r.GetInode, r.Lookup, r.ListDirectory, r.GetListings]
 
 
 @pytest.mark.parametrize("limit", [1, 7, FILES, FILES + 1])
 async def test_pages_of_a_prefetched_listing_equal_those_of_the_metaserver(scene: Scene, limit: int) -> None:
-    await add_directories(scene, 0)
+    await acquire_lease(scene)
     await prefetch_listings(scene)
     query, is_last = r.ListDirectory(scene.directory, 0, limit), False
     while not is_last:
@@ -699,7 +704,7 @@ async def test_pages_of_a_prefetched_listing_equal_those_of_the_metaserver(scene
 
 @pytest.mark.parametrize(("name", "error"), [(b"absent", errno.ENOENT), (b"x" * 256, errno.ENAMETOOLONG)])
 async def test_lookup_that_causes_a_prefetch_fails_as_on_the_metaserver(scene: Scene, name: bytes, error: int) -> None:
-    await add_directories(scene, 0)
+    await acquire_lease(scene)
     for number in range(cache.MISSES_BEFORE_LISTING):
         with pytest.raises(OSError) as failure:
             await scene.reader.behind.query(scene.top, r.Lookup(scene.top, name + b"%d" % number))
@@ -709,12 +714,14 @@ async def test_lookup_that_causes_a_prefetch_fails_as_on_the_metaserver(scene: S
 
 @pytest.mark.parametrize("change", CHANGES)
 async def test_change_is_visible_after_listings_were_prefetched(scene: Scene, change: str) -> None:
-    await add_directories(scene, 0)
+    await acquire_lease(scene)
     await prefetch_listings(scene)
     before = await walk(scene.reader, scene.top)
     assert scene.reader.link.queries == []
     await CHANGES[change](scene.writer, scene.directory, scene.files[0])
-    assert before != await walk(scene.reader, scene.top) == await walk(scene.writer, scene.top)
+    after = await walk(scene.reader, scene.top)
+    assert after != before
+    assert after == await walk(scene.writer, scene.top)
 
 
 async def test_listings_omit_directories_that_are_large_removed_leased_or_in_another_quota_directory(

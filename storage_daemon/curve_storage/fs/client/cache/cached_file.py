@@ -24,8 +24,9 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from curve_storage.fs.client.data.object_io import checksum_pieces
+from curve_storage.fs.protocol.checksums import compute_checksums
 from curve_storage.fs.protocol.model import PIECE_SIZE, Inode
+from curve_storage.fuse.ops import Buffer
 from curve_storage.units import MiB
 
 CHECKSUM_SUFFIX: Final = ".sums"
@@ -35,7 +36,7 @@ _PAGE: Final = 4096
 
 Each page has its own digest, so that updating the digest of the whole file (the seal) costs no more for a large file.
 """
-MAX_WHOLE_SIZE: Final = _PAGE // 4 * PIECE_SIZE
+MAX_PUT_WHOLE_BYTES: Final = _PAGE // 4 * PIECE_SIZE
 """The size in bytes of the largest file whose checksums fit into one page."""
 _RWF_NOWAIT: Final = 8
 """A flag of preadv2(2). `os` lacks it if Python was built with an old C library."""
@@ -98,7 +99,7 @@ class CachedFile:
     def __init__(self, path: Path, owner: CacheOwner, *, new: bool = False) -> None:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if new else 0)
         self.descriptor = os.open(path, flags | (os.O_EXCL if new else 0), 0o600)
-        # A power loss can leave a checksum file without its data file.
+        # Truncate, because a power loss can leave stale checksums without a data file.
         self._sums = os.open(f"{path}{CHECKSUM_SUFFIX}", flags | (os.O_TRUNC if new else 0), 0o600)
         header = b"" if new else os.pread(self._sums, _HEADER.size, 0)
         *stamp, self._seal, mount, checked = _HEADER.unpack(header.ljust(_HEADER.size, b"\0"))
@@ -160,25 +161,25 @@ class CachedFile:
     def _verified_range(self, data: bytes | memoryview, start: int, end: int) -> bytes | None:
         """Return a range of the file from the whole pieces around it, or None if their checksums do not match."""
         first = align_down(start)
-        if len(data) < end - first or _compute_checksums(data) != self._read_checksums(first, end):
+        if len(data) < end - first or _padded_checksums(data) != self._read_checksums(first, end):
             return None
         return bytes(data[start - first : end - first])
 
-    def put(self, offset: int, data: bytes | bytearray | memoryview) -> None:
+    def put(self, offset: int, data: Buffer) -> None:
         """Write data and its checksums into the cached file at `offset`.
 
         The data must consist of whole, aligned pieces of PIECE_SIZE bytes. Only the file's last piece may be short.
         """
         _write(self.descriptor, data, offset)
-        self._write_checksums(offset, _compute_checksums(data).tobytes())
+        self._write_checksums(offset, _padded_checksums(data).tobytes())
 
-    def put_whole(self, stamp: ContentStamp, data: bytes | bytearray | memoryview) -> None:
-        """Write the complete content of one version, of at most MAX_WHOLE_SIZE bytes, into a new file.
+    def put_whole(self, stamp: ContentStamp, data: Buffer) -> None:
+        """Write the complete content of one version, of at most MAX_PUT_WHOLE_BYTES bytes, into a new file.
 
-        The result equals that of `set_stamp`, `put` and `seal`, but takes only two system calls. Each of them makes the
-        event loop hand over the GIL, which slows down programs that read many small files.
+        The result equals that of `set_stamp`, `put` and `seal`, but takes only two system calls. After each system
+        call, the cache's thread takes the GIL from the event loop, which slows down programs that read many files.
         """
-        sums = _compute_checksums(data).tobytes()
+        sums = _padded_checksums(data).tobytes()
         _write(self.descriptor, data, 0)
         self._update_digest(0, sums)
         self._write_header(stamp, self._seal_of(stamp), sums)
@@ -277,7 +278,7 @@ class CachedFile:
         if worth_it:
             length, (noted,) = min(PIECE_SIZE, size - first), self._read_checksums(first, first + 1)
             piece = bytearray(os.pread(self.descriptor, length, first).ljust(length, b"\0"))
-            if noted == _compute_checksums(piece)[0] or (not noted and first >= self.stamp.size):
+            if noted == _padded_checksums(piece)[0] or (not noted and first >= self.stamp.size):
                 piece[offset - first : offset - first + len(data)] = data
                 return self.put(first, piece)
         return self._write_checksums(first, bytes(4))
@@ -305,13 +306,14 @@ def _digest(data: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest())
 
 
-def _compute_checksums(data: bytes | bytearray | memoryview) -> array[int]:
-    sums = checksum_pieces(data)
+def _padded_checksums(data: Buffer) -> array[int]:
+    """Return the checksums of the data as the checksum file stores them: with the last piece padded, and never 0."""
+    sums = compute_checksums(data)
     if missing := -len(data) % PIECE_SIZE:
         sums[-1] = crc32c(_ZEROS[:missing], sums[-1])
     return array("I", [each or 1 for each in sums])
 
 
-def _write(file: int, data: bytes | bytearray | memoryview, offset: int) -> None:
+def _write(file: int, data: Buffer, offset: int) -> None:
     if os.pwrite(file, data, offset) != len(data):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

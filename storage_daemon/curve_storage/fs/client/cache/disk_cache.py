@@ -29,6 +29,7 @@ from weakref import WeakValueDictionary
 from curve_storage.fs.client.cache import cached_file
 from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX, CachedFile, CacheOwner, ContentStamp, ReadRange
 from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode, Slice
+from curve_storage.fuse.ops import Buffer
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB
 
@@ -111,7 +112,7 @@ class DiskCache:
                     return data or await asyncio.to_thread(file.read, start, end)
         return None
 
-    def fill(self, inode: Inode, offset: int, data: bytes | bytearray | memoryview) -> None:
+    def fill(self, inode: Inode, offset: int, data: Buffer) -> None:
         """Write data that was read from the object store into the cache in the background, if there is space.
 
         `data` must consist of whole pieces (PIECE_SIZE bytes) of this version of the file, and must not be modified
@@ -125,7 +126,7 @@ class DiskCache:
 
         self._submit_if_idle(ino, len(data), put)
 
-    async def fill_and_wait(self, inode: Inode, offset: int, data: bytes | bytearray | memoryview) -> None:
+    async def fill_and_wait(self, inode: Inode, offset: int, data: Buffer) -> None:
         """Like `fill`, but wait for a busy disk instead of dropping the data. Raises OSError, such as ENOSPC."""
         ino, stamp = inode.ino, ContentStamp.of(inode)
 
@@ -272,7 +273,7 @@ class DiskCache:
         with self._lock:
             file = self._open.get(ino)
             if file is None:
-                if self._is_indexed and ino not in self._sizes:
+                if not self._may_be_on_disk(ino):
                     return None
                 try:
                     file = self._open[ino] = CachedFile(self._directory / str(ino), self._owner)
@@ -282,6 +283,9 @@ class DiskCache:
             if ino in self._sizes:
                 self._sizes.move_to_end(ino)
             return file
+
+    def _may_be_on_disk(self, ino: int) -> bool:
+        return ino in self._sizes or not self._is_indexed
 
     def _run_in_worker(self, work: Callable[[], T]) -> asyncio.Future[T]:
         if self._stopped:
@@ -319,7 +323,7 @@ class DiskCache:
             return None
         return file
 
-    def _put(self, ino: int, stamp: ContentStamp, offset: int, data: bytes | bytearray | memoryview) -> bool:
+    def _put(self, ino: int, stamp: ContentStamp, offset: int, data: Buffer) -> bool:
         """Write file data to the cache, unless it has a newer version of the file. Return False if it is full."""
         file = self._find_or_adopt(ino, stamp)
         if file is not None and file.stamp.version > stamp.version:
@@ -331,8 +335,9 @@ class DiskCache:
         present = file.count_cached(offset, offset + len(data)) if file is not None and data else 0
         if not self._make_space(len(data) - present, ino):
             return False
-        if file is None and len(data) == stamp.size <= cached_file.MAX_WHOLE_SIZE:
+        if file is None and len(data) == stamp.size <= cached_file.MAX_PUT_WHOLE_BYTES:
             if self._create_file(ino, stamp, data) is not None:
+                # The estimate saves the two system calls of `CachedFile.used`.
                 self._update_size(ino, cached_file.estimate_disk_usage(stamp.size))
         elif (file := file or self._create_file(ino, stamp)) is not None:
             file.put(offset, data)
@@ -361,14 +366,12 @@ class DiskCache:
             file.advance(stamp, ranges, read)
             self._update_size(ino, file.used)
 
-    def _create_file(
-        self, ino: int, stamp: ContentStamp, content: bytes | bytearray | memoryview | None = None
-    ) -> CachedFile | None:
+    def _create_file(self, ino: int, stamp: ContentStamp, content: Buffer | None = None) -> CachedFile | None:
         """Replace an inode's cached file with one that is empty or complete. Return None if the old one is pinned.
 
         The old file is not reused, because it may be mapped.
         """
-        if (ino in self._sizes or not self._is_indexed) and not self._drop(ino):
+        if self._may_be_on_disk(ino) and not self._drop(ino):
             return None
         file = CachedFile(self._directory / str(ino), self._owner, new=True)
         if content is None:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import mmap
-import struct
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from crc32c import crc32c
 from msgspec.structs import replace
 
 from curve_storage.aio import eager
@@ -21,6 +19,7 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, Unavailable
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.stores import StoreSet
+from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, OBJECT_SIZE, PIECE_SIZE, Slice, SliceObjects
 from curve_storage.fs.protocol.requests import RequestSpace
 from curve_storage.objectstore.api import copy_if_small
@@ -148,7 +147,7 @@ class SliceStore:
                     return await self._put_large(store, name, start, size, read)
                 data = read(start, size)
                 await self._with_retries(lambda: self._put(store, name, data))
-                return checksums_of(data)
+                return encode_checksums(data)
 
         names = objects.names(ino, length)
         checksums = await gather_or_undo(map(put, range(len(names))), lambda _: self.stores.delete(store, names))
@@ -160,7 +159,7 @@ class SliceStore:
 
     async def _write_inline(self, ino: int, file_slice: Slice, store: int) -> Slice:
         self._count += 1
-        objects = SliceObjects(self._session, self._count, checksums_of(file_slice.data), store=store)
+        objects = SliceObjects(self._session, self._count, encode_checksums(file_slice.data), store=store)
         async with self._uploads:
             await self._with_retries(lambda: self._put(store, objects.name(ino, 0), file_slice.data))
         return Slice(file_slice.offset, file_slice.length, objects)
@@ -190,7 +189,7 @@ class SliceStore:
             sums = []
             for at in range(0, size, _THREAD_STEP_BYTES):
                 data[at : at + _THREAD_STEP_BYTES] = part = read(offset + at, min(_THREAD_STEP_BYTES, size - at))
-                sums.append(checksums_of(part))
+                sums.append(encode_checksums(part))
             return b"".join(sums)
 
         def attempt() -> Awaitable[None]:
@@ -318,7 +317,7 @@ class SliceStore:
         store = file_slice.objects.store
         data = await self._with_retries(lambda: self.stores.get(store, name, start % OBJECT_SIZE, end - start))
         if len(data) != end - start or not file_slice.objects.checksums.startswith(
-            checksums_of(data), start // PIECE_SIZE * 4
+            encode_checksums(data), start // PIECE_SIZE * 4
         ):
             raise Corruption(
                 "an object in the object store is corrupt: its length or checksum does not match",
@@ -345,16 +344,3 @@ class SliceStore:
     def stop(self) -> None:
         for task in list(self._blocks.values()):
             task.cancel()
-
-
-def checksum_pieces(data: bytes | bytearray | memoryview) -> list[int]:
-    """Return the CRC32C of every PIECE_SIZE bytes of the data."""
-    view = memoryview(data)
-    # Keep the GIL, because handing it to another thread and back takes longer than the checksum of one piece.
-    return [crc32c(view[at : at + PIECE_SIZE], gil_release_mode=0) for at in range(0, len(view), PIECE_SIZE)]
-
-
-def checksums_of(data: bytes | memoryview) -> bytes:
-    """Return the result of `checksum_pieces` as little-endian u32 values."""
-    sums = checksum_pieces(data)
-    return struct.pack(f"<{len(sums)}I", *sums)

@@ -14,6 +14,7 @@ from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, OBJECT_SIZE, Inode, Slice
 from curve_storage.fs.protocol.requests import GetInode, GetSlices, NextChunk, SlicesReply
+from curve_storage.fuse.ops import Buffer
 
 _MAX_CACHED_CHUNKS: Final = 256
 """The maximum number of chunks whose slices are cached for one file."""
@@ -110,14 +111,14 @@ class ContentReader:
         # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
         return abs(offset - self._next) <= size
 
-    async def read(self, offset: int, size: int) -> bytes | bytearray | memoryview:
+    async def read(self, offset: int, size: int) -> Buffer:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
         is_sequential = self.continues_last_read(offset, size)
         self._next, self._sequential_bytes = offset + size, self._sequential_bytes + size if is_sequential else size
         ahead = min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if self._sequential_bytes > size else 0
         return await self.read_range(offset, size, ahead)
 
-    async def read_range(self, offset: int, size: int, ahead: int = 0) -> bytes | bytearray | memoryview:
+    async def read_range(self, offset: int, size: int, ahead: int = 0) -> Buffer:
         """Read as `read` does, but without detecting sequential access. `ahead` is the read-ahead in bytes."""
         while True:
             before = await self.get_inode()
@@ -134,7 +135,7 @@ class ContentReader:
                     todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
                 ) from missing
 
-    async def _read(self, start: int, end: int, ahead: int) -> bytes | bytearray | memoryview:
+    async def _read(self, start: int, end: int, ahead: int) -> Buffer:
         if start >= end:
             return b""
         parts = await self._parts(start, end)

@@ -53,6 +53,12 @@ class ReadCache:
 
     def answer(self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
         """Return the reply to a query about an inode if it is cached. The caller must not modify the reply."""
+        reply = self._find_reply(ino, query)
+        if reply is not None:
+            self.hits += 1
+        return reply
+
+    def _find_reply(self, ino: int, query: BaseQuery[ReplyT]) -> ReplyT | None:
         for lease in self._leases:
             inode = lease.inodes.by_ino.get(ino)
             if inode is not None:
@@ -62,7 +68,6 @@ class ReadCache:
                 reply = lease.inodes.answer(inode, query)
                 if reply is not None:
                     lease.used_at = now
-                    self.hits += 1
                 return cast("ReplyT | None", reply)
         return None
 
@@ -71,7 +76,7 @@ class ReadCache:
         if not self.enabled or type(query) not in _CACHED_QUERIES:
             return await self._remote.query_partition(ino, query, expected=expected)
         self.misses += 1
-        if await self._prefetch(ino, query) and (cached := self.answer(ino, query)) is not None:
+        if await self._prefetch(ino, query) and (cached := self._find_reply(ino, query)) is not None:
             return check_errno(cached, expected)
         before = [(lease, lease.ranges, ino in lease.inodes.by_ino) for lease in self._leases]
         reply = await self._remote.query_partition(ino, query, expected=expected)
@@ -91,18 +96,18 @@ class ReadCache:
         return isinstance(query, r.GetSlices) and not (query.chunk or query.after) and await self._prefetch_files(ino)
 
     async def _prefetch_listings(self, directory: int) -> bool:
-        """List all directories near one if they have caused several cache misses. Return whether it did.
+        """Count a cache miss in a directory, and return whether this has fetched the listings of its group.
 
-        Each lease does this at most once for each group of inode numbers.
+        Each lease fetches them once, on miss number MISSES_BEFORE_LISTING in that group of inode numbers.
         """
         group = directory // r.INODES_PER_LISTING_GROUP
-        holders = self._holders_of(directory)
-        for lease, _ in holders:
+        leases = self._find_covering_leases(directory)
+        for lease, _ in leases:
             lease.directory_misses[group] += 1
-        if not any([lease.directory_misses[group] == MISSES_BEFORE_LISTING for lease, _ in holders]):
+        if not any([lease.directory_misses[group] == MISSES_BEFORE_LISTING for lease, _ in leases]):
             return False
         reply = await self._remote.query_partition(directory, r.GetListings(directory))
-        for lease, ranges in holders:
+        for lease, ranges in leases:
             if not lease.ended:
                 lease.inodes.add_listings(reply, ranges)
         self._bound_memory()
@@ -117,12 +122,12 @@ class ReadCache:
         is_near = any([abs(group - each) <= _MAX_PREFETCH_DISTANCE for each in self._opened_groups])
         if group not in self._opened_groups:
             self._opened_groups.append(group)
-        holders = self._holders_of(ino)
-        if not (is_near and holders) or group in self._fetched_groups:
+        leases = self._find_covering_leases(ino)
+        if not (is_near and leases) or group in self._fetched_groups:
             return False
         self._fetched_groups.append(group)
         reply = await self._remote.query_partition(ino, r.GetSmallFiles(ino))
-        for lease, ranges in holders:
+        for lease, ranges in leases:
             if not lease.ended:
                 lease.inodes.add_files(reply, ranges)
         self._bound_memory()
@@ -132,7 +137,7 @@ class ReadCache:
             self.on_prefetched(list(reversed(reply.files)) if is_descending else reply.files)
         return True
 
-    def _holders_of(self, ino: int) -> list[tuple[ReadLease, frozenset[int]]]:
+    def _find_covering_leases(self, ino: int) -> list[tuple[ReadLease, frozenset[int]]]:
         """Return the leases on an inode's range, each with the ranges that it has now."""
         return [(each, each.ranges) for each in self._leases if r.read_range_of(ino) in each.ranges]
 

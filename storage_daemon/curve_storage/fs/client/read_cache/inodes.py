@@ -46,7 +46,7 @@ class CachedInodes:
         self._names: dict[int, dict[bytes, int]] = {}
         """For each directory, the inode number of each known name, or 0 if the name does not exist."""
         self._pages: dict[tuple[int, int, int], r.ListReply] = {}
-        self._listings: dict[int, list[r.ListedEntry]] = {}
+        self._complete_listings: dict[int, list[r.ListedEntry]] = {}
         """The entries of each directory that is cached completely, in the order of their positions."""
         self._slices: dict[int, r.SlicesReply] = {}
 
@@ -55,15 +55,13 @@ class CachedInodes:
         if isinstance(query, r.GetInode):
             return r.InodeReply(inode=inode)
         if isinstance(query, r.Lookup):
-            names = self._names.get(inode.ino)
-            ino = None if names is None else names.get(query.name)
-            # A name that is too long fails with ENAMETOOLONG instead.
-            if ino == 0 or (ino is None and inode.ino in self._listings and len(query.name) <= MAX_NAME_LENGTH):
+            ino = self._resolve(inode.ino, query.name)
+            if ino == 0:
                 return _NO_SUCH_NAME
             child = None if ino is None else self.by_ino.get(ino)
             return None if child is None else r.InodeReply(inode=child)
         if isinstance(query, r.ListDirectory):
-            entries = self._listings.get(inode.ino)
+            entries = self._complete_listings.get(inode.ino)
             if entries is None:
                 return self._pages.get((inode.ino, query.after, query.limit))
             start = bisect_right(entries, query.after, key=_POSITION)
@@ -74,6 +72,15 @@ class CachedInodes:
         if isinstance(query, r.GetXattr) and not inode.xattr_list_size:
             return r.XattrReply(0 if query.name is None else errno.ENODATA)
         return None
+
+    def _resolve(self, directory: int, name: bytes) -> int | None:
+        """Return the inode number of a name, 0 if the name does not exist, or None if that is unknown."""
+        names = self._names.get(directory)
+        ino = None if names is None else names.get(name)
+        # A name that is too long is left to the metaserver, which fails with ENAMETOOLONG.
+        if ino is None and directory in self._complete_listings and len(name) <= MAX_NAME_LENGTH:
+            return 0
+        return ino
 
     def add_inode(self, inode: Inode, ranges: frozenset[int]) -> Inode | None:
         """Cache an inode if the lease protects it, and return the cached copy or None."""
@@ -93,7 +100,10 @@ class CachedInodes:
             self.memory_estimate += _BYTES_PER_NAME + len(name)
 
     def add_page(self, query: r.ListDirectory, reply: r.ListReply, ranges: frozenset[int]) -> None:
-        """Cache the inodes and names of a listing, and the page itself if the lease protects all of them."""
+        """Cache the inodes and names of a listing, and the page itself if the lease protects all of them.
+
+        A page that holds the whole directory also answers requests for other pages, and lookups of missing names.
+        """
         is_protected = has_names = reply.inode is not None and self.add_inode(reply.inode, ranges) is not None
         for entry in reply.entries:
             if has_names:
@@ -103,10 +113,10 @@ class CachedInodes:
                 is_protected = False
             else:
                 entry.inode = known
-        if not is_protected or query.ino in self._listings:
+        if not is_protected or query.ino in self._complete_listings:
             return
         if reply.is_last and not query.after:
-            self._listings[query.ino] = reply.entries
+            self._complete_listings[query.ino] = reply.entries
         else:
             self._pages[query.ino, query.after, query.limit] = reply
         self.memory_estimate += _BYTES_PER_INODE + sum([_BYTES_PER_NAME + len(each.name) for each in reply.entries])
