@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import mmap
 import os
 import random
+import threading
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -302,6 +305,23 @@ async def test_only_large_reads_share_the_memory_of_a_downloaded_object(world: A
     assert b"".join((first, second, small)) == data[: 2 * MiB + PIECE_SIZE]
     assert memoryview(first).obj is memoryview(second).obj
     assert len(memoryview(small).obj) == PIECE_SIZE
+
+
+async def test_stalled_disk_keeps_few_downloaded_objects_in_memory(tmp_path: Path) -> None:
+    cache, resume = DiskCache(tmp_path, CacheLimits(256 * MiB, 0), CacheOwner()), threading.Event()
+    inode, objects = Inode(7, 0, 0, 0, 1, 0, 0, 0, 128 * MiB, version=1), []
+    stalled = cache._run_in_worker(resume.wait)
+    try:
+        for offset in range(0, inode.size, OBJECT_SIZE):
+            downloaded = mmap.mmap(-1, OBJECT_SIZE)
+            cache.fill(inode, offset, memoryview(downloaded)[:MiB])
+            objects.append(weakref.ref(downloaded))
+        del downloaded
+        assert sum(each() is not None for each in objects) * OBJECT_SIZE <= 2 * disk_cache._MAX_PENDING_BYTES
+    finally:
+        resume.set()
+        await stalled
+    assert await cache.count_cached(inode, 0, inode.size) == disk_cache._MAX_PENDING_BYTES
 
 
 async def test_staging_files_upload_with_bounded_concurrency_and_commit_in_order(

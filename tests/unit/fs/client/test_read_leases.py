@@ -724,6 +724,26 @@ async def test_change_is_visible_after_listings_were_prefetched(scene: Scene, ch
     assert after == await walk(scene.writer, scene.top)
 
 
+async def test_prefetched_listings_do_not_displace_what_a_sparse_reader_needs(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(r, "INODES_PER_LISTING_GROUP", 16)
+    monkeypatch.setattr(cache, "MAX_MEMORY", 200_000)
+    directories = []
+    for number in range(20):
+        directories.append(await scene.writer.make(scene.top, b"sub%d" % number, DIRECTORY))
+        for name in range(15):
+            await scene.writer.make(directories[-1], b"%d" % name)
+    await acquire_lease(scene)
+    for _ in range(2):
+        scene.reader.link.queries.clear()
+        for each in directories:
+            await scene.reader.behind.query(each, r.GetInode(each))
+            for name in range(cache.MISSES_BEFORE_LISTING):
+                await scene.reader.behind.query(each, r.Lookup(each, b"%d" % name))
+    assert scene.reader.link.queries == []
+
+
 async def test_listings_omit_directories_that_are_large_removed_leased_or_in_another_quota_directory(
     scene: Scene, mount: Mount, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -119,6 +119,9 @@ class DiskCache:
         afterwards.
         """
         ino, stamp = inode.ino, ContentStamp.of(inode)
+        # A view can keep a whole object in memory, so it must not wait long for a slow disk.
+        if isinstance(data, memoryview) and _MAX_PENDING_BYTES // 2 <= self._pending_bytes < _MAX_PENDING_BYTES:
+            data = bytes(data)
 
         def put() -> None:
             if self._trim(ino):

@@ -106,6 +106,10 @@ class ReadCache:
             lease.directory_misses[group] += 1
         if not any([lease.directory_misses[group] == MISSES_BEFORE_LISTING for lease, _ in leases]):
             return False
+        # A full cache ends a lease. Without this limit, a program that uses a few files in each of many directories
+        # would keep losing its cache to entries that it never needs.
+        if self._memory_estimate() > MAX_MEMORY // 2:
+            return False
         reply = await self._remote.query_partition(directory, r.GetListings(directory))
         for lease, ranges in leases:
             if not lease.ended:
@@ -172,8 +176,11 @@ class ReadCache:
         task.add_done_callback(lambda _: self._leases.pop(lease))
         return lease
 
+    def _memory_estimate(self) -> int:
+        return sum([each.inodes.memory_estimate for each in self._leases])
+
     def _bound_memory(self) -> None:
-        if sum([each.inodes.memory_estimate for each in self._leases]) > MAX_MEMORY:
+        if self._memory_estimate() > MAX_MEMORY:
             max(self._leases, key=lambda each: each.inodes.memory_estimate).end()
 
     def on_command(self, ino: int) -> None:
