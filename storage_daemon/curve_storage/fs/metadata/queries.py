@@ -232,7 +232,7 @@ def _get_listings(partition: Partition, wanted: int) -> r.ListingsReply:
             continue
         if inode.quota_dir != anchor.quota_dir or inode.entries > remaining:
             continue
-        # A directory counts even if it is left out below, so that the work of one query is bounded.
+        # The entries count against the limit even if they are left out below, which bounds the query's work.
         remaining -= inode.entries
         try:
             # Asking for one more entry than there are makes the reply set `is_last`.

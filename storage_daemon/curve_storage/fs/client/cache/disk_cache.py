@@ -119,7 +119,7 @@ class DiskCache:
         afterwards.
         """
         ino, stamp = inode.ino, ContentStamp.of(inode)
-        # A view can keep a whole object in memory, so it must not wait long for a slow disk.
+        # Copy views once the queue is half full, because each of them can keep a whole object in memory.
         if isinstance(data, memoryview) and _MAX_PENDING_BYTES // 2 <= self._pending_bytes < _MAX_PENDING_BYTES:
             data = bytes(data)
 
