@@ -6,8 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from curve_operator.components import chunkserver, etcd, mds, metaserver
-from curve_operator.controllers.cluster import fs_worker
+from curve_operator.components import chunkserver, etcd, fs_worker, mds, metaserver
 from curve_storage.units import GiB
 from e2e.lifecycle.workloads import Loads
 from e2e.smoke.install import FILES_CLASS, NAMESPACE, Installation, disks

@@ -1,9 +1,11 @@
 """The components of a cluster: one module for each kind of daemon. No module performs I/O.
 
 `etcd`, `mds`, `chunkserver`, `metaserver` and `snapshotclone` each parse their section of the spec and implement the
-`base.Component` protocol. `replica_server` has what chunkservers and metaservers share. `disruption_budget` plans the
-one PodDisruptionBudget of all daemons with data on a node.
-`daemon_placement` computes where all daemons run.
+`base.Component` protocol. `fs_worker` and `dashboard` each plan one Deployment. They do not implement the protocol,
+because no other daemon waits for them.
+
+`replica_server` has what chunkservers and metaservers share. `disruption_budget` plans the one PodDisruptionBudget of
+all daemons with data on a node. `daemon_placement` computes where all daemons run.
 """
 
 from curve_operator.components import chunkserver, etcd, mds, metaserver, snapshotclone

@@ -12,5 +12,5 @@ stopped at any point.
 
 `parse_spec` converts the resource to `ClusterSettings`. `dependents` and `path_conflicts` add to the observed state.
 The remaining modules each plan one concern: `secrets` and `etcd_ca` (certificates and keys), `backup`, `etcd_cleanup`,
-`fs_worker`, `dashboard`, `deletion_blockers` and `deletion`.
+`deletion_blockers` and `deletion`.
 """

@@ -11,8 +11,7 @@ from pydantic import BaseModel, ValidationError
 
 from curve_operator import names
 from curve_operator.api.cluster_spec import ClusterSpec
-from curve_operator.components import chunkserver, etcd, mds, metaserver, snapshotclone
-from curve_operator.controllers.cluster import dashboard
+from curve_operator.components import chunkserver, dashboard, etcd, mds, metaserver, snapshotclone
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SpecReader
 from curve_storage.errors import InvalidArgument

@@ -6,11 +6,11 @@ from dataclasses import replace
 from datetime import datetime
 
 from curve_operator import names
-from curve_operator.components import COMPONENTS
+from curve_operator.components import COMPONENTS, dashboard, fs_worker
 from curve_operator.components.base import PlanContext, Progress
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
-from curve_operator.controllers.cluster import backup, dashboard, deletion, etcd_ca, fs_worker
+from curve_operator.controllers.cluster import backup, deletion, etcd_ca
 from curve_operator.controllers.cluster.deletion_blockers import find_deletion_blockers
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
 from curve_operator.controllers.cluster.secrets import plan_renewal, plan_secrets

@@ -7,8 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from curve_operator import names
-from curve_operator.components import COMPONENTS, etcd
-from curve_operator.controllers.cluster import dashboard
+from curve_operator.components import COMPONENTS, dashboard, etcd
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import IssueCertificate, Plan, StoreAuthority, StoreKeyring
 from curve_operator.model.observed import ObservedCluster

@@ -18,9 +18,9 @@ from curve_operator.api.cluster_status import (
     Phase,
     PoolStatus,
 )
-from curve_operator.components import COMPONENTS
+from curve_operator.components import COMPONENTS, dashboard
 from curve_operator.components.base import SOME_MISSING, PlanContext
-from curve_operator.controllers.cluster import dashboard, old_kernels
+from curve_operator.controllers.cluster import old_kernels
 from curve_operator.controllers.cluster.backup import last_success
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.actions import ConditionUpdate, Plan
