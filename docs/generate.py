@@ -21,8 +21,8 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from curve_operator.kubectl import main as plugin
-from curve_operator.kubectl.options import OPTIONS as PLUGIN_OPTIONS
+from curve_kubectl import main as plugin
+from curve_kubectl.options import OPTIONS as PLUGIN_OPTIONS
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.cli import main as cli
 from curve_storage.client.config import ClientConfig

@@ -24,7 +24,7 @@ from e2e.testcluster.cluster import KubeCluster
 pytestmark = [
     pytest.mark.box,
     pytest.mark.timeout(900),
-    pytest.mark.shard(3, "operator/curve_operator/dashboard", "operator/curve_operator/kubectl/dashboard.py"),
+    pytest.mark.shard(3, "operator/curve_operator/dashboard", "operator/curve_kubectl/dashboard.py"),
 ]
 NAME = "shown"
 
@@ -53,7 +53,7 @@ def link(box: KubeCluster, installation: Installation) -> Iterator[str]:
 def forwarded(box: KubeCluster, *options: str) -> Iterator[str]:
     """Run `kubectl curve dashboard`, and provide the link that it prints."""
     environment = {**os.environ, "KUBECONFIG": str(box.kubeconfig), "PATH": f"{box.paths.bin}:{os.environ['PATH']}"}
-    command = [sys.executable, "-m", "curve_operator.kubectl.main", "dashboard", *options]
+    command = [sys.executable, "-m", "curve_kubectl.main", "dashboard", *options]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True, process_group=0) as process:
         try:
             assert process.stdout is not None

@@ -17,14 +17,14 @@ import pytest
 import yaml
 from aiohttp.test_utils import TestClient, TestServer
 
+from curve_kubectl.client import Kubectl
+from curve_kubectl.dashboard import create_token, read_own_token
 from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.codegen import crd
 from curve_operator.dashboard.access import ClusterReference
 from curve_operator.dashboard.main import build_app
 from curve_operator.kube.drift import first_difference
-from curve_operator.kubectl.client import Kubectl
-from curve_operator.kubectl.dashboard import create_token, read_own_token
 from curve_storage.dashboard import sessions
 from curve_storage.dashboard.backend import ActionKind
 from curve_storage.diagnosis import collect

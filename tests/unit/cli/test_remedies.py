@@ -63,8 +63,7 @@ def test_invalid_commands_are_detected(text: str, problem: str) -> None:
 
 
 def test_commands_in_messages_exist_and_are_complete() -> None:
-    packages = ("storage_daemon/curve_storage", "operator/curve_operator", "csi/curve_csi")
-    sources = {path: path.read_text() for package in packages for path in (ROOT / package).rglob("*.py")}
+    sources = {path: path.read_text() for path in ROOT.glob("*/curve_*/**/*.py")}
     found = [
         (path.name, match)
         for path, source in sources.items()

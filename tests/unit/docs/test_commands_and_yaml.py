@@ -14,8 +14,8 @@ import pytest
 import typer
 import yaml
 
-from curve_operator.kubectl import main as plugin
-from curve_operator.kubectl import options as plugin_options
+from curve_kubectl import main as plugin
+from curve_kubectl import options as plugin_options
 from curve_storage import config
 from curve_storage.cli import main as cli
 from tests.unit.docs import documents

@@ -7,7 +7,7 @@ import re
 
 from tests.unit.docs.documents import ROOT
 
-SOURCES = ("storage_daemon/curve_storage", "operator/curve_operator", "csi/curve_csi")
+SOURCES = [path.parent for path in ROOT.glob("*/curve_*/__init__.py")]
 WRITES = re.compile(
     r"write_atomic\(|mirrored_file\.save\(|O_CREAT|open\([^)]*\"[wax]b?\"|\.write_text\(|\.write_bytes\(|os\.pwrite"
     r"|_client\.(txn|put|put_operation)\(|Rdict\("
@@ -60,7 +60,7 @@ NOTHING_TO_LOSE = {
     "curve_storage/system/syscalls.py": "only wraps system calls",
     "curve_storage/fs/mount/retries.py": "which calls were refused; without it, a retry may be refused too",
     "curve_storage/fuse/mount.py": "a setting of the kernel",
-    "curve_operator/kubectl/probe.py": "temporary files for measurements",
+    "curve_kubectl/probe.py": "temporary files for measurements",
     "curve_storage/wire/token.py": "a copy of the keyring that the administrator keeps",
     "curve_operator/codegen/crd.py": "generates sources",
     "curve_operator/clients/mds.py": "certificates, from the API server at each start",
@@ -77,9 +77,9 @@ def rows() -> dict[str, list[str]]:
 
 def writers() -> set[str]:
     found = set()
-    for part in SOURCES:
-        for path in (ROOT / part).rglob("*.py"):
-            name = str(path.relative_to((ROOT / part).parent))
+    for package in SOURCES:
+        for path in package.rglob("*.py"):
+            name = str(path.relative_to(package.parent))
             if not name.startswith(("curve_storage/cli/", "curve_storage/playground/")) and WRITES.search(
                 path.read_text()
             ):

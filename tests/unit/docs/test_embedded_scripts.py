@@ -16,7 +16,7 @@ import pytest
 
 from tests.unit.docs.documents import ROOT
 
-OWN_PACKAGES = ("curve_storage", "curve_operator", "curve_csi", "tests", "e2e", "bench")
+OWN_PACKAGES = ("curve_storage", "curve_operator", "curve_csi", "curve_kube", "curve_kubectl", "tests", "e2e", "bench")
 EXEMPT = {("tests/support/fake_cluster.py", "curve_operator.settings:Settings")}
 """The (file, import) pairs that are fallbacks for release 0.1.0 and must not resolve in the current code."""
 

@@ -62,7 +62,7 @@ def test_readme_performance_chart_is_current() -> None:
 def test_documented_metrics_exist() -> None:
     pattern = re.compile(r"`(curve_[a-z_]+?)(?:_bucket|_count|_sum)?`")
     named = {name for page in PAGES for name in pattern.findall(page.read_text())}
-    named -= {"curve_storage", "curve_operator", "curve_csi"}
+    named -= {"curve_storage", "curve_operator", "curve_csi", "curve_kube", "curve_kubectl"}
     assert len(named) > 25
     assert named <= set(pattern.findall((ROOT / "docs/reference/metrics.md").read_text()))
 

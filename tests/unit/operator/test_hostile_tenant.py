@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from curve_kubectl.redaction import Redactor
 from curve_operator import inventory
-from curve_operator.kubectl.redaction import Redactor
 from curve_storage.diagnosis.assemble import assemble
 from curve_storage.diagnosis.bundle import write_bundle
 from curve_storage.diagnosis.findings import derive_findings

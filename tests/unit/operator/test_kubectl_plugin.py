@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 import typer
 
+from curve_kubectl import main, options, preflight, probe, status
+from curve_kubectl.client import Kubectl
+from curve_kubectl.redaction import Redactor
 from curve_operator import inventory
-from curve_operator.kubectl import main, options, preflight, probe, status
-from curve_operator.kubectl.client import Kubectl
-from curve_operator.kubectl.redaction import Redactor
 from curve_storage.cli.main import app as curve
 from curve_storage.diagnosis import kube, samples
 from curve_storage.diagnosis.model import ClusterState
@@ -31,7 +31,7 @@ for module, names in {
 }.items():
     for name in names.split():
         delattr(module, name)
-import curve_operator.kubectl.main
+import curve_kubectl.main
 print(*sys.modules)
 """
 PORTABLE = ("cli", "diagnosis", "errors", "system.kernel", "units")

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from curve_kubectl import probe
+from curve_kubectl.client import Kubectl
 from curve_operator import inventory, names
-from curve_operator.kubectl import probe
-from curve_operator.kubectl.client import Kubectl
 from curve_storage.errors import DeadlineExceeded, InvalidArgument
 
 _LIFETIME_SECONDS = 3600

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from curve_operator.kubectl.client import Kubectl
+from curve_kubectl.client import Kubectl
 from curve_storage.errors import InvalidArgument
 
 OPTIONS = {

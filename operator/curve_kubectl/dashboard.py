@@ -10,8 +10,8 @@ from urllib.parse import quote
 
 import typer
 
+from curve_kubectl.client import Kubectl
 from curve_operator import names
-from curve_operator.kubectl.client import Kubectl
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 
 

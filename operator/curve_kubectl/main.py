@@ -12,10 +12,10 @@ from typing import Annotated, NoReturn
 import typer
 from rich.console import Group
 
+from curve_kubectl import bench, dashboard, options, preflight, probe_pod, status, support
+from curve_kubectl.client import Kubectl
+from curve_kubectl.collector import open_collector
 from curve_operator import inventory
-from curve_operator.kubectl import bench, dashboard, options, preflight, probe_pod, status, support
-from curve_operator.kubectl.client import Kubectl
-from curve_operator.kubectl.collector import open_collector
 from curve_storage.cli import diagnosis, exits
 from curve_storage.cli.diagnosis import BundleOption, SecondsOption
 from curve_storage.cli.output import Format

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
+from curve_kubectl import proxy
+from curve_kubectl.client import Kubectl
 from curve_operator import inventory
-from curve_operator.kubectl import proxy
-from curve_operator.kubectl.client import Kubectl
 from curve_storage.diagnosis import assemble, bundle, samples
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import ClusterState

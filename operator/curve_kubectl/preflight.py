@@ -14,9 +14,9 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from curve_kubectl import probe, probe_pod
+from curve_kubectl.client import Kubectl
 from curve_operator import inventory, names
-from curve_operator.kubectl import probe, probe_pod
-from curve_operator.kubectl.client import Kubectl
 from curve_storage.diagnosis.report import CRITICAL, WARNING, Finding
 from curve_storage.errors import CurveError, NotFound, PermissionDenied
 from curve_storage.system.kernel import supports_fuse_resend

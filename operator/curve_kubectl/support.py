@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Any
 
+from curve_kubectl import proxy
+from curve_kubectl.collector import Collector
+from curve_kubectl.redaction import Redactor
 from curve_operator import inventory, names
-from curve_operator.kubectl import proxy
-from curve_operator.kubectl.collector import Collector
-from curve_operator.kubectl.redaction import Redactor
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.redaction import redact_states
 from curve_storage.errors import CurveError

@@ -14,7 +14,7 @@ from typing import Any
 
 import aiohttp
 
-from curve_operator.kubectl.client import Kubectl
+from curve_kubectl.client import Kubectl
 from curve_storage.errors import NotFound, PermissionDenied, Unavailable
 
 _API_TIMEOUT_SECONDS = 30

@@ -8,9 +8,9 @@ from typing import Any
 from rich.console import Group
 from rich.text import Text
 
-from curve_operator.kubectl import probe, probe_pod
-from curve_operator.kubectl.client import Kubectl
-from curve_operator.kubectl.collector import Collector
+from curve_kubectl import probe, probe_pod
+from curve_kubectl.client import Kubectl
+from curve_kubectl.collector import Collector
 from curve_storage.cli.output import Column, table
 from curve_storage.diagnosis.rates import measure
 from curve_storage.diagnosis.report import format_latency

@@ -1,0 +1,1 @@
+"""The Kubernetes API client that the operator and the CSI drivers share."""
