@@ -29,8 +29,13 @@ from curve_storage.fs.metaserver.kv_store import shared_cache
 from curve_storage.fs.metaserver.replica_store import MetadataReplicaFactory
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine, ReplicaContext
 from curve_storage.fs.protocol import dump_format
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
+from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, ReplyT, RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import decode_reply
+from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
+from curve_storage.fs.protocol.requests.leases import AcquireLease, JournaledCommand, ReplayJournal
+from curve_storage.fs.protocol.requests.partitions import FormatPartition
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.units import GiB, KiB, MiB
 
 GOAL = GiB
@@ -54,36 +59,36 @@ async def fill(replica: MetadataStateMachine, files: int) -> list[int]:
     """Create the files, and return the inode numbers of their directories."""
     rng, numbers, directories, logged = random.Random(1), itertools.count(1), [], 0
 
-    def do(command: r.BaseCommand[r.ReplyT], session: int = 1) -> r.ReplyT:
+    def do(command: BaseCommand[ReplyT], session: int = 1) -> ReplyT:
         nonlocal logged
-        number, payload = next(numbers), r.encode(command)
-        header = state_machine.encode_header(r.RequestHeader(1, 1, 0, session, 1, number, number).pack(), time.time())
+        number, payload = next(numbers), encode(command)
+        header = state_machine.encode_header(RequestHeader(1, 1, 0, session, 1, number, number).pack(), time.time())
         result = replica.apply(replica.applied + 1, 1, header, memoryview(payload))
         assert isinstance(result, bytes), result
-        reply = r.decode_reply(command, result)
+        reply = decode_reply(command, result)
         assert not reply.errno, reply
         logged += len(header) + len(payload)
         return reply
 
-    do(r.FormatPartition(time.time_ns(), 600), 0)
-    grant, nodes, sent = do(r.AcquireLease(ROOT_INO, need_inos=True)).grant, InoPool(), 0
+    do(FormatPartition(time.time_ns(), 600), 0)
+    grant, nodes, sent = do(AcquireLease(ROOT_INO, need_inos=True)).grant, InoPool(), 0
 
     def make(parent: int, called: bytes, mode: int) -> int:
         node = nodes.next
         nodes.consume()
-        changes.append(r.CreateInode(parent, called, mode, 0, 0, 0, now, ino=node))
+        changes.append(CreateInode(parent, called, mode, 0, 0, 0, now, ino=node))
         return node
 
     for first in range(0, files, _IN_A_BATCH):
         assert grant is not None
         nodes.add(grant)
-        now, changes = time.time_ns(), list[r.JournaledCommand]()
+        now, changes = time.time_ns(), list[JournaledCommand]()
         for number in range(first, min(first + _IN_A_BATCH, files)):
             if number % _IN_A_DIRECTORY == 0:
                 directories.append(make(ROOT_INO, b"%d" % number, stat.S_IFDIR | 0o755))
             node = make(directories[-1], name(number), stat.S_IFREG | 0o644)
-            changes.append(r.Write(node, [Slice(0, 100_000, SliceObjects(1 << 62, number, rng.randbytes(8)))], now))
-        grant = do(r.ReplayJournal(grant.lease, sent, changes, first + _IN_A_BATCH >= files, nodes.is_low)).grant
+            changes.append(Write(node, [Slice(0, 100_000, SliceObjects(1 << 62, number, rng.randbytes(8)))], now))
+        grant = do(ReplayJournal(grant.lease, sent, changes, first + _IN_A_BATCH >= files, nodes.is_low)).grant
         sent += len(changes)
         if logged >= replica.checkpoint_policy().after_bytes:
             logged = 0
@@ -99,8 +104,8 @@ def look_up(replica: MetadataStateMachine, directories: list[int], files: int) -
     rng = random.Random(2)
     for _ in range(min(_LOOKUPS, files)):
         number = rng.randrange(files)
-        reply = replica.query(r.RequestHeader(1, 1, 0), r.Lookup(directories[number // _IN_A_DIRECTORY], name(number)))
-        assert isinstance(reply, r.InodeReply) and reply.inode
+        reply = replica.query(RequestHeader(1, 1, 0), Lookup(directories[number // _IN_A_DIRECTORY], name(number)))
+        assert isinstance(reply, InodeReply) and reply.inode
 
 
 async def copy(replica: MetadataStateMachine) -> tuple[int, float]:
@@ -133,7 +138,7 @@ def encode_inodes() -> tuple[int, float]:
         for _ in range(_RANDOM_INODES)
     ]
     began, prefix = time.thread_time(), keys.prefix(1, 0)
-    data = dump_format.DumpWriter().pairs((prefix + keys.key(keys.INODE, each.ino), r.encode(each)) for each in inodes)
+    data = dump_format.DumpWriter().pairs((prefix + keys.key(keys.INODE, each.ino), encode(each)) for each in inodes)
     return len(data), time.thread_time() - began
 
 

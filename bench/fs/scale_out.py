@@ -31,7 +31,7 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, partitions, paths, quotas
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.requests import CreateInode, Lookup
+from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
 from curve_storage.units import GiB
 
 METASERVERS = 6

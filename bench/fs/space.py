@@ -46,7 +46,7 @@ from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.policy import DEFAULT_THRESHOLD
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, OBJECT_SIZE, ROOT_INO
-from curve_storage.fs.protocol.requests import ListChangedChunks
+from curve_storage.fs.protocol.requests.compaction import ListChangedChunks
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.playground import PlaygroundOptions

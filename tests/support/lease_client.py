@@ -13,8 +13,20 @@ from curve_storage.errors import CurveError
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.lease_policy import MIN_CHANGES_PER_SECOND
 from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
+from curve_storage.fs.protocol.requests.attributes import GetInode
+from curve_storage.fs.protocol.requests.base import (
+    MAX_PAGE_ITEMS,
+    META_OP,
+    REQUEST_HEADER,
+    Reply,
+    RequestHeader,
+    encode,
+)
+from curve_storage.fs.protocol.requests.codec import Command, Query, decode_command, decode_query
+from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory
+from curve_storage.fs.protocol.requests.leases import RecallLease, WatchLease, WatchReply
+from curve_storage.fs.protocol.requests.slices import Write
 
 FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
 
@@ -29,8 +41,8 @@ class Link:
         self.fatal_error: CurveError | None = None
         self.up = asyncio.Event()
         self.up.set()
-        self.commands: list[tuple[r.RequestHeader, r.Command]] = []
-        self.queries: list[r.Query] = []
+        self.commands: list[tuple[RequestHeader, Command]] = []
+        self.queries: list[Query] = []
         self.next_key = itertools.count(1).__next__
         self._world, self._recalls, self._generation = world, recalls, generation
 
@@ -47,26 +59,26 @@ class Link:
     async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
         await asyncio.sleep(0)
         await self.up.wait()
-        head = r.RequestHeader._make(r.REQUEST_HEADER.unpack(pack(self._generation, None)))
-        if kind == r.META_OP:
-            self.commands.append((head, r.decode_command(payload)))
+        head = RequestHeader._make(REQUEST_HEADER.unpack(pack(self._generation, None)))
+        if kind == META_OP:
+            self.commands.append((head, decode_command(payload)))
             result = self._world.apply(*self.commands[-1])
         else:
-            result = r.encode(await self._answer(head, r.decode_query(payload)))
+            result = encode(await self._answer(head, decode_query(payload)))
         await asyncio.sleep(0)
         return SimpleNamespace(payload=result)
 
-    async def _answer(self, head: r.RequestHeader, query: r.Query) -> r.Reply:
-        if isinstance(query, r.RecallLease):
+    async def _answer(self, head: RequestHeader, query: Query) -> Reply:
+        if isinstance(query, RecallLease):
             self._recalls.recall((1, head.partition, query.lease), query.ino)
-        if not isinstance(query, r.WatchLease):
+        if not isinstance(query, WatchLease):
             self.queries.append(query)
             return self._world.query(head, query)
         told: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
         self._recalls.watch((1, head.partition, query.lease), lambda node: told.done() or told.set_result(node))
         node = await told
         await self.up.wait()
-        return r.WatchReply(recalled_ino=node)
+        return WatchReply(recalled_ino=node)
 
 
 class Client:
@@ -75,18 +87,18 @@ class Client:
     def __init__(self, behind: WriteBehindClient, world: Any) -> None:
         self.behind, self.link, self._numbers = behind, behind.calls, world.numbers
 
-    async def do(self, node: int, command: r.Command, unique: int = 0) -> r.Reply:
+    async def do(self, node: int, command: Command, unique: int = 0) -> Reply:
         return await asyncio.create_task(self.behind.execute(node, command, unique or next(self._numbers)))
 
     async def make(self, parent: int, name: bytes, mode: int = FILE) -> int:
-        return (await self.do(parent, r.CreateInode(parent, name, mode, 0, 0, 0, 1))).inode.ino
+        return (await self.do(parent, CreateInode(parent, name, mode, 0, 0, 0, 1))).inode.ino
 
-    async def write(self, node: int, data: bytes) -> r.Reply:
-        return await self.do(node, r.Write(node, [Slice(0, len(data), data=data)], 1))
+    async def write(self, node: int, data: bytes) -> Reply:
+        return await self.do(node, Write(node, [Slice(0, len(data), data=data)], 1))
 
     async def names(self, node: int) -> list[bytes]:
         return sorted(
-            each.name for each in (await self.behind.query(node, r.ListDirectory(node, 0, r.MAX_PAGE_ITEMS))).entries
+            each.name for each in (await self.behind.query(node, ListDirectory(node, 0, MAX_PAGE_ITEMS))).entries
         )
 
     async def busy_in(self, name: bytes, parent: int = ROOT_INO) -> int:
@@ -99,7 +111,7 @@ class Client:
         outer = await self.make(parent, name, DIRECTORY)
         node = await self.make(outer, b"work", DIRECTORY)
         await self.behind.sync(node)
-        assert (await self.behind.query(node, r.GetInode(node))).inode.lease
+        assert (await self.behind.query(node, GetInode(node))).inode.lease
         return node
 
 

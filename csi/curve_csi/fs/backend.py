@@ -19,7 +19,7 @@ from curve_storage.fs.admin import lifecycle, paths, quotas
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import trash
 from curve_storage.fs.protocol.model import ROOT_INO, QuotaDirectory
-from curve_storage.fs.protocol.requests import Lookup
+from curve_storage.fs.protocol.requests.directories import Lookup
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds

@@ -31,7 +31,7 @@ from curve_storage.fs.admin import quotas
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import Lookup
+from curve_storage.fs.protocol.requests.directories import Lookup
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree
 from curve_storage.fs.snapshots import capture, catalog, object_copier, restore
 from curve_storage.proto import filesystems_pb2

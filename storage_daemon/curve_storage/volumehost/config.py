@@ -8,7 +8,7 @@ from typing import Literal
 from pydantic import Field
 
 from curve_storage.config import ConfigModel, Size
-from curve_storage.fs.protocol.requests import DEFAULT_LATE_WRITE_LIMIT
+from curve_storage.fs.protocol.requests.sessions import DEFAULT_LATE_WRITE_LIMIT
 from curve_storage.units import GiB
 
 

@@ -37,7 +37,7 @@ from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import RenewSession
+from curve_storage.fs.protocol.requests.sessions import RenewSession
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.proto import filesystems_pb2 as files

@@ -14,7 +14,7 @@ import pytest
 
 from bench.harness.fs_cluster import read_metric
 from curve_storage.fs.admin import fsck, partitions, quotas
-from curve_storage.fs.protocol.requests import SESSION_TTL
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.proto import filesystems_pb2 as pb
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until

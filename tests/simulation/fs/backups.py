@@ -11,8 +11,10 @@ from curve_storage.fs.admin import lifecycle, paths, quotas
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.maintenance.compactor import load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, Slice
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
+from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.snapshots import capture, catalog
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.proto import backups_pb2, mds_pb2
@@ -67,11 +69,11 @@ class FilesAdministrator(Administrator):
             top = (await paths.resolve(metadata, CLAIM)).ino
             for text, length in lengths.items():
                 name, data = text.encode(), self.world.rng.randbytes(length)
-                create = r.CreateInode(top, name, stat.S_IFREG, 0, 0, 0, 1, or_open=True)
+                create = CreateInode(top, name, stat.S_IFREG, 0, 0, 0, 1, or_open=True)
                 ino, written = (await metadata.execute(top, create)).inode.ino, Slice(0, length, data=data)
                 if length > INLINE_LIMIT:
                     written = await objects.upload_inline(ino, written)
-                await metadata.execute(ino, r.Write(ino, [written], 1))
+                await metadata.execute(ino, Write(ino, [written], 1))
                 self.files = self.files | {name: data + self.files.get(name, b"")[length:]}
 
     async def read_files(self, directory: str) -> Files:
@@ -79,7 +81,7 @@ class FilesAdministrator(Administrator):
         async with open_session(self.connection, FILESYSTEM) as session:
             metadata, objects = session.metadata, _objects_of(session)
             top = (await paths.resolve(metadata, directory)).ino
-            for entry in (await metadata.query(top, r.ListDirectory(top, 0, r.MAX_PAGE_ITEMS))).entries:
+            for entry in (await metadata.query(top, ListDirectory(top, 0, MAX_PAGE_ITEMS))).entries:
                 ino, data = entry.inode.ino, bytearray(entry.inode.size)
                 for _, each in (await load_chunk(metadata, ino, 0)).slices:
                     data[each.offset : each.end] = await objects.read(ino, each, each.offset, each.end)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from struct import Struct
 
 from curve_storage.fs.protocol.model import CHUNK_SIZE
-from curve_storage.fs.protocol.requests import SESSION_TTL
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 from tests.simulation.fs.history import NEVER, Call, FileHistory
 from tests.simulation.fs.kernel import PAGE
 

@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from curve_storage.fs.protocol.requests import LEASE_TTL
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from tests.simulation.cluster.checker import LinearizabilityError
 
 NEVER = math.inf

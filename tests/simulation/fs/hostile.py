@@ -16,8 +16,19 @@ from curve_storage.errors import CurveError, Fenced, PermissionDenied
 from curve_storage.fs.admin import eviction, quotas
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.base import SCOPE, BaseQuery
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.compaction import Compact, ForgetChangedChunks
+from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.gc import CollectGarbage
+from curve_storage.fs.protocol.requests.partitions import ExportPage
+from curve_storage.fs.protocol.requests.quotas import GetUsage, SetQuota
+from curve_storage.fs.protocol.requests.restores import AddRestoredItems
+from curve_storage.fs.protocol.requests.sessions import RenewMaintenance
+from curve_storage.fs.protocol.requests.snapshots import BeginCapture, EndCapture, GetSnapshotPage, ReadView
+from curve_storage.fs.protocol.requests.space import HoldGarbage, RecordOrphanScan, ReportStore
+from curve_storage.fs.protocol.requests.trash import ExpireTrash, PurgeTrash, RestoreTrash
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.token import Keyring
 from tests.simulation.cluster.world import KEYRING
@@ -26,10 +37,10 @@ from tests.simulation.fs.world import FILESYSTEM, FilesWorld
 
 _TIMEOUT = 3.0
 _MAINTENANCE_REQUESTS = (
-    r.RenewMaintenance(), r.ReportStore(1, 0, 1), r.CollectGarbage(early=True), r.Compact(ROOT_INO, 0, 0, 0, [1], []),
-    r.ForgetChangedChunks([]), r.RecordOrphanScan(), r.ExpireTrash(), r.RestoreTrash(1, ROOT_INO, b"hostile", 0),
-    r.ExportPage(1, b""), r.BeginCapture(1, 0), r.EndCapture(1, drop=True), r.AddRestoredItems(1, [], borrow=True),
-    r.ReadView(1, [], create=True), r.GetSnapshotPage(1, 0),
+    RenewMaintenance(), ReportStore(1, 0, 1), CollectGarbage(early=True), Compact(ROOT_INO, 0, 0, 0, [1], []),
+    ForgetChangedChunks([]), RecordOrphanScan(), ExpireTrash(), RestoreTrash(1, ROOT_INO, b"hostile", 0),
+    ExportPage(1, b""), BeginCapture(1, 0), EndCapture(1, drop=True), AddRestoredItems(1, [], borrow=True),
+    ReadView(1, [], create=True), GetSnapshotPage(1, 0),
 )  # fmt: skip
 
 
@@ -58,7 +69,7 @@ class HostileClient:
         foreign = pb.Access()
         foreign.CopyFrom(access)
         foreign.token = Keyring.load(KEYRING, cluster.clock).sign(
-            f"{r.SCOPE}:{access.filesystem.id + 1}", epoch=mount + 500, rights="rw", expires=cluster.clock.wall() + 3600
+            f"{SCOPE}:{access.filesystem.id + 1}", epoch=mount + 500, rights="rw", expires=cluster.clock.wall() + 3600
         )
         attacks = [
             ("a released mount", access, mount),
@@ -69,15 +80,15 @@ class HostileClient:
         for (who, credentials, session), change in itertools.cycle(itertools.product(attacks, (False, True))):
             if world.calm:
                 return
-            attack = self._choose_command(session) if change else r.GetUsage()
+            attack = self._choose_command(session) if change else GetUsage()
             if await self._is_served(cluster, credentials, session, attack):
                 world.fail(f"a {'command' if change else 'query'} of {who} was served")
             await asyncio.sleep(self._rng.uniform(0.1, 1.5))
 
-    def _choose_command(self, session: int) -> r.Command:
+    def _choose_command(self, session: int) -> Command:
         if not session:
-            return self._rng.choice((r.SetQuota(0, 0, TREE.encode()), r.HoldGarbage(3600), r.PurgeTrash([1])))
-        return self._rng.choice((r.CreateInode(ROOT_INO, b"hostile", stat.S_IFREG, 0, 0, 0, 1), r.RenewMaintenance()))
+            return self._rng.choice((SetQuota(0, 0, TREE.encode()), HoldGarbage(3600), PurgeTrash([1])))
+        return self._rng.choice((CreateInode(ROOT_INO, b"hostile", stat.S_IFREG, 0, 0, 0, 1), RenewMaintenance()))
 
     async def _is_served(self, cluster: Cluster, access: pb.Access, session: int, request: Any) -> bool:
         async def keep_token() -> pb.Access:
@@ -87,7 +98,7 @@ class HostileClient:
         monitor = StallMonitor(cluster.clock, grant.where)
         partitions = RemoteMetadataClient(cluster, grant, monitor, session=session, timeout=_TIMEOUT)
         try:
-            send = partitions.query if isinstance(request, r.BaseQuery) else partitions.execute
+            send = partitions.query if isinstance(request, BaseQuery) else partitions.execute
             await send(ROOT_INO, request, expected=errno.errorcode)
         except CurveError as error:
             self._world.counts["hostile requests refused"] += isinstance(error, (Fenced, PermissionDenied))

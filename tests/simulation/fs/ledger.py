@@ -12,19 +12,14 @@ from curve_storage.fs.metadata import consistency, keys, sessions
 from curve_storage.fs.metadata.ops import slices
 from curve_storage.fs.metadata.partition import Partition, decode_inode
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, ROOT_INO, DirEntry, Inode, Slice
-from curve_storage.fs.protocol.requests import (
-    REQUEST_HEADER,
-    CollectGarbage,
-    Compact,
-    ExpireTrash,
-    LateWrite,
-    ReplayJournal,
-    ReportStore,
-    RequestHeader,
-    Write,
-    decode_command,
-    decode_reply,
-)
+from curve_storage.fs.protocol.requests.base import REQUEST_HEADER, RequestHeader
+from curve_storage.fs.protocol.requests.codec import decode_command, decode_reply
+from curve_storage.fs.protocol.requests.compaction import Compact
+from curve_storage.fs.protocol.requests.gc import CollectGarbage
+from curve_storage.fs.protocol.requests.leases import ReplayJournal
+from curve_storage.fs.protocol.requests.slices import LateWrite, Write
+from curve_storage.fs.protocol.requests.space import ReportStore
+from curve_storage.fs.protocol.requests.trash import ExpireTrash
 from tests.simulation.fs import space
 from tests.simulation.fs.history import FileHistory, Silence
 

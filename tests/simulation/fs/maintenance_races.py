@@ -23,7 +23,8 @@ from curve_storage.fs.maintenance.session import MaintenanceSession, open_sessio
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver import state_machine
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import LEASE_TTL, PeekInode
+from curve_storage.fs.protocol.requests.attributes import PeekInode
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from tests.simulation.cluster.world import MDS
 from tests.simulation.fs.kernel import PAGE, Handle, Kernel
 from tests.simulation.fs.workload import Workload

@@ -14,7 +14,7 @@ from curve_storage.errors import Unavailable
 from curve_storage.fs.objectserver import daemon
 from curve_storage.fs.objectserver.config import ObjectServerConfig, VolumeConfig
 from curve_storage.fs.objectserver.daemon import ObjectServer
-from curve_storage.fs.protocol.requests import SCOPE
+from curve_storage.fs.protocol.requests.base import SCOPE
 from curve_storage.objectstore.api import MARKER_NAME, VOLUME_LABEL
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.objectstore.protocol import address_of

@@ -25,7 +25,7 @@ from curve_storage.fs.admin import lifecycle, partitions, quotas
 from curve_storage.fs.metadata import consistency, keys
 from curve_storage.fs.metaserver.inventory import iter_partitions
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
-from curve_storage.fs.protocol.requests import SESSION_TTL
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 from curve_storage.fuse.abi import Opcode
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import MiB

@@ -30,7 +30,7 @@ from curve_storage.fs.metaserver import (
     state_machine,
 )
 from curve_storage.fs.mount import mount  # noqa: F401
-from curve_storage.fs.protocol import requests
+from curve_storage.fs.protocol.requests import read_leases as read_requests
 from tests.simulation.fs import database
 from tests.simulation.fs.object_servers import patch_servers
 from tests.simulation.fs.store import RecordedRemoteStore
@@ -179,7 +179,7 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch_servers(patch)
         patch_maintenance(patch, world)
         _override(patch, world.lease_settings, client, lease, lease_policy)
-        _override(patch, world.read_lease_settings, read_cache, read_lease, read_policy, read_leases, requests)
+        _override(patch, world.read_lease_settings, read_cache, read_lease, read_policy, read_leases, read_requests)
         patch.setattr(read_cache.ReadCache, "answer", answered)
         patch.setattr(read_cache.ReadCache, "_prefetch_listings", prefetched_listings)
         yield

@@ -15,7 +15,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import SetTrashRetention
+from curve_storage.fs.protocol.requests.trash import SetTrashRetention
 from curve_storage.fuse.abi import Opcode
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import KiB, MiB

@@ -23,8 +23,13 @@ from curve_storage.fs.maintenance import garbage
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.attributes import PeekInode
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
+from curve_storage.fs.protocol.requests.directories import ListDirectory, ListedEntry
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+from curve_storage.fs.protocol.requests.slices import GetSlices
+from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage
 from curve_storage.fs.snapshots import capture, catalog, cleanup, restore
 from tests.simulation.cluster.checker import LinearizabilityError
 from tests.simulation.cluster.world import ClientMachine
@@ -91,7 +96,7 @@ class SnapshotWorkload(Workload):
             _, handle = await kernel.create(top, b"%d" % number, 0, os.O_RDWR)
             await kernel.write_through(handle, 0, data := _content(number))
             await kernel.sync(handle)
-            if (await metadata.query(top, r.PeekInode(handle.node))).inode.lease:
+            if (await metadata.query(top, PeekInode(handle.node))).inode.lease:
                 break
             await asyncio.sleep(0.1)
         await kernel.write_through(handle, len(data), data)
@@ -101,7 +106,7 @@ class SnapshotWorkload(Workload):
         await kernel.flush(handle)
 
         async def truncate_first(ino: int, command: Any, **options: Any) -> Any:
-            if isinstance(command, r.AddSnapshotPage):
+            if isinstance(command, AddSnapshotPage):
                 await kernel.truncate(handle.node, 0)
                 await kernel.sync(handle)
                 await garbage.collect(session, early=True)
@@ -145,7 +150,7 @@ class SnapshotWorkload(Workload):
         for seen in self._taker.observations:
             # Such a mount's unsynced changes may have been lost, or applied late, in the file system itself.
             silences = self.world.history.silences
-            silent = {each.mount for each in silences if each.start <= seen.ended and each.seconds > r.LEASE_TTL / 2}
+            silent = {each.mount for each in silences if each.start <= seen.ended and each.seconds > LEASE_TTL / 2}
             for mount in sorted((seen.found.keys() | seen.completed.keys()) - silent):
                 found = seen.found.get(mount, set())
                 last = max([seen.completed.get(mount, -1), *found])
@@ -216,12 +221,12 @@ class _SnapshotTaker(ClientMachine):
             await delete(cluster)
 
     async def _read(self, metadata: MetadataClient, path: str, seen: _Observation) -> None:
-        async def entries(ino: int) -> list[r.ListedEntry]:
-            return (await metadata.query(ino, r.ListDirectory(ino, 0, r.MAX_PAGE_ITEMS))).entries
+        async def entries(ino: int) -> list[ListedEntry]:
+            return (await metadata.query(ino, ListDirectory(ino, 0, MAX_PAGE_ITEMS))).entries
 
         for directory in await entries((await paths.resolve(metadata, path)).ino):
             for ino in [each.inode.ino for each in await entries(directory.inode.ino) if each.name != b"new"]:
-                for _, newest in (await metadata.query(ino, r.GetSlices(ino, 0))).slices[-1:]:
+                for _, newest in (await metadata.query(ino, GetSlices(ino, 0))).slices[-1:]:
                     data = newest.data or self.world.store.objects[newest.objects.name(ino, 0)]
                     number = int.from_bytes(data[:8])
                     assert data == _content(number)

@@ -10,7 +10,7 @@ from curve_storage.fs.metadata.ops.slices import decode_slice
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, Slice
-from curve_storage.fs.protocol.requests import Compact
+from curve_storage.fs.protocol.requests.compaction import Compact
 
 
 def compaction_error(command: Compact, before: list[Pair], after: list[Pair], objects: dict[str, bytes]) -> str | None:

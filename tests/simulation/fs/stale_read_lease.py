@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import LEASE_TTL
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from tests.simulation.fs.workload import Program, Workload
 from tests.simulation.fs.world import FileNode
 

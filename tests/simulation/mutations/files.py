@@ -27,7 +27,9 @@ from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
 from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import Slice, SliceObjects
-from curve_storage.fs.protocol.requests import REQUEST_HEADER, EvictSession, RequestHeader, Write
+from curve_storage.fs.protocol.requests.base import REQUEST_HEADER, RequestHeader
+from curve_storage.fs.protocol.requests.sessions import EvictSession
+from curve_storage.fs.protocol.requests.slices import Write
 from tests.simulation.mutations.registry import FILES, mutation
 
 

@@ -25,7 +25,7 @@ from curve_storage.errors import (
 )
 from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.protocol.model import Slice, SliceObjects
-from curve_storage.fs.protocol.requests import SetQuota
+from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice
 from curve_storage.snapshotclone import context, directory_format, directory_steps, format
 from curve_storage.snapshotclone.directory_format import Extent

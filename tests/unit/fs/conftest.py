@@ -31,8 +31,14 @@ from curve_storage.fs.metaserver.exports import ExportViews
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, ROOT_INO, FileLock
+from curve_storage.fs.protocol.requests.base import META_READ, REQUEST_HEADER, Reply, RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import Command, Query, decode_command, decode_query, decode_reply
+from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.partitions import ExportPage, FormatPartition
+from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.sessions import RenewSession
+from curve_storage.fs.protocol.requests.snapshots import ReadView
 from curve_storage.fuse.request import Request
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.proto import filesystems_pb2 as pb
@@ -40,10 +46,10 @@ from curve_storage.units import MiB
 from tests.support.lease_client import Client, Link
 
 FILESYSTEM = pb.Filesystem(id=1, name="test")
-Hook = Callable[[r.Command], Awaitable[None]]
+Hook = Callable[[Command], Awaitable[None]]
 
 
-async def _nothing(_: r.Command) -> None:
+async def _nothing(_: Command) -> None:
     await asyncio.sleep(0)
 
 
@@ -62,10 +68,10 @@ class Calls:
         self.fatal_error = error
 
     async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
-        head = r.RequestHeader._make(r.REQUEST_HEADER.unpack(pack(self._generation, None)))
-        if kind == r.META_READ:
-            return SimpleNamespace(payload=r.encode(self._world.query(head, r.decode_query(payload))))
-        command = r.decode_command(payload)
+        head = RequestHeader._make(REQUEST_HEADER.unpack(pack(self._generation, None)))
+        if kind == META_READ:
+            return SimpleNamespace(payload=encode(self._world.query(head, decode_query(payload))))
+        command = decode_command(payload)
         await self.before(command)
         result = self._world.apply(head, command)
         await self.after(command)
@@ -137,27 +143,27 @@ class World:
         self._wall = 0
         self.filesystem = pb.Filesystem(id=1, name="test")
         self.add_partition()
-        create = r.CreateInode(ROOT_INO, b"file", stat.S_IFREG, 0, 0, 0, 1)
-        self.node = r.decode_reply(create, self.apply(r.RequestHeader(1, 1, 0, 99), create)).inode.ino
+        create = CreateInode(ROOT_INO, b"file", stat.S_IFREG, 0, 0, 0, 1)
+        self.node = decode_reply(create, self.apply(RequestHeader(1, 1, 0, 99), create)).inode.ino
 
     def add_partition(self) -> int:
         """Add a partition, and return the inode number that stands for it."""
         number = len(self.filesystem.partitions)
         self.filesystem.partitions.add(number=number, pool_id=1, copyset_id=number + 1)
-        self.apply(r.RequestHeader(1, 1, number), r.FormatPartition(1, 600))
+        self.apply(RequestHeader(1, 1, number), FormatPartition(1, 600))
         return number << INO_BITS | ROOT_INO
 
-    def apply(self, head: r.RequestHeader, command: r.Command) -> bytes:
+    def apply(self, head: RequestHeader, command: Command) -> bytes:
         outcome = commands.execute(self.engine, head, self._wall, command)
         self.engine.write(outcome.changes, outcome.ranges)
         if isinstance(outcome.result, CurveError):
             raise outcome.result
         return outcome.result
 
-    def query(self, head: r.RequestHeader, query: r.Query) -> r.Reply:
-        if isinstance(query, r.ExportPage):
+    def query(self, head: RequestHeader, query: Query) -> Reply:
+        if isinstance(query, ExportPage):
             return self.exports.handle(head, query)
-        if isinstance(query, r.ReadView):
+        if isinstance(query, ReadView):
             return self.exports.read(head, query)
         return queries.execute(self.engine, head, query)
 
@@ -166,7 +172,7 @@ class World:
         for _ in range(seconds):
             self._wall += 1000
             for each in self.filesystem.partitions:
-                self.apply(r.RequestHeader(1, 1, each.number), r.SetQuota(None, None))
+                self.apply(RequestHeader(1, 1, each.number), SetQuota(None, None))
 
     def stores(self) -> StoreSet:
         """Return new clients for the file system's stores, each of which is a directory."""
@@ -198,7 +204,7 @@ async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Ca
         remote.settled = lambda: settled
         made.append(WriteBehindClient(remote))
         (directory := world.folder / f"mount{session}").mkdir(exist_ok=True)
-        await made[-1].execute(ROOT_INO, r.RenewSession())
+        await made[-1].execute(ROOT_INO, RenewSession())
         if recovered:
             await made[-1].recover(directory, take_leases=take_leases)
         return Client(made[-1], world)

@@ -27,7 +27,7 @@ from curve_operator.model.actions import AnnotateClaim, Apply, Delete, SetFinali
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
 from curve_storage.fs.admin import lifecycle, partitions, stores
-from curve_storage.fs.protocol.requests import SetQuota
+from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
 

@@ -13,7 +13,7 @@ from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.fs.protocol.model import QuotaUsage
-from curve_storage.fs.protocol.requests import DeletionBacklog
+from curve_storage.fs.protocol.requests.gc import DeletionBacklog
 from curve_storage.fs.protocol.store_table import StoreTable
 
 DELETED = "deleted"

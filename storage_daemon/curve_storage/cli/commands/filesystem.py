@@ -44,7 +44,8 @@ from curve_storage.fs.admin import eviction, lifecycle, quotas, space
 from curve_storage.fs.admin.lifecycle import DEFAULT_RETENTION, MIN_RETENTION
 from curve_storage.fs.admin.lock_holders import list_locks
 from curve_storage.fs.protocol.model import MAX_INT64, MAX_PARTITIONS, QuotaUsage, SpaceUsage
-from curve_storage.fs.protocol.requests import DeletionBacklog, SetQuota
+from curve_storage.fs.protocol.requests.gc import DeletionBacklog
+from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb

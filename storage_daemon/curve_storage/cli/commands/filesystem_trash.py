@@ -19,7 +19,7 @@ from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.maintenance import trash
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import ListTrash, SetTrashRetention
+from curve_storage.fs.protocol.requests.trash import ListTrash, SetTrashRetention
 
 app = typer.Typer(help="List, restore and purge deleted files and quota directories.", no_args_is_help=True)
 

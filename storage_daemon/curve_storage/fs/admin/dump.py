@@ -34,14 +34,10 @@ from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.state_machine import FORMAT
 from curve_storage.fs.protocol import dump_format
 from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, ROOT_INO
-from curve_storage.fs.protocol.requests import (
-    DeleteQuotaDirectory,
-    ExportPage,
-    GetUsage,
-    HoldGarbage,
-    ImportPage,
-    encode,
-)
+from curve_storage.fs.protocol.requests.base import encode
+from curve_storage.fs.protocol.requests.partitions import ExportPage, ImportPage
+from curve_storage.fs.protocol.requests.quotas import DeleteQuotaDirectory, GetUsage
+from curve_storage.fs.protocol.requests.space import HoldGarbage
 from curve_storage.fs.protocol.snapshots import Snapshot
 from curve_storage.fs.protocol.store_table import StoreEntry, StorePhase, StoreTable
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore

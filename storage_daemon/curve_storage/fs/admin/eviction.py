@@ -14,7 +14,7 @@ from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
-from curve_storage.fs.protocol.requests import EndSession, EvictSession
+from curve_storage.fs.protocol.requests.sessions import EndSession, EvictSession
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import release_marker
 from curve_storage.objectstore.location import server_of

@@ -28,7 +28,11 @@ from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore
 from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, OBJECT_SIZE, PIECE_SIZE, ROOT_INO, Slice
-from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, ExportPage, GetSlices, GetStores, ReadView
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
+from curve_storage.fs.protocol.requests.partitions import ExportPage
+from curve_storage.fs.protocol.requests.slices import GetSlices
+from curve_storage.fs.protocol.requests.snapshots import ReadView
+from curve_storage.fs.protocol.requests.stores import GetStores
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, list_pages
 
 MAX_FINDINGS: Final = 1000

@@ -14,17 +14,11 @@ from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import MetadataClient, RemoteMetadataClient
 from curve_storage.fs.client.stores import marker_content
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, QuotaUsage
-from curve_storage.fs.protocol.requests import (
-    MOUNT_LEVEL,
-    DeletionBacklog,
-    DescribePartition,
-    DropPartition,
-    FormatPartition,
-    GetDeletionBacklog,
-    ListSessions,
-    ListSnapshots,
-    SetQuota,
-)
+from curve_storage.fs.protocol.requests.gc import DeletionBacklog, GetDeletionBacklog
+from curve_storage.fs.protocol.requests.partitions import DescribePartition, DropPartition, FormatPartition
+from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL, ListSessions
+from curve_storage.fs.protocol.requests.snapshots import ListSnapshots
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.objectstore.location import server_of

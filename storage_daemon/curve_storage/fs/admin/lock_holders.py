@@ -6,7 +6,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import paths
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.protocol.model import FileLock
-from curve_storage.fs.protocol.requests import ListLocks
+from curve_storage.fs.protocol.requests.locks import ListLocks
 from curve_storage.proto import filesystems_pb2 as pb
 
 

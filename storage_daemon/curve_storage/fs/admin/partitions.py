@@ -11,8 +11,12 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, PartitionTotals
+from curve_storage.fs.protocol.requests.partitions import DescribePartition, FormatPartition
+from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.referrals import ChoosePartition, ListReferrals
+from curve_storage.fs.protocol.requests.space import ReportPartitions
+from curve_storage.fs.protocol.requests.trash import SetTrashRetention
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
 
@@ -30,22 +34,22 @@ async def grow(cluster: Cluster, name: str, count: int) -> None:
         reserved = await service.ReservePartitions(pb.PartitionsRequest(id=grant.filesystem.id, count=count))
         for pending in reserved.pending_partitions:
             partition_ino = pending.number << INO_BITS | ROOT_INO
-            if (await metadata.query(ROOT_INO, r.ListReferrals(pending.number))).referrals:
+            if (await metadata.query(ROOT_INO, ListReferrals(pending.number))).referrals:
                 raise FailedPrecondition(
                     f"cannot add partition {pending.number}: a partition with this number already has directories",
                     where=name,
                     todo="If a metadata restore has skipped its copyset, repeat the restore with all metaservers",
                 )
-            root = await metadata.query(ROOT_INO, r.DescribePartition())
+            root = await metadata.query(ROOT_INO, DescribePartition())
             now = int(cluster.clock.wall() * 1e9)
             settings = root.retention_seconds, root.trash_retention_seconds, root.max_bytes, root.max_files
-            await metadata.execute(partition_ino, r.FormatPartition(now, *settings))
-            await metadata.execute(partition_ino, r.ReportPartitions(await read_totals(metadata, partition_ino)))
+            await metadata.execute(partition_ino, FormatPartition(now, *settings))
+            await metadata.execute(partition_ino, ReportPartitions(await read_totals(metadata, partition_ino)))
             await service.ActivatePartitions(pb.PartitionsRequest(id=reserved.id, count=pending.number + 1))
             # Changes of the settings have skipped the partition until now.
-            root = await metadata.query(ROOT_INO, r.DescribePartition())
-            await metadata.execute(partition_ino, r.SetQuota(root.max_bytes, root.max_files))
-            await metadata.execute(partition_ino, r.SetTrashRetention(root.trash_retention_seconds))
+            root = await metadata.query(ROOT_INO, DescribePartition())
+            await metadata.execute(partition_ino, SetQuota(root.max_bytes, root.max_files))
+            await metadata.execute(partition_ino, SetTrashRetention(root.trash_retention_seconds))
 
 
 async def locate(cluster: Cluster, filesystem: pb.Filesystem) -> list[mds_pb2.Copyset]:
@@ -64,7 +68,7 @@ async def read_totals(metadata: MetadataClient, excluded_ino: int = 0) -> dict[i
     async def read(partition_ino: int) -> None:
         with suppress(CurveError, TimeoutError):
             async with asyncio.timeout(PROBE_TIMEOUT):
-                found[partition_ino >> INO_BITS] = (await metadata.query(partition_ino, r.DescribePartition())).totals
+                found[partition_ino >> INO_BITS] = (await metadata.query(partition_ino, DescribePartition())).totals
 
     await gather_or_cancel(read(each) for each in metadata.partition_inos if each != excluded_ino)
     return dict(sorted(found.items()))
@@ -78,5 +82,5 @@ async def rank_available(metadata: MetadataClient) -> list[int]:
 
 async def choose(metadata: MetadataClient) -> int:
     """Return an inode number of the partition in which `quotas.create` would put a new quota directory."""
-    reply = await metadata.query(ROOT_INO, r.ChoosePartition(await rank_available(metadata)))
+    reply = await metadata.query(ROOT_INO, ChoosePartition(await rank_available(metadata)))
     return reply.partition << INO_BITS | ROOT_INO

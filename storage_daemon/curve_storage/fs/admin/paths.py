@@ -10,7 +10,9 @@ from typing import Final
 from curve_storage.errors import NotFound
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import ROOT_INO, Inode
-from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, GetInode, ListDirectory, Lookup
+from curve_storage.fs.protocol.requests.attributes import GetInode
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
+from curve_storage.fs.protocol.requests.directories import ListDirectory, Lookup
 
 _UNRESOLVED: Final = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE, errno.ENAMETOOLONG, errno.EINVAL)
 

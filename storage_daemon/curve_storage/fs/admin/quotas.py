@@ -19,7 +19,7 @@ from curve_storage.fs.admin import partitions, referrals
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import MAX_INT64, MAX_NAME_LENGTH, ROOT_INO, QuotaDirectory, QuotaUsage
-from curve_storage.fs.protocol.requests import (
+from curve_storage.fs.protocol.requests.quotas import (
     CreateQuotaDirectory,
     DeleteQuotaDirectory,
     GetQuotaDirectory,

@@ -8,8 +8,15 @@ from __future__ import annotations
 import errno
 
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, DirEntry
+from curve_storage.fs.protocol.requests.directories import GetEntry
+from curve_storage.fs.protocol.requests.referrals import (
+    AcceptName,
+    AddReferral,
+    ListReferrals,
+    RemoveReferral,
+    RevokeName,
+)
 
 
 async def assign_name(metadata: MetadataClient, name: bytes, ino: int) -> bool:
@@ -20,12 +27,12 @@ async def assign_name(metadata: MetadataClient, name: bytes, ino: int) -> bool:
     wanted = ino >> INO_BITS
     while True:
         if wanted:
-            entry = (await metadata.execute(ROOT_INO, r.AddReferral(name, wanted, _now(metadata)))).entry
+            entry = (await metadata.execute(ROOT_INO, AddReferral(name, wanted, _now(metadata)))).entry
         else:
-            entry = (await metadata.query(ROOT_INO, r.GetEntry(ROOT_INO, name))).entry
+            entry = (await metadata.query(ROOT_INO, GetEntry(ROOT_INO, name))).entry
         if entry is None or not (assigned := entry.ino >> INO_BITS):
             return not wanted
-        accept = r.AcceptName(name, entry.ticket)
+        accept = AcceptName(name, entry.ticket)
         if assigned == wanted and not (await metadata.execute(ino, accept, expected=(errno.ESTALE,))).errno:
             return True
         if not await release_name(metadata, name):
@@ -34,18 +41,18 @@ async def assign_name(metadata: MetadataClient, name: bytes, ino: int) -> bool:
 
 async def release_name(metadata: MetadataClient, name: bytes) -> bool:
     """Remove the referral of a name, if it has one. Return False if it stays because its quota directory exists."""
-    entry = (await metadata.query(ROOT_INO, r.GetEntry(ROOT_INO, name))).entry
+    entry = (await metadata.query(ROOT_INO, GetEntry(ROOT_INO, name))).entry
     if entry is not None and entry.ino >> INO_BITS:
-        if (await metadata.execute(entry.ino, r.RevokeName(name, entry.ticket), expected=(errno.EEXIST,))).errno:
+        if (await metadata.execute(entry.ino, RevokeName(name, entry.ticket), expected=(errno.EEXIST,))).errno:
             return False
-        await metadata.execute(ROOT_INO, r.RemoveReferral(name, entry.ticket, _now(metadata)))
+        await metadata.execute(ROOT_INO, RemoveReferral(name, entry.ticket, _now(metadata)))
     return True
 
 
 async def list_names(metadata: MetadataClient, partition_ino: int) -> set[bytes]:
     """Return the names that the root directory refers to a partition."""
     found: list[tuple[bytes, DirEntry]] = []
-    query = r.ListReferrals(partition_ino >> INO_BITS)
+    query = ListReferrals(partition_ino >> INO_BITS)
     while page := (await metadata.query(ROOT_INO, query)).referrals:
         found += page
         query.after = page[-1][1].position

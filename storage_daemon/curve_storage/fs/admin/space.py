@@ -13,7 +13,7 @@ from curve_storage.fs.admin import quotas
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import SpaceUsage
-from curve_storage.fs.protocol.requests import DirectorySpace, GetSpace, SpaceReply
+from curve_storage.fs.protocol.requests.space import DirectorySpace, GetSpace, SpaceReply
 
 _WORKER_TIMEOUT: Final = 60.0
 """Seconds after a worker's last report at which the file system counts as having none."""

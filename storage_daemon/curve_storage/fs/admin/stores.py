@@ -15,8 +15,9 @@ from curve_storage.errors import Aborted, CurveError, InvalidArgument, NoSpace, 
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.stores import StoreSet, marker_content
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, ROOT_INO
+from curve_storage.fs.protocol.requests.sessions import ListSessions
+from curve_storage.fs.protocol.requests.stores import GetStores, SetStores
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.objectstore import location as locations
 from curve_storage.objectstore.api import MARKER_NAME, StoreSpace, list_pages
@@ -70,7 +71,7 @@ class StoreAdmin:
 
     async def load(self) -> StoreTable:
         """Return the authoritative table."""
-        self.stores.update((await self.metadata.query(ROOT_INO, r.GetStores())).stores)
+        self.stores.update((await self.metadata.query(ROOT_INO, GetStores())).stores)
         return self.stores.table
 
     async def commit(self, table: StoreTable) -> None:
@@ -81,7 +82,7 @@ class StoreAdmin:
             FailedPrecondition: A mount is too old.
         """
         name = self.stores.filesystem.name
-        reply = await self.metadata.execute(ROOT_INO, r.SetStores(table), expected=(errno.ESTALE, errno.EPROTO))
+        reply = await self.metadata.execute(ROOT_INO, SetStores(table), expected=(errno.ESTALE, errno.EPROTO))
         if reply.errno == errno.EPROTO:
             await lifecycle.check_mount_levels(self.metadata, name, ROOT_INO, "change the stores")
         if reply.errno:
@@ -101,8 +102,8 @@ class StoreAdmin:
         lagging: set[int] = set()
         for partition_ino in self.metadata.partition_inos:
             if partition_ino >> INO_BITS:
-                await self.metadata.execute(partition_ino, r.SetStores(table))
-            sessions = (await self.metadata.query(partition_ino, r.ListSessions())).sessions
+                await self.metadata.execute(partition_ino, SetStores(table))
+            sessions = (await self.metadata.query(partition_ino, ListSessions())).sessions
             lagging.update(each.session for each in sessions if each.stores_version < table.version)
         return sorted(lagging)
 

@@ -17,7 +17,7 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol.model import INO_BITS, Inode
-from curve_storage.fs.protocol.requests import ReserveQuota
+from curve_storage.fs.protocol.requests.reservations import ReserveQuota
 from curve_storage.units import KiB, MiB
 
 RENEW_INTERVAL: Final = 0.5

@@ -15,14 +15,9 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.model import INO_BITS
-from curve_storage.fs.protocol.requests import (
-    DEFAULT_LATE_WRITE_LIMIT,
-    MAX_PAGE_ITEMS,
-    MOUNT_LEVEL,
-    SESSION_TTL,
-    FindUnlinked,
-    RenewSession,
-)
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
+from curve_storage.fs.protocol.requests.gc import FindUnlinked
+from curve_storage.fs.protocol.requests.sessions import DEFAULT_LATE_WRITE_LIMIT, MOUNT_LEVEL, SESSION_TTL, RenewSession
 from curve_storage.telemetry import logs
 
 FLUSH_DELAY: Final = 5.0

@@ -29,7 +29,7 @@ from curve_storage.fs.client.open_file import batches_of
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.protocol.model import INLINE_LIMIT, Slice
-from curve_storage.fs.protocol.requests import LateWrite, Write
+from curve_storage.fs.protocol.requests.slices import LateWrite, Write
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 

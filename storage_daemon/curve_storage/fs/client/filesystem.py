@@ -36,8 +36,11 @@ from curve_storage.fs.client.handles import HandleTable
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile, errno_of
 from curve_storage.fs.client.write_budget import WriteBudgets
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_INT64, MAX_JOURNALED_DATA, Inode
+from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply
+from curve_storage.fs.protocol.requests.gc import CloseUnlinked, OpenUnlinked
+from curve_storage.fs.protocol.requests.slices import Allocate, GetSlices, SlicesReply
 from curve_storage.fuse.ops import Buffer
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
@@ -173,19 +176,19 @@ class Filesystem:
         file = self.files.get(inode.ino)
         return inode if file is None else file.local_view(inode)
 
-    async def query_inode(self, ino: int, query: r.BaseQuery[r.InodeReply]) -> Inode:
+    async def query_inode(self, ino: int, query: BaseQuery[InodeReply]) -> Inode:
         """Send a query that returns an inode, and return the local view of that inode."""
         return self.local_view((await self.metadata.query(ino, query)).inode)
 
-    async def change_inode(self, ino: int, command: r.BaseCommand[r.InodeReply], request_id: int) -> Inode:
+    async def change_inode(self, ino: int, command: BaseCommand[InodeReply], request_id: int) -> Inode:
         """Send a command that returns an inode, and return the local view of that inode."""
         return self.local_view((await self.metadata.execute(ino, command, request_id)).inode)
 
-    async def flush_and_execute(self, request_id: int, command: r.SetAttributes | r.Allocate) -> Inode:
+    async def flush_and_execute(self, request_id: int, command: SetAttributes | Allocate) -> Inode:
         """Commit a file's staged writes, then run a command that changes its attributes or allocates a range of it."""
         with self.using(command.ino) as file:
             inode = await file.flush_and_execute(request_id, command)
-        if isinstance(command, r.SetAttributes) and command.size is not None:
+        if isinstance(command, SetAttributes) and command.size is not None:
             file.kernel_size = inode.size
             self._clear_reported(inode.ino)
             # Truncation would have removed the dropped writes anyway.
@@ -204,7 +207,7 @@ class Filesystem:
         if name == _CAPABILITY and file and file.content.inode and not file.content.inode.xattr_list_size:
             # Answer from memory, because the kernel requests this attribute before every write.
             return None
-        reply = await self.metadata.query(ino, r.GetXattr(ino, name), expected=_NO_XATTR)
+        reply = await self.metadata.query(ino, GetXattr(ino, name), expected=_NO_XATTR)
         return None if reply.errno else reply.data
 
     # ---- Open files
@@ -224,11 +227,11 @@ class Filesystem:
             just_resolved: Whether the name was looked up during this system call. The open then succeeds even if the
                 file has been unlinked since, as on a local file system.
         """
-        slices: r.SlicesReply | None = None
+        slices: SlicesReply | None = None
         is_small = kernel_size is not None and 0 < kernel_size <= _MAX_PRELOADED_SIZE
         if is_small and flags & os.O_ACCMODE == os.O_RDONLY and ino not in self._cached_versions:
-            slices = await self.metadata.query(ino, r.GetSlices(ino, 0))
-        inode = await self.query_inode(ino, r.GetInode(ino)) if slices is None else self.local_view(slices.inode)
+            slices = await self.metadata.query(ino, GetSlices(ino, 0))
+        inode = await self.query_inode(ino, GetInode(ino)) if slices is None else self.local_view(slices.inode)
         if check is not None:
             await check(inode)
         # A negative time means that garbage collection has begun to remove the file.
@@ -247,7 +250,7 @@ class Filesystem:
             self.files[ino].content.preload(slices)
         return handle, keep
 
-    def prefetch(self, files: list[r.SlicesReply]) -> None:
+    def prefetch(self, files: list[SlicesReply]) -> None:
         """Start to download the objects of small files into memory, except for files that this node has cached."""
         for file in files:
             ino = 0 if file.inode is None else file.inode.ino
@@ -352,7 +355,7 @@ class Filesystem:
         with self.using(ino) as file:
             inode = await file.content.get_inode()
             if inode.mode_without_setid != inode.mode:
-                await file.flush_and_execute(0, r.SetAttributes(ino, self.now(), drop_setid=True))
+                await file.flush_and_execute(0, SetAttributes(ino, self.now(), drop_setid=True))
                 self.kernel.invalidate_attributes(ino)
 
     async def drop_capabilities(self, ino: int) -> None:
@@ -365,7 +368,7 @@ class Filesystem:
             inode = await file.content.get_inode()
             if inode.xattr_list_size and file.capabilities_checked_at != inode.change:
                 if await self.get_xattr(ino, _CAPABILITY) is not None:
-                    command = r.SetXattr(ino, _CAPABILITY, None, self.now())
+                    command = SetXattr(ino, _CAPABILITY, None, self.now())
                     await self.metadata.execute(ino, command, expected=_NO_XATTR)
                 file.capabilities_checked_at = inode.change
 
@@ -469,7 +472,7 @@ class Filesystem:
         """Make the files that have just lost their last name count towards the quota if this mount has them open."""
         for ino in unlinked:
             if ino in self.handles.by_inode:
-                await self.metadata.execute(ino, r.OpenUnlinked(ino))
+                await self.metadata.execute(ino, OpenUnlinked(ino))
                 self.open_unlinked.add(ino)
                 await self.uncharge_if_closed(ino)
 
@@ -478,7 +481,7 @@ class Filesystem:
         if ino in self.open_unlinked and ino not in self.handles.by_inode:
             self.open_unlinked.remove(ino)
             try:
-                await self.metadata.execute(ino, r.CloseUnlinked(ino))
+                await self.metadata.execute(ino, CloseUnlinked(ino))
             except (OSError, CurveError) as error:
                 _log.warning(
                     "failed to free the quota of a closed, unlinked file; garbage collection will free it later",

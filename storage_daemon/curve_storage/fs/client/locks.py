@@ -15,7 +15,7 @@ from curve_storage.client.retry import Backoff
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.protocol.model import FileLock
-from curve_storage.fs.protocol.requests import CloseLocks, GetLock, SetLock
+from curve_storage.fs.protocol.requests.locks import CloseLocks, GetLock, SetLock
 
 T = TypeVar("T")
 _RELEASE_DELAYS: Final = [0.005, 0.02, 0.075]

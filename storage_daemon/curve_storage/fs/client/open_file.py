@@ -35,14 +35,8 @@ from curve_storage.fs.client.data.staging import StagingFile, sync_removals
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice
-from curve_storage.fs.protocol.requests import (
-    MAX_SLICES_PER_COMMAND,
-    Allocate,
-    Append,
-    SetAttributes,
-    SetWriteError,
-    Write,
-)
+from curve_storage.fs.protocol.requests.attributes import SetAttributes
+from curve_storage.fs.protocol.requests.slices import MAX_SLICES_PER_COMMAND, Allocate, Append, SetWriteError, Write
 from curve_storage.fuse.ops import Buffer
 from curve_storage.units import MiB
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, Inode
-from curve_storage.fs.protocol.requests import GetWriteBudget
+from curve_storage.fs.protocol.requests.space import GetWriteBudget
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB
 

@@ -29,11 +29,13 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.policy import Conditions, NumberedSlice, Plan
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, Inode, Slice, SliceObjects
+from curve_storage.fs.protocol.requests.compaction import MAX_COMPACTED_SLICES, Compact
+from curve_storage.fs.protocol.requests.quotas import GetUsage
+from curve_storage.fs.protocol.requests.slices import GetSlices, NextChunk
 
-_MAX_LOADED_SLICES: Final = 4 * r.MAX_COMPACTED_SLICES
+_MAX_LOADED_SLICES: Final = 4 * MAX_COMPACTED_SLICES
 """If a chunk has more slices than this, its oldest ones are compacted first."""
 _MAX_CONCURRENT_BLOCKS: Final = 3
 _MAX_CONCURRENT_READS: Final = 4
@@ -73,7 +75,7 @@ async def load_chunk(metadata: MetadataClient, ino: int, index: int, limit: int 
     chunk = None
     while True:
         after = chunk.slices[-1][0] if chunk else 0
-        page = await metadata.query(ino, r.GetSlices(ino, index, after, find_shared=True), expected=(errno.ESTALE,))
+        page = await metadata.query(ino, GetSlices(ino, index, after, find_shared=True), expected=(errno.ESTALE,))
         if page.inode is None:
             return None
         chunk = chunk or Chunk(page.inode, index, page.layout, [])
@@ -88,7 +90,7 @@ async def load_chunk(metadata: MetadataClient, ino: int, index: int, limit: int 
 async def chunk_indexes(metadata: MetadataClient, ino: int) -> AsyncIterator[int]:
     """Yield the index of each chunk of a file that has slices."""
     index = 0
-    while not (reply := await metadata.query(ino, r.NextChunk(ino, index), expected=(errno.ENXIO,))).errno:
+    while not (reply := await metadata.query(ino, NextChunk(ino, index), expected=(errno.ENXIO,))).errno:
         yield reply.chunk
         index = reply.chunk + 1
 
@@ -149,7 +151,7 @@ class Compactor:
 
     async def free_bytes(self, ino: int) -> int:
         """Return the bytes that the object store has room for, or MAX_INT64 if its size is unknown."""
-        free = (await self._metadata.query(ino, r.GetUsage())).store_free
+        free = (await self._metadata.query(ino, GetUsage())).store_free
         return MAX_INT64 if free is None else free
 
     async def execute(self, chunk: Chunk, plan: Plan, *, cold: bool = False) -> bool:
@@ -186,7 +188,7 @@ class Compactor:
             added = await self._copy_all(chunk, plan, targets)
             if added is not None:
                 removed = [seq for seq, _ in plan.removed]
-                command = r.Compact(ino, chunk.index, chunk.inode.truncations, chunk.layout, removed, added)
+                command = Compact(ino, chunk.index, chunk.inode.truncations, chunk.layout, removed, added)
                 may_be_committed = True
                 reply = await self._metadata.execute(ino, command, expected=(errno.ESTALE, errno.EBUSY, errno.EPROTO))
                 may_be_committed = not reply.errno

@@ -10,7 +10,8 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.fs.client.data.object_io import object_names
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.protocol.requests import CollectGarbage, GarbageSlice, GetGcWork, GetSpace
+from curve_storage.fs.protocol.requests.gc import CollectGarbage, GarbageSlice, GetGcWork
+from curve_storage.fs.protocol.requests.space import GetSpace
 from curve_storage.objectstore.api import MARKER_NAME
 
 MAX_CONCURRENT_DELETIONS: Final = 8

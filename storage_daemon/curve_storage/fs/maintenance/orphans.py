@@ -18,7 +18,8 @@ from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import INO_BITS
-from curve_storage.fs.protocol.requests import EvictSession, ListSessions, RecordOrphanScan
+from curve_storage.fs.protocol.requests.sessions import EvictSession, ListSessions
+from curve_storage.fs.protocol.requests.space import RecordOrphanScan
 from curve_storage.proto import filesystems_pb2 as pb
 
 _OBJECT_NAME: Final = re.compile(r"(?P<session>[0-9a-f]{16})/(?P<ino>[0-9]+)_(?P<number>[0-9]+)_[0-9]+_[0-9]+")

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from curve_storage.fs.client.data.extents import ExtentMap
 from curve_storage.fs.protocol.model import MAX_INT64, TOLERATED_HIDDEN_PERCENT, Slice
-from curve_storage.fs.protocol.requests import MAX_COMPACTED_SLICES
+from curve_storage.fs.protocol.requests.compaction import MAX_COMPACTED_SLICES
 from curve_storage.units import KiB, MiB
 
 DEFAULT_THRESHOLD: Final = 20

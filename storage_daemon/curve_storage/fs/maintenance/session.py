@@ -22,13 +22,8 @@ from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.model import MAX_INT64
-from curve_storage.fs.protocol.requests import (
-    SESSION_TTL,
-    EndSession,
-    GetSpace,
-    RenewMaintenance,
-    ReportStore,
-)
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL, EndSession, RenewMaintenance
+from curve_storage.fs.protocol.requests.space import GetSpace, ReportStore
 from curve_storage.proto import filesystems_pb2 as pb
 
 RENEW_INTERVAL: Final = SESSION_TTL / 10

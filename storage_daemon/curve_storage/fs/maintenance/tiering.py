@@ -16,7 +16,7 @@ from curve_storage.errors import Corruption
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.compactor import Compactor, chunk_indexes, load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.protocol.requests import ListUnchangedFiles
+from curve_storage.fs.protocol.requests.stores import ListUnchangedFiles
 from curve_storage.units import MiB
 
 MIN_FILE_BYTES = MiB

@@ -22,8 +22,11 @@ from curve_storage.fs.admin import paths, referrals
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.metadata.ops.directories import decode_entry
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, TrashEntry, partition_ino_of
+from curve_storage.fs.protocol.requests.attributes import PeekInode
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
+from curve_storage.fs.protocol.requests.directories import GetEntries
+from curve_storage.fs.protocol.requests.trash import ListTrash, PurgeTrash, RestoreTrash
 
 DEFAULT_MAX_GAP: Final = 60.0
 """Removals that follow each other within this many seconds count as one deletion, such as one `rm -r`."""
@@ -63,7 +66,7 @@ async def list_items(metadata: MetadataClient) -> list[TrashItem]:
 
 async def _list_partition(metadata: MetadataClient, partition_ino: int) -> list[TrashItem]:
     entries: list[TrashEntry] = []
-    while page := (await metadata.query(partition_ino, r.ListTrash(entries[-1].id if entries else 0))).entries:
+    while page := (await metadata.query(partition_ino, ListTrash(entries[-1].id if entries else 0))).entries:
         entries += page
     directories = _DirectoryPaths(metadata, entries)
     return [TrashItem(await directories.find(each.parent) / os.fsdecode(each.name), each) for each in entries]
@@ -94,10 +97,10 @@ class _DirectoryPaths:
         return path
 
     async def _read_siblings(self, ino: int) -> None:
-        inode = (await self._metadata.query(ino, r.PeekInode(ino))).inode
+        inode = (await self._metadata.query(ino, PeekInode(ino))).inode
         name, more = b"", True
         while inode is not None and more:
-            page = await self._metadata.query(ino, r.GetEntries(inode.parent, name))
+            page = await self._metadata.query(ino, GetEntries(inode.parent, name))
             for name, encoded in page.entries:
                 self._locations[decode_entry(encoded).ino] = (inode.parent, name)
             more = page.has_more
@@ -253,7 +256,7 @@ async def restore(
         if path.parent not in directories:
             directories[path.parent] = await _resolve_parent(metadata, path)
         parent = directories[path.parent]
-        command = r.RestoreTrash(
+        command = RestoreTrash(
             entry.id,
             parent,
             os.fsencode(path.name),
@@ -278,7 +281,7 @@ async def restore(
     return report
 
 
-async def _restore_entry(metadata: MetadataClient, entry: TrashEntry, command: r.RestoreTrash) -> int:
+async def _restore_entry(metadata: MetadataClient, entry: TrashEntry, command: RestoreTrash) -> int:
     """Send the command that restores an entry, and return its errno."""
     needs_name, refusal = entry.is_quota_dir and command.parent == ROOT_INO, errno.EREMOTE
     try:
@@ -305,14 +308,14 @@ async def purge(metadata: MetadataClient, items: list[TrashItem]) -> None:
     """Permanently delete these items."""
     for partition_ino in metadata.partition_inos:
         ids = [each.entry.id for each in items if partition_ino_of(each.entry.id) == partition_ino]
-        for first in range(0, len(ids), r.MAX_PAGE_ITEMS):
-            await metadata.execute(partition_ino, r.PurgeTrash(ids[first : first + r.MAX_PAGE_ITEMS]))
+        for first in range(0, len(ids), MAX_PAGE_ITEMS):
+            await metadata.execute(partition_ino, PurgeTrash(ids[first : first + MAX_PAGE_ITEMS]))
 
 
 async def is_everything_purged(cluster: Cluster, name: str) -> bool:
     """Return whether all contents of a file system have been deleted and purged. This is False for a new one."""
     async with admin_access(cluster, name) as (_, metadata):
-        before = [await metadata.query(each, r.ListTrash()) for each in metadata.partition_inos]
+        before = [await metadata.query(each, ListTrash()) for each in metadata.partition_inos]
         root = await paths.resolve(metadata, "/")
-        after = [await metadata.query(each, r.ListTrash()) for each in metadata.partition_inos]
+        after = [await metadata.query(each, ListTrash()) for each in metadata.partition_inos]
     return any(each.last_id for each in before) and not (root.entries or any(each.entries for each in before + after))

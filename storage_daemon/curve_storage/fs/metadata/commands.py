@@ -42,8 +42,56 @@ from curve_storage.fs.metadata.partition import (
     missing_partition_error,
 )
 from curve_storage.fs.metadata.state import InodeLease, PartitionState
-from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.requests import Reply, RequestHeader, encode
+from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import Reply, RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import Command, MaintenanceCommand, SnapshotCommand
+from curve_storage.fs.protocol.requests.compaction import Compact, ForgetChangedChunks
+from curve_storage.fs.protocol.requests.directories import CreateInode, EntryReply, Link, Remove, Rename
+from curve_storage.fs.protocol.requests.gc import CloseUnlinked, CollectGarbage, OpenUnlinked
+from curve_storage.fs.protocol.requests.leases import (
+    AcquireLease,
+    InvalidateInodes,
+    JournaledCommand,
+    ReleaseLeases,
+    ReplayJournal,
+)
+from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
+from curve_storage.fs.protocol.requests.partitions import DropPartition, FormatPartition, ImportPage
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, SetQuota, UsageReply
+from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, ReleaseReadLease
+from curve_storage.fs.protocol.requests.referrals import AcceptName, AddReferral, RemoveReferral, RevokeName
+from curve_storage.fs.protocol.requests.reservations import RecallReservations, ReserveQuota
+from curve_storage.fs.protocol.requests.restores import AbortRestore, AddRestoredItems, BeginRestore, FinishRestore
+from curve_storage.fs.protocol.requests.sessions import (
+    EndSession,
+    EvictSession,
+    RenewMaintenance,
+    RenewReply,
+    RenewSession,
+)
+from curve_storage.fs.protocol.requests.slices import Allocate, Append, LateWrite, SetWriteError, Write
+from curve_storage.fs.protocol.requests.snapshots import (
+    AddSnapshotPage,
+    BeginCapture,
+    BeginSnapshot,
+    CommitSnapshot,
+    DeleteSnapshot,
+    EndCapture,
+    ForgetSnapshot,
+    PinSnapshot,
+    QuiesceWriters,
+    ResumeWriters,
+    UnpinSnapshot,
+)
+from curve_storage.fs.protocol.requests.space import (
+    HoldGarbage,
+    RecordOrphanScan,
+    ReportPartitions,
+    ReportStore,
+    RequestSpace,
+)
+from curve_storage.fs.protocol.requests.stores import SetStores
+from curve_storage.fs.protocol.requests.trash import ExpireTrash, PurgeTrash, RestoreTrash, SetTrashRetention
 
 _CONTINUATION_ERRNOS = (errno.EINPROGRESS, errno.ERANGE)
 """Errors after which the client continues with another command under the same request ID, so they are not cached."""
@@ -63,26 +111,26 @@ class CommandOutcome(NamedTuple):
     ranges: tuple[KeyRange, ...] = ()
 
 
-def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Command) -> CommandOutcome:
+def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Command) -> CommandOutcome:
     """Execute a command against the stored keys, without modifying them.
 
     `wall` is the leader's wall-clock time in milliseconds. Errors of `stored` are propagated.
     """
     partition = Partition(stored, header.filesystem, header.partition, bypass_session=BYPASS_NO_LEASES)
-    if isinstance(command, r.DropPartition):
+    if isinstance(command, DropPartition):
         partition.state = PartitionState(dropped=True)
         return CommandOutcome(
             encode(Reply()), partition.changes(), ((partition.prefix, keys.prefix_end(partition.prefix)),)
         )
-    if isinstance(command, r.ImportPage):
+    if isinstance(command, ImportPage):
         return CommandOutcome(encode(Reply(dump_import.import_page(partition, command))), partition.keys)
     # Even if this partition has been imported completely, others may be missing.
-    if isinstance(command, r.FormatPartition) and partition.get(keys.IMPORT) is not None:
+    if isinstance(command, FormatPartition) and partition.get(keys.IMPORT) is not None:
         return CommandOutcome(encode(Reply(errno.EEXIST)), {})
-    if isinstance(command, r.FormatPartition) and not partition.exists:
+    if isinstance(command, FormatPartition) and not partition.exists:
         partition.state = PartitionState(retention_ms=command.retention * 1000, wall=wall)
         partition.state.trash_retention_ms = command.trash_retention * 1000
-        quotas.set_quota(partition, r.SetQuota(command.max_bytes, command.max_files))
+        quotas.set_quota(partition, SetQuota(command.max_bytes, command.max_files))
         directories.create_root(partition, command.time)
     elif not partition.exists or partition.state.dropped:
         return CommandOutcome(missing_partition_error(header), {})
@@ -103,7 +151,7 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
     silent = session.check_silence(partition.state, command)
     result = session.on_command(header, partition.state.clock)
     if result is None:
-        if isinstance(command, r.RenewSession) and command.resume and not silent:
+        if isinstance(command, RenewSession) and command.resume and not silent:
             session.overdue = False
         # Read leases are checked after the command has modified the session, so keep a copy for the rollback.
         unchanged_session = replace(session, journals=dict(session.journals))
@@ -114,7 +162,7 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
             reply = error_reply(command, error)
             partition, session = _roll_back(stored, partition, wall, reply), unchanged_session
             # Only the journal of an expired lease can conflict with a read lease.
-            if isinstance(command, r.ReplayJournal) and reply.leased is not None and reply.leased.shared:
+            if isinstance(command, ReplayJournal) and reply.leased is not None and reply.leased.shared:
                 leases.reinstate(partition, header.session, command.lease, reply.leased.ino)
         result = encode(reply)
         if reply.leased is not None:
@@ -134,42 +182,42 @@ def _roll_back(stored: KeyReader, failed: Partition, wall: int, reply: Reply) ->
     return partition
 
 
-def _execute_admin_command(partition: Partition, command: r.Command) -> Reply:
+def _execute_admin_command(partition: Partition, command: Command) -> Reply:
     """Execute an administrator's command. Raises OSError or LeaseConflictError."""
     match command:
-        case r.FormatPartition():
-            return r.UsageReply(usage=partition.state.usage)
-        case r.SetQuota():
+        case FormatPartition():
+            return UsageReply(usage=partition.state.usage)
+        case SetQuota():
             return quotas.set_quota(partition, command)
-        case r.CreateQuotaDirectory():
+        case CreateQuotaDirectory():
             return quotas.create(partition, command)
-        case r.DeleteQuotaDirectory():
+        case DeleteQuotaDirectory():
             return quotas.delete(partition, command)
-        case r.AddReferral():
-            return r.EntryReply(entry=referrals.add(partition, command))
-        case r.AcceptName():
+        case AddReferral():
+            return EntryReply(entry=referrals.add(partition, command))
+        case AcceptName():
             return referrals.accept(partition, command)
-        case r.RevokeName():
+        case RevokeName():
             return referrals.revoke(partition, command)
-        case r.RemoveReferral():
+        case RemoveReferral():
             return referrals.remove(partition, command)
-        case r.ReportPartitions():
+        case ReportPartitions():
             return space.report_partitions(partition, command)
-        case r.EvictSession():
+        case EvictSession():
             session = sessions.load(partition, command.session)
             reply = _end_session(partition, session, command.session)
             sessions.store(partition, command.session, session)
             return reply
-        case r.SetStores():
+        case SetStores():
             return stores.set_table(partition, command)
-        case r.HoldGarbage():
+        case HoldGarbage():
             return space.hold_garbage(partition, command)
-        case r.SetTrashRetention():
+        case SetTrashRetention():
             partition.state.trash_retention_ms = command.seconds * 1000
             return Reply()
-        case r.PurgeTrash():
+        case PurgeTrash():
             return trash.purge(partition, command.ids)
-        case r.DeleteSnapshot():
+        case DeleteSnapshot():
             return snapshot_catalog.delete(partition, command)
     fail(errno.EINVAL)
 
@@ -184,172 +232,163 @@ def _end_session(partition: Partition, session: sessions.MountSession, session_i
 
 
 def _execute_maintenance_command(
-    partition: Partition, session: sessions.MountSession, session_id: int, command: r.MaintenanceCommand
+    partition: Partition, session: sessions.MountSession, session_id: int, command: MaintenanceCommand
 ) -> Reply:
     """Execute a command of a maintenance session. Raises OSError or LeaseConflictError."""
-    if isinstance(command, r.SnapshotCommand):
+    if isinstance(command, SnapshotCommand):
         return _execute_snapshot_command(partition, session_id, command)
     match command:
-        case r.RenewMaintenance():
+        case RenewMaintenance():
             session.is_maintenance = True
             sessions.register_maintenance(partition, session_id, command.stores_version)
-            return r.RenewReply(stores=stores.newer_than(partition, command.stores_version))
-        case r.ReportStore():
+            return RenewReply(stores=stores.newer_than(partition, command.stores_version))
+        case ReportStore():
             return space.report_store(partition, command)
-        case r.CollectGarbage():
+        case CollectGarbage():
             return gc.collect(partition, command)
-        case r.Compact():
+        case Compact():
             return compaction.compact(partition, command)
-        case r.ForgetChangedChunks():
+        case ForgetChangedChunks():
             return compaction.forget_changed(partition, command)
-        case r.RecordOrphanScan():
+        case RecordOrphanScan():
             return space.record_orphan_scan(partition)
-        case r.RestoreTrash():
+        case RestoreTrash():
             return trash.restore(partition, command)
-        case r.ExpireTrash():
+        case ExpireTrash():
             return trash.expire(partition)
         case _:
             assert_never(command)
 
 
-def _execute_snapshot_command(partition: Partition, session_id: int, command: r.SnapshotCommand) -> Reply:
+def _execute_snapshot_command(partition: Partition, session_id: int, command: SnapshotCommand) -> Reply:
     match command:
-        case r.BeginSnapshot():
+        case BeginSnapshot():
             return snapshot_catalog.begin(partition, session_id, command)
-        case r.CommitSnapshot():
+        case CommitSnapshot():
             return snapshot_catalog.commit(partition, session_id, command)
-        case r.PinSnapshot():
+        case PinSnapshot():
             return snapshot_catalog.pin(partition, session_id, command)
-        case r.UnpinSnapshot():
+        case UnpinSnapshot():
             return snapshot_catalog.unpin(partition, session_id, command)
-        case r.ForgetSnapshot():
+        case ForgetSnapshot():
             return snapshot_catalog.forget(partition, command)
-        case r.BeginCapture():
+        case BeginCapture():
             return snapshot_pages.begin(partition, command)
-        case r.QuiesceWriters():
+        case QuiesceWriters():
             return snapshot_pages.quiesce(partition, command)
-        case r.ResumeWriters():
+        case ResumeWriters():
             return snapshot_pages.resume(partition, command)
-        case r.AddSnapshotPage():
+        case AddSnapshotPage():
             return snapshot_pages.add_page(partition, command)
-        case r.EndCapture():
+        case EndCapture():
             return snapshot_pages.end(partition, command)
-        case r.BeginRestore():
+        case BeginRestore():
             return restores.begin(partition, session_id, command)
-        case r.AddRestoredItems():
+        case AddRestoredItems():
             return restores.add_items(partition, command)
-        case r.FinishRestore():
+        case FinishRestore():
             return restores.finish(partition, command)
-        case r.AbortRestore():
+        case AbortRestore():
             return restores.abort(partition, command)
         case _:
             assert_never(command)
 
 
 def _execute_mount_command(
-    stored: KeyReader, partition: Partition, session: sessions.MountSession, session_id: int, command: r.Command
+    stored: KeyReader, partition: Partition, session: sessions.MountSession, session_id: int, command: Command
 ) -> Reply:
     """Execute the command of a mount or of a maintenance session. Raises OSError or LeaseConflictError."""
-    if isinstance(command, r.MaintenanceCommand):
+    if isinstance(command, MaintenanceCommand):
         return _execute_maintenance_command(partition, session, session_id, command)
     # Make the command wait for the mount's own outstanding journals. If it overtook the journal of an expired lease,
     # that journal would be rejected.
-    if not isinstance(command, r.InvalidateInodes):
+    if not isinstance(command, InvalidateInodes):
         partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))
-    if partition.state.captures and isinstance(command, r.JournaledCommand | r.Append | r.LateWrite):
+    if partition.state.captures and isinstance(command, JournaledCommand | Append | LateWrite):
         snapshot_pages.check_not_frozen(partition)
-    if session.overdue and isinstance(command, (r.Write, r.LateWrite)):
+    if session.overdue and isinstance(command, (Write, LateWrite)):
         fail(errno.ETIME)
     if journaled.changes_content(command):
         locks.check_not_revoked(partition, command.ino, session_id)  # type: ignore[union-attr]
-    if isinstance(command, r.Write) and command.reserved:
+    if isinstance(command, Write) and command.reserved:
         partition.reserving_session = session_id
     match command:
-        case (
-            r.CreateInode()
-            | r.Write()
-            | r.Remove()
-            | r.SetAttributes()
-            | r.Rename()
-            | r.Link()
-            | r.Allocate()
-            | r.SetXattr()
-        ):
+        case CreateInode() | Write() | Remove() | SetAttributes() | Rename() | Link() | Allocate() | SetXattr():
             return journaled.apply(partition, command)
-        case r.Append():
+        case Append():
             return slices.append(partition, command)
-        case r.LateWrite():
+        case LateWrite():
             locks.check_late_write(partition, command.write.ino, session_id)
             return slices.late_write(partition, command)
-        case r.ReserveQuota():
+        case ReserveQuota():
             return reservations.reserve(partition, session_id, command)
-        case r.RecallReservations():
+        case RecallReservations():
             return reservations.recall(partition, command)
-        case r.SetWriteError():
+        case SetWriteError():
             # If the mount has lost its lock, the file belongs to the new lock holder, who must not get this error.
             if command.errno:
                 locks.check_not_revoked(partition, command.ino, session_id)
             return slices.set_write_error(partition, command)
-        case r.ReplayJournal():
+        case ReplayJournal():
             return leases.replay_journal(stored, partition, session, command)
-        case r.AcquireLease():
+        case AcquireLease():
             return leases.acquire_lease(partition, session, session_id, command)
-        case r.ReleaseLeases():
+        case ReleaseLeases():
             # Earlier data processes are fenced, and their journals are forgotten here. Nothing else refers to their
             # uncommitted objects.
             session.oldest_generation = session.generation
             read_leases.release(partition, session_id)
             return leases.release_leases(partition, session)
-        case r.AcquireReadLease():
+        case AcquireReadLease():
             return read_leases.acquire(partition, session_id, command)
-        case r.ReleaseReadLease():
+        case ReleaseReadLease():
             return read_leases.release(partition, session_id, command.lease)
-        case r.InvalidateInodes():
+        case InvalidateInodes():
             return leases.invalidate_inodes(partition, command)
-        case r.SetLock():
+        case SetLock():
             return locks.set_lock(partition, command, session_id)
-        case r.CloseLocks():
+        case CloseLocks():
             return locks.close_locks(partition, command, session_id)
-        case r.RequestSpace():
+        case RequestSpace():
             return space.request_space(partition)
-        case r.RenewSession():
+        case RenewSession():
             if command.limit:
                 stores.check_mount_level(partition, command.level)
                 sessions.register_mount(partition, session_id, command)
             for ino in command.open_inos:
                 if (inode := partition.peek(ino)) is not None and not inode.links:
                     gc.retain_open(partition, partition.inode(ino))
-            return r.RenewReply(overdue=session.overdue, stores=stores.newer_than(partition, command.stores_version))
-        case r.OpenUnlinked():
+            return RenewReply(overdue=session.overdue, stores=stores.newer_than(partition, command.stores_version))
+        case OpenUnlinked():
             if (inode := partition.peek(command.ino)) is not None and not inode.links:
                 gc.retain_open(partition, partition.inode(command.ino))
             return Reply()
-        case r.CloseUnlinked():
+        case CloseUnlinked():
             if (inode := partition.peek(command.ino)) is not None and inode.open_unlinked:
                 slices.uncharge_unlinked(partition, partition.inode(command.ino))
             return Reply()
-        case r.EndSession():
+        case EndSession():
             # The read leases of an evicted mount must expire instead, because it may still be using them.
             read_leases.release(partition, session_id)
             return _end_session(partition, session, session_id)
         case (
-            r.FormatPartition()
-            | r.DropPartition()
-            | r.SetQuota()
-            | r.CreateQuotaDirectory()
-            | r.DeleteQuotaDirectory()
-            | r.AddReferral()
-            | r.AcceptName()
-            | r.RevokeName()
-            | r.RemoveReferral()
-            | r.ReportPartitions()
-            | r.ImportPage()
-            | r.EvictSession()
-            | r.SetStores()
-            | r.HoldGarbage()
-            | r.SetTrashRetention()
-            | r.PurgeTrash()
-            | r.DeleteSnapshot()
+            FormatPartition()
+            | DropPartition()
+            | SetQuota()
+            | CreateQuotaDirectory()
+            | DeleteQuotaDirectory()
+            | AddReferral()
+            | AcceptName()
+            | RevokeName()
+            | RemoveReferral()
+            | ReportPartitions()
+            | ImportPage()
+            | EvictSession()
+            | SetStores()
+            | HoldGarbage()
+            | SetTrashRetention()
+            | PurgeTrash()
+            | DeleteSnapshot()
         ):
             fail(errno.EINVAL)
         case _:

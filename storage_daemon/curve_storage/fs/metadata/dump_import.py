@@ -19,7 +19,8 @@ from curve_storage.fs.metadata.ops import (
     trash_entries,
 )
 from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space, decode_state
-from curve_storage.fs.protocol.requests import ImportPage, encode
+from curve_storage.fs.protocol.requests.base import encode
+from curve_storage.fs.protocol.requests.partitions import ImportPage
 from curve_storage.fs.protocol.snapshots import decode_items
 
 IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {

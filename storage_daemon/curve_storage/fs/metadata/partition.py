@@ -14,15 +14,9 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.state import InodeLease, PartitionState, Reservation
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, QuotaDirectory, QuotaUsage, SpaceUsage
-from curve_storage.fs.protocol.requests import (
-    LEASE_TTL,
-    LeaseConflict,
-    Reply,
-    Request,
-    RequestHeader,
-    encode,
-    reply_type,
-)
+from curve_storage.fs.protocol.requests.base import LeaseConflict, Reply, Request, RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import reply_type
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 
 MAX_TICK_MS: Final = 5000
 """The most milliseconds by which one command can advance the partition's clock."""

@@ -34,9 +34,65 @@ from curve_storage.fs.metadata.partition import (
     fail,
     missing_partition_error,
 )
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_JOURNALED_DATA, ROOT_INO, Inode
-from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, ListedEntry, Reply, RequestHeader
+from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, PeekInode, XattrReply
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, InodeReply, Reply, RequestHeader
+from curve_storage.fs.protocol.requests.codec import Query
+from curve_storage.fs.protocol.requests.compaction import ListChangedChunks
+from curve_storage.fs.protocol.requests.directories import (
+    INODES_PER_LISTING_GROUP,
+    EntriesReply,
+    EntryReply,
+    GetEntries,
+    GetEntry,
+    GetListings,
+    ListDirectory,
+    ListedEntry,
+    ListingsReply,
+    ListReply,
+    Lookup,
+    UnlinkReply,
+)
+from curve_storage.fs.protocol.requests.gc import (
+    DeletionBacklogReply,
+    FindUnlinked,
+    GcWorkReply,
+    GetDeletionBacklog,
+    GetGcWork,
+)
+from curve_storage.fs.protocol.requests.leases import RecallLease, RecallReply, WatchLease, WatchReply
+from curve_storage.fs.protocol.requests.locks import GetLock, ListLocks, ListLocksReply, LockReply
+from curve_storage.fs.protocol.requests.partitions import DescribePartition, ExportPage, PartitionReply
+from curve_storage.fs.protocol.requests.quotas import (
+    GetQuotaDirectory,
+    GetUsage,
+    ListQuotaDirectories,
+    ListQuotaDirectoriesReply,
+    QuotaDirectoryReply,
+    UsageReply,
+)
+from curve_storage.fs.protocol.requests.referrals import ChoiceReply, ChoosePartition, ListReferrals
+from curve_storage.fs.protocol.requests.restores import ListAbandonedRestores
+from curve_storage.fs.protocol.requests.sessions import ListSessions, SessionInfo, SessionsReply
+from curve_storage.fs.protocol.requests.slices import (
+    FILES_PER_GROUP,
+    GetSlices,
+    GetSmallFiles,
+    NextChunk,
+    NextChunkReply,
+    SlicesReply,
+    SmallFilesReply,
+)
+from curve_storage.fs.protocol.requests.snapshots import (
+    GetSnapshot,
+    GetSnapshotPage,
+    ListSnapshots,
+    ReadView,
+    SnapshotReply,
+)
+from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget
+from curve_storage.fs.protocol.requests.stores import GetStores, ListUnchangedFiles, StoresReply
+from curve_storage.fs.protocol.requests.trash import ListTrash
 from curve_storage.units import MiB
 
 _MAX_REPLY_BYTES = MiB
@@ -44,7 +100,7 @@ _MAX_REPLY_BYTES = MiB
 _MAX_SLICES_OF_SMALL_FILE = 8
 
 
-def execute(stored: KeyReader, header: RequestHeader, query: r.Query) -> Reply:
+def execute(stored: KeyReader, header: RequestHeader, query: Query) -> Reply:
     """Answer a client's query. Errors of `stored` are propagated.
 
     Raises:
@@ -61,7 +117,7 @@ def execute(stored: KeyReader, header: RequestHeader, query: r.Query) -> Reply:
     return execute_in(partition, query)
 
 
-def execute_in(partition: Partition, query: r.Query) -> Reply:
+def execute_in(partition: Partition, query: Query) -> Reply:
     """Answer a query from an open partition. An errno or a lease conflict is returned in the reply."""
     try:
         return _dispatch(partition, query)
@@ -69,112 +125,112 @@ def execute_in(partition: Partition, query: r.Query) -> Reply:
         return error_reply(query, error)
 
 
-def _dispatch(partition: Partition, query: r.Query) -> Reply:
+def _dispatch(partition: Partition, query: Query) -> Reply:
     match query:
-        case r.Lookup():
+        case Lookup():
             if not partition.inode(query.parent).links:
                 # The directory was removed, and its name may now refer to another one.
                 fail(errno.ESTALE)
             entry = directories.find_entry(partition, query.parent, query.name)
             if entry is not None and partition.is_referral(entry.ino):
-                return r.InodeReply(referral=entry.ino)
-            return r.InodeReply(errno.ENOENT) if entry is None else r.InodeReply(inode=partition.inode(entry.ino))
-        case r.GetInode():
-            return r.InodeReply(inode=partition.inode(query.ino))
-        case r.GetSlices():
+                return InodeReply(referral=entry.ino)
+            return InodeReply(errno.ENOENT) if entry is None else InodeReply(inode=partition.inode(entry.ino))
+        case GetInode():
+            return InodeReply(inode=partition.inode(query.ino))
+        case GetSlices():
             return _get_slices(partition, query)
-        case r.ListDirectory():
+        case ListDirectory():
             return _list_directory(partition, query)
-        case r.GetXattr():
+        case GetXattr():
             return _get_xattr(partition, query)
-        case r.GetSmallFiles():
+        case GetSmallFiles():
             return _get_small_files(partition, query.ino)
-        case r.GetListings():
+        case GetListings():
             return _get_listings(partition, query.ino)
-        case r.NextChunk():
+        case NextChunk():
             partition.find(query.ino)
             start = keys.key(keys.SLICE, query.ino)
             found = partition.scan(keys.key(keys.SLICE, query.ino, query.chunk), keys.prefix_end(start), 1)
-            return r.NextChunkReply(chunk=keys.unpack(found[0][0], 2)[1]) if found else fail(errno.ENXIO)
-        case r.GetEntry():
-            return r.EntryReply(entry=directories.find_entry(partition, query.parent, query.name))
-        case r.GetEntries():
+            return NextChunkReply(chunk=keys.unpack(found[0][0], 2)[1]) if found else fail(errno.ENXIO)
+        case GetEntry():
+            return EntryReply(entry=directories.find_entry(partition, query.parent, query.name))
+        case GetEntries():
             start = keys.key(keys.ENTRY, query.parent)
             found = partition.scan(start + query.after + b"\0", keys.prefix_end(start), MAX_PAGE_ITEMS)
             entries = [(key[len(start) :], encoded) for key, encoded in found]
-            return r.EntriesReply(entries=entries, has_more=len(found) == MAX_PAGE_ITEMS)
-        case r.RecallLease():
+            return EntriesReply(entries=entries, has_more=len(found) == MAX_PAGE_ITEMS)
+        case RecallLease():
             is_held = query.lease in partition.state.leases or read_leases.is_held(partition, query.lease)
-            return r.RecallReply(still_held=is_held)
-        case r.WatchLease():
+            return RecallReply(still_held=is_held)
+        case WatchLease():
             # Recalls are not replicated, so the metaserver's service answers this query once it has been validated.
-            return r.WatchReply()
-        case r.GetLock():
-            return r.LockReply(lock=locks.find_conflict(partition, query.ino, query.lock))
-        case r.ListLocks():
-            return r.ListLocksReply(locks=locks.list_locks(partition, query.ino))
-        case r.GetUsage():
-            return r.UsageReply(
+            return WatchReply()
+        case GetLock():
+            return LockReply(lock=locks.find_conflict(partition, query.ino, query.lock))
+        case ListLocks():
+            return ListLocksReply(locks=locks.list_locks(partition, query.ino))
+        case GetUsage():
+            return UsageReply(
                 usage=quotas.effective_usage(partition, query.ino) if query.ino else partition.state.usage,
                 store_free=space.free_bytes(partition),
             )
-        case r.DescribePartition():
+        case DescribePartition():
             return _describe_partition(partition)
-        case r.ChoosePartition():
-            return r.ChoiceReply(partition=referrals.choose_partition(partition, query.candidates))
-        case r.ListReferrals():
+        case ChoosePartition():
+            return ChoiceReply(partition=referrals.choose_partition(partition, query.candidates))
+        case ListReferrals():
             return referrals.list_page(partition, query)
-        case r.GetQuotaDirectory():
+        case GetQuotaDirectory():
             if referral := referrals.find(partition, query.name):
-                return r.QuotaDirectoryReply(referral=referral)
-            return r.QuotaDirectoryReply(quota_dir=quotas.get_by_name(partition, query.name))
-        case r.ListQuotaDirectories():
-            return r.ListQuotaDirectoriesReply(quota_dirs=quotas.list_page(partition, query.after))
-        case r.FindUnlinked():
-            return r.UnlinkReply(
+                return QuotaDirectoryReply(referral=referral)
+            return QuotaDirectoryReply(quota_dir=quotas.get_by_name(partition, query.name))
+        case ListQuotaDirectories():
+            return ListQuotaDirectoriesReply(quota_dirs=quotas.list_page(partition, query.after))
+        case FindUnlinked():
+            return UnlinkReply(
                 unlinked=[ino for ino in query.inos if (inode := partition.peek(ino)) and not inode.links]
             )
-        case r.GetGcWork():
-            return r.GcWorkReply(
+        case GetGcWork():
+            return GcWorkReply(
                 garbage=gc.due_garbage(partition, early=query.early),
                 inodes_due=gc.has_work(partition, early=query.early),
             )
-        case r.GetWriteBudget():
+        case GetWriteBudget():
             return space.write_budget(partition, query.quota_dir)
-        case r.GetSpace():
+        case GetSpace():
             return space.describe(partition, query, trash_due=bool(trash.find_due(partition)[0]))
-        case r.ListChangedChunks():
+        case ListChangedChunks():
             return compaction.list_changed(partition, query)
-        case r.PeekInode():
+        case PeekInode():
             return _peek_inode(partition, query.ino)
-        case r.ListTrash():
+        case ListTrash():
             return trash.list_page(partition, query)
-        case r.ListSessions():
+        case ListSessions():
             return _list_sessions(partition)
-        case r.GetStores():
-            return r.StoresReply(stores=stores.load(partition))
-        case r.ListUnchangedFiles():
+        case GetStores():
+            return StoresReply(stores=stores.load(partition))
+        case ListUnchangedFiles():
             return stores.list_unchanged(partition, query)
-        case r.GetDeletionBacklog():
-            return r.DeletionBacklogReply(backlog=gc.backlog(partition))
-        case r.GetSnapshot():
-            return r.SnapshotReply(snapshot=snapshot_catalog.find(partition, query.name))
-        case r.ListSnapshots():
+        case GetDeletionBacklog():
+            return DeletionBacklogReply(backlog=gc.backlog(partition))
+        case GetSnapshot():
+            return SnapshotReply(snapshot=snapshot_catalog.find(partition, query.name))
+        case ListSnapshots():
             return snapshot_catalog.list_page(partition, query)
-        case r.GetSnapshotPage():
+        case GetSnapshotPage():
             return snapshot_pages.get_page(partition, query)
-        case r.ListAbandonedRestores():
+        case ListAbandonedRestores():
             return restores.list_abandoned(partition)
-        case r.ExportPage() | r.ReadView():
+        case ExportPage() | ReadView():
             # Exports need a snapshot of the database, so `fs.metaserver.exports` answers them.
             fail(errno.EINVAL)
         case _:
             assert_never(query)
 
 
-def _describe_partition(partition: Partition) -> r.PartitionReply:
+def _describe_partition(partition: Partition) -> PartitionReply:
     state = partition.state
-    return r.PartitionReply(
+    return PartitionReply(
         totals=space.totals(partition),
         retention_seconds=state.retention_ms // 1000,
         trash_retention_seconds=state.trash_retention_ms // 1000,
@@ -183,32 +239,32 @@ def _describe_partition(partition: Partition) -> r.PartitionReply:
     )
 
 
-def _peek_inode(partition: Partition, ino: int) -> r.InodeReply:
+def _peek_inode(partition: Partition, ino: int) -> InodeReply:
     inode = partition.peek(ino)
     if inode is not None and inode.lease not in partition.state.leases:
         inode.lease = 0
-    return r.InodeReply(inode=inode)
+    return InodeReply(inode=inode)
 
 
-def _list_sessions(partition: Partition) -> r.SessionsReply:
-    return r.SessionsReply(
+def _list_sessions(partition: Partition) -> SessionsReply:
+    return SessionsReply(
         sessions=[
-            r.SessionInfo(session, sessions.is_alive(partition, session), entry.level, entry.stores_version)
+            SessionInfo(session, sessions.is_alive(partition, session), entry.level, entry.stores_version)
             for session, entry in sessions.list_open(partition).items()
         ]
     )
 
 
-def _get_xattr(partition: Partition, query: r.GetXattr) -> r.XattrReply:
+def _get_xattr(partition: Partition, query: GetXattr) -> XattrReply:
     inode = partition.inode(query.ino)
     if query.name is None:
-        return r.XattrReply(data=b"".join([name + b"\0" for name in attributes.list_xattrs(partition, inode)]))
+        return XattrReply(data=b"".join([name + b"\0" for name in attributes.list_xattrs(partition, inode)]))
     value = attributes.get_xattr(partition, inode, query.name)
-    return r.XattrReply(errno.ENODATA) if value is None else r.XattrReply(data=value)
+    return XattrReply(errno.ENODATA) if value is None else XattrReply(data=value)
 
 
-def _list_directory(partition: Partition, query: r.ListDirectory) -> r.ListReply:
-    reply, size = r.ListReply(inode=partition.inode(query.ino)), 0
+def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
+    reply, size = ListReply(inode=partition.inode(query.ino)), 0
     start, end = keys.key(keys.POSITION, query.ino, query.after + 1), keys.key(keys.POSITION, query.ino + 1)
     for key, value in partition.scan(start, end, query.limit):
         ino = int.from_bytes(value[:8])
@@ -220,12 +276,12 @@ def _list_directory(partition: Partition, query: r.ListDirectory) -> r.ListReply
     return reply
 
 
-def _get_listings(partition: Partition, wanted: int) -> r.ListingsReply:
-    reply, anchor = r.ListingsReply(), partition.peek(wanted)
+def _get_listings(partition: Partition, wanted: int) -> ListingsReply:
+    reply, anchor = ListingsReply(), partition.peek(wanted)
     if anchor is None:
         return reply
-    first, remaining, target_bytes = wanted - wanted % r.INODES_PER_LISTING_GROUP, MAX_PAGE_ITEMS, 0
-    start, end = keys.key(keys.INODE, first), keys.key(keys.INODE, first + r.INODES_PER_LISTING_GROUP)
+    first, remaining, target_bytes = wanted - wanted % INODES_PER_LISTING_GROUP, MAX_PAGE_ITEMS, 0
+    start, end = keys.key(keys.INODE, first), keys.key(keys.INODE, first + INODES_PER_LISTING_GROUP)
     for _, value in partition.scan(start, end):
         inode = decode_inode(value)
         if not inode.is_directory or not inode.links or inode.ino == ROOT_INO:
@@ -236,7 +292,7 @@ def _get_listings(partition: Partition, wanted: int) -> r.ListingsReply:
         remaining -= inode.entries
         try:
             # Asking for one more entry than there are makes the reply set `is_last`.
-            listing = _list_directory(partition, r.ListDirectory(inode.ino, 0, inode.entries + 1))
+            listing = _list_directory(partition, ListDirectory(inode.ino, 0, inode.entries + 1))
         except LeaseConflictError:
             continue
         target_bytes += sum([len(each.inode.target) for each in listing.entries])
@@ -246,23 +302,23 @@ def _get_listings(partition: Partition, wanted: int) -> r.ListingsReply:
     return reply
 
 
-def _get_small_files(partition: Partition, wanted: int) -> r.SmallFilesReply:
-    reply, first = r.SmallFilesReply(), wanted - wanted % r.FILES_PER_GROUP
+def _get_small_files(partition: Partition, wanted: int) -> SmallFilesReply:
+    reply, first = SmallFilesReply(), wanted - wanted % FILES_PER_GROUP
     quota_dir = partition.inode(wanted).quota_dir
-    for ino in range(first, first + r.FILES_PER_GROUP):
+    for ino in range(first, first + FILES_PER_GROUP):
         inode = partition.peek(ino)
         if inode is None or inode.quota_dir != quota_dir or not inode.links or inode.lease in partition.state.leases:
             continue
         if inode.is_file and inode.size <= MAX_JOURNALED_DATA and inode.last_slice_seq <= _MAX_SLICES_OF_SMALL_FILE:
-            file = _get_slices(partition, r.GetSlices(ino, 0))
+            file = _get_slices(partition, GetSlices(ino, 0))
             if sum([len(each.data) for _, each in file.slices]) <= INLINE_LIMIT:
                 reply.files.append(file)
     return reply
 
 
-def _get_slices(partition: Partition, query: r.GetSlices) -> r.SlicesReply:
+def _get_slices(partition: Partition, query: GetSlices) -> SlicesReply:
     inode = partition.inode(query.ino)
-    reply, size = r.SlicesReply(inode=inode, layout=compaction.chunk_layout(partition, inode, query.chunk)), 0
+    reply, size = SlicesReply(inode=inode, layout=compaction.chunk_layout(partition, inode, query.chunk)), 0
     start = keys.key(keys.SLICE, query.ino, query.chunk, query.after + 1)
     for key, value in partition.scan(start, keys.key(keys.SLICE, query.ino, query.chunk + 1), MAX_PAGE_ITEMS):
         reply.slices.append((keys.unpack(key, 3)[2], slices.decode_slice(value)))

@@ -20,7 +20,9 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol.model import MAX_INT64, OBJECT_COUNTER_BITS
-from curve_storage.fs.protocol.requests import MOUNT_LEVEL, SESSION_TTL, Command, RenewSession, RequestHeader, encode
+from curve_storage.fs.protocol.requests.base import RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL, SESSION_TTL, RenewSession
 
 REJECTED_JOURNAL_RETENTION_MS = 7 * 24 * 3600 * 1000
 """How long the objects of a rejected journal are kept. It equals the default for the journal on its node."""

@@ -7,7 +7,9 @@ from typing import Final
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metaserver.kv_store import FrozenView, KvStore
-from curve_storage.fs.protocol.requests import ExportPage, ExportReply, ReadView, RequestHeader, ViewReply
+from curve_storage.fs.protocol.requests.base import RequestHeader
+from curve_storage.fs.protocol.requests.partitions import ExportPage, ExportReply
+from curve_storage.fs.protocol.requests.snapshots import ReadView, ViewReply
 from curve_storage.units import KiB
 
 IDLE_TIMEOUT: Final = 60.0

@@ -26,38 +26,73 @@ from curve_storage.fs.metaserver import state_machine
 from curve_storage.fs.metaserver.lease_recall import LeaseKey, LeaseRecalls
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64
-from curve_storage.fs.protocol.requests import META_OP, META_READ, REQUEST_HEADER, SCOPE, RequestHeader, encode
+from curve_storage.fs.protocol.requests.attributes import SetXattr
+from curve_storage.fs.protocol.requests.base import (
+    META_OP,
+    META_READ,
+    REQUEST_HEADER,
+    SCOPE,
+    Reply,
+    RequestHeader,
+    encode,
+)
+from curve_storage.fs.protocol.requests.codec import (
+    AdminCommand,
+    MaintenanceCommand,
+    Query,
+    SnapshotQuery,
+    decode_command,
+    decode_query,
+)
+from curve_storage.fs.protocol.requests.directories import CreateInode, Link
+from curve_storage.fs.protocol.requests.gc import CloseUnlinked
+from curve_storage.fs.protocol.requests.leases import (
+    AcquireLease,
+    RecallLease,
+    RecallReply,
+    ReleaseLeases,
+    WatchLease,
+    WatchReply,
+)
+from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
+from curve_storage.fs.protocol.requests.partitions import ExportPage, FormatPartition, ImportPage
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory
+from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, ReleaseReadLease
+from curve_storage.fs.protocol.requests.referrals import AddReferral
+from curve_storage.fs.protocol.requests.restores import AddRestoredItems
+from curve_storage.fs.protocol.requests.sessions import EndSession, RenewSession
+from curve_storage.fs.protocol.requests.slices import Append, LateWrite, Write
+from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginSnapshot
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
 _GROWING_COMMANDS = (
-    r.FormatPartition,
-    r.ImportPage,
-    r.CreateQuotaDirectory,
-    r.AddReferral,
-    r.CreateInode,
-    r.Link,
-    r.Write,
-    r.LateWrite,
-    r.Append,
-    r.SetXattr,
-    r.BeginSnapshot,
-    r.AddSnapshotPage,
-    r.AddRestoredItems,
+    FormatPartition,
+    ImportPage,
+    CreateQuotaDirectory,
+    AddReferral,
+    CreateInode,
+    Link,
+    Write,
+    LateWrite,
+    Append,
+    SetXattr,
+    BeginSnapshot,
+    AddSnapshotPage,
+    AddRestoredItems,
 )
 """The commands that add metadata, and are refused while the disk is full."""
 _READ_ONLY_MOUNT_COMMANDS = (
-    r.RenewSession,
-    r.EndSession,
-    r.ReleaseLeases,
-    r.AcquireReadLease,
-    r.ReleaseReadLease,
-    r.SetLock,
-    r.CloseLocks,
-    r.CloseUnlinked,
+    RenewSession,
+    EndSession,
+    ReleaseLeases,
+    AcquireReadLease,
+    ReleaseReadLease,
+    SetLock,
+    CloseLocks,
+    CloseUnlinked,
 )
 """The commands that read-only mounts may send too."""
 
@@ -98,21 +133,21 @@ class MetaService:
 
     def _handle_command(self, request: Request) -> None:
         payload = bytes(request.payload)
-        command = r.decode_command(payload)
+        command = decode_command(payload)
         header = self._authorize(request, write=not isinstance(command, _READ_ONLY_MOUNT_COMMANDS))
-        if isinstance(command, r.AdminCommand) == bool(header.session):
+        if isinstance(command, AdminCommand) == bool(header.session):
             raise InvalidArgument(
                 "a mount sent an administrator's command, or an administrator sent a mount's command",
                 todo="Upgrade the client",
             )
-        if isinstance(command, r.MaintenanceCommand) and _mount_of(request):
+        if isinstance(command, MaintenanceCommand) and _mount_of(request):
             raise PermissionDenied("a mount's token does not allow maintenance commands", todo="Use `curve fs`")
         if self._store.full and isinstance(command, _GROWING_COMMANDS) and self._host.lease_valid(header.group):
             raise StoreReadOnly(
                 "the metaserver's disk is full", todo="Free space on the disk; deleting files still works"
             )
-        if self._store.full and isinstance(command, r.AcquireLease | r.AcquireReadLease):
-            request.reply(b"", encode(r.Reply()))
+        if self._store.full and isinstance(command, AcquireLease | AcquireReadLease):
+            request.reply(b"", encode(Reply()))
             return
 
         def on_done(result: Any, error: CurveError | None) -> None:
@@ -127,10 +162,10 @@ class MetaService:
         )
 
     def _handle_query(self, request: Request) -> None:
-        header, query = self._authorize(request, write=False), r.decode_query(request.payload)
-        if isinstance(query, r.ExportPage) and _mount_of(request):
+        header, query = self._authorize(request, write=False), decode_query(request.payload)
+        if isinstance(query, ExportPage) and _mount_of(request):
             raise PermissionDenied("a mount's token does not allow an export", todo="Use `curve fs dump`")
-        if isinstance(query, r.SnapshotQuery) and _mount_of(request):
+        if isinstance(query, SnapshotQuery) and _mount_of(request):
             raise PermissionDenied("a mount's token does not allow reading snapshots", todo="Use `curve fs snapshot`")
         if self._host.lease_valid(header.group):
             self._reply_to_query(request, header, query)
@@ -139,16 +174,16 @@ class MetaService:
         barrier.add_done_callback(lambda _: self._reply_to_query(request, header, query, barrier.result))
 
     def _reply_to_query(
-        self, request: Request, header: RequestHeader, query: r.Query, allowed: Callable[[], None] = lambda: None
+        self, request: Request, header: RequestHeader, query: Query, allowed: Callable[[], None] = lambda: None
     ) -> None:
         """Answer a query. `allowed` raises if the read barrier has failed."""
         try:
             allowed()
             reply = self._machine(header.group).query(header, query)
-            if isinstance(query, r.WatchLease):
+            if isinstance(query, WatchLease):
                 self._watch(request, (header.filesystem, header.partition, query.lease))
                 return
-            if isinstance(query, r.RecallLease) and isinstance(reply, r.RecallReply) and reply.still_held:
+            if isinstance(query, RecallLease) and isinstance(reply, RecallReply) and reply.still_held:
                 self._recalls.recall((header.filesystem, header.partition, query.lease), query.ino)
             self.answered[header.filesystem, header.partition, "query"] += 1
             request.reply(b"", encode(reply))
@@ -171,7 +206,7 @@ class MetaService:
         # A journal cannot be rejected for lack of space, so recall the lease to keep it from growing further.
         if self._store.full:
             self._recalls.recall(name, 0)
-        self._recalls.watch(name, lambda ino: request.reply(b"", encode(r.WatchReply(recalled_ino=ino))))
+        self._recalls.watch(name, lambda ino: request.reply(b"", encode(WatchReply(recalled_ino=ino))))
 
     def _get_leader(self, request: Request) -> None:
         group = msgspec.msgpack.decode(request.meta, type=_Group).group

@@ -25,15 +25,10 @@ from curve_storage.fs.metaserver import raft_snapshot
 from curve_storage.fs.metaserver.deferred_writes import DeferredWrites
 from curve_storage.fs.metaserver.exports import ExportViews
 from curve_storage.fs.metaserver.kv_store import KvStore
-from curve_storage.fs.protocol.requests import (
-    REQUEST_HEADER,
-    ExportPage,
-    Query,
-    ReadView,
-    Reply,
-    RequestHeader,
-    decode_command,
-)
+from curve_storage.fs.protocol.requests.base import REQUEST_HEADER, Reply, RequestHeader
+from curve_storage.fs.protocol.requests.codec import Query, decode_command
+from curve_storage.fs.protocol.requests.partitions import ExportPage
+from curve_storage.fs.protocol.requests.snapshots import ReadView
 from curve_storage.replica_server import snapshot_install
 from curve_storage.replica_server.disk.errors import data_lost
 from curve_storage.units import MiB

@@ -14,7 +14,7 @@ from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import Inode, QuotaDirectory
-from curve_storage.fs.protocol.requests import ListQuotaDirectories
+from curve_storage.fs.protocol.requests.quotas import ListQuotaDirectories
 from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.telemetry import claims
 

@@ -25,8 +25,13 @@ from curve_storage.fs.mount.passthrough import PassthroughManager
 from curve_storage.fs.mount.retries import RetryTracker
 from curve_storage.fs.mount.size_cache import KernelSizeCache
 from curve_storage.fs.mount.xattr_cache import NegativeXattrCache
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import FIRST_POSITION, MAX_INT64, FileLock, Inode
+from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
+from curve_storage.fs.protocol.requests.directories import CreateInode, Link, ListDirectory, Lookup, Remove, Rename
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+from curve_storage.fs.protocol.requests.quotas import GetUsage
+from curve_storage.fs.protocol.requests.slices import Allocate
 from curve_storage.fs.protocol.warmup import XATTR_PREFIX as WARMUP_PREFIX
 from curve_storage.fuse import abi, handshake
 from curve_storage.fuse.abi import Init, Opcode, SetAttr
@@ -88,7 +93,7 @@ class FilesystemOperations(Operations):
     max_extra_slabs = 64
     expected_errnos = frozenset(errno.errorcode) - {errno.EIO}
     # No request waits longer than this while the cluster is healthy.
-    interrupt_delay = r.LEASE_TTL + 5
+    interrupt_delay = LEASE_TTL + 5
 
     def __init__(
         self, filesystem: Filesystem, passthrough: PassthroughManager | None = None, cache: KernelCache | None = None
@@ -144,7 +149,7 @@ class FilesystemOperations(Operations):
         """
         stale = []
         for parent, name in names:
-            reply = await self._metadata.query(parent, r.Lookup(parent, name), expected=_MISSING)
+            reply = await self._metadata.query(parent, Lookup(parent, name), expected=_MISSING)
             if reply.inode is None or reply.inode.ino != ino:
                 stale.append((parent, name))
         if stale:
@@ -188,7 +193,7 @@ class FilesystemOperations(Operations):
         returns to the same directory holds it by descriptor or as its working directory, and gets ENOENT.
         """
         name, since = _names(body)[0], self._cache.epoch
-        reply = await self._metadata.query(ino, r.Lookup(ino, name), expected=_MISSING)
+        reply = await self._metadata.query(ino, Lookup(ino, name), expected=_MISSING)
         if reply.inode is None or not reply.inode.is_directory:
             # The retry of an OPENDIR may end with this reply, so the thread's next one must be checked.
             self._opendir_retries.consume_retry(request)
@@ -215,7 +220,7 @@ class FilesystemOperations(Operations):
         *, device: int = 0, target: bytes = b"", or_open: bool = False,
     ) -> Inode:  # fmt: skip
         now = self._files.now()
-        command = r.CreateInode(parent, name, mode, umask, request.uid, request.gid, now, device, target, or_open)
+        command = CreateInode(parent, name, mode, umask, request.uid, request.gid, now, device, target, or_open)
         return self._on_attributes_sent(await self._files.change_inode(parent, command, request.fuse_request_id))
 
     async def _mknod(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -253,7 +258,7 @@ class FilesystemOperations(Operations):
             raise _error(errno.ESTALE) from None
         if inode.size and flags & os.O_TRUNC:
             await privileges.before_write(self._files, inode.ino, keeps_setid=not how & abi.OPEN_KILL_SUIDGID)
-            cut = r.SetAttributes(inode.ino, self._files.now(), size=0)
+            cut = SetAttributes(inode.ino, self._files.now(), size=0)
             inode = await self._files.flush_and_execute(request.fuse_request_id | _SECOND_COMMAND, cut)
             await self._refresh_passthrough(inode.ino)
         opened = await self._open_new(request, inode, flags)
@@ -274,13 +279,11 @@ class FilesystemOperations(Operations):
         linked, name, since = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0], self._cache.epoch
         if self._missing_in_retry.pop(request.pid, (0, b"")) != (ino, name):
             await self._check_path(request, linked)
-        inode = await self._files.change_inode(
-            ino, r.Link(linked, ino, name, self._files.now()), request.fuse_request_id
-        )
+        inode = await self._files.change_inode(ino, Link(linked, ino, name, self._files.now()), request.fuse_request_id)
         return self._entry(ino, name, self._on_attributes_sent(inode), since)
 
     async def _unlink(self, request: Request, ino: int, body: memoryview, directory: bool = False) -> bytes:
-        command = r.Remove(ino, _names(body)[0], directory, self._files.now())
+        command = Remove(ino, _names(body)[0], directory, self._files.now())
         reply = await self._metadata.execute(ino, command, request.fuse_request_id)
         self._cache.forget((ino, command.name))
         await self._files.charge_if_open(reply.unlinked)
@@ -300,7 +303,7 @@ class FilesystemOperations(Operations):
         if flags & ~(abi.RENAME_NOREPLACE | abi.RENAME_EXCHANGE):
             raise _error(errno.EINVAL)
         how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
-        command = r.Rename(source, names[0], target, names[1], self._files.now(), *how)
+        command = Rename(source, names[0], target, names[1], self._files.now(), *how)
         self._cache.on_rename_started((source, names[0]), (target, names[1]))
         reply = await self._metadata.execute(source, command, request.fuse_request_id)
         self._cache.on_renamed((source, names[0]), (target, names[1]), exchange=how[1])
@@ -308,7 +311,7 @@ class FilesystemOperations(Operations):
         return b""
 
     async def _readlink(self, request: Request, ino: int, body: memoryview) -> bytes:
-        return (await self._files.query_inode(ino, r.GetInode(ino))).target
+        return (await self._files.query_inode(ino, GetInode(ino))).target
 
     async def _opendir(self, request: Request, ino: int, body: memoryview) -> bytes:
         """Open a directory, or raise ESTALE if the name that the kernel has cached no longer refers to it.
@@ -333,9 +336,9 @@ class FilesystemOperations(Operations):
         _, after, size = abi.IO_IN_START.unpack_from(body)
         if after >= _END_OF_LISTING:
             return b""
-        limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), r.MAX_PAGE_ITEMS))
+        limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), MAX_PAGE_ITEMS))
         requested_at, since = self._files.clock.monotonic(), self._cache.epoch
-        reply = await self._metadata.query(ino, r.ListDirectory(ino, after, limit))
+        reply = await self._metadata.query(ino, ListDirectory(ino, after, limit))
         assert reply.inode is not None
         dots = [(b".", _DOT, ino, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
         found = [
@@ -362,7 +365,7 @@ class FilesystemOperations(Operations):
 
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         since = self._cache.epoch
-        inode = await self._files.query_inode(ino, r.GetInode(ino))
+        inode = await self._files.query_inode(ino, GetInode(ino))
         await self._files.invalidate_before_growth(inode)
         # Any lock expires all cached attributes, and if that overtakes this reply, the kernel discards it and reads on
         # with its old size and pages. A reply that reports a change is therefore not cached, so no lock expires it.
@@ -380,7 +383,7 @@ class FilesystemOperations(Operations):
         if self.granted & _KILLPRIV:
             await privileges.before_setattr(self._files, ino, valid, request.uid)
         now = self._files.now()
-        command = r.SetAttributes(
+        command = SetAttributes(
             ino,
             now,
             mode if valid & _MODE else None,
@@ -414,7 +417,7 @@ class FilesystemOperations(Operations):
         if self.granted & Init.SETXATTR_EXT:
             more, start = abi.SETXATTR_IN_EXT.unpack_from(body, start)[0], start + abi.SETXATTR_IN_EXT.size
         value, drop = bytes(body[len(body) - size :]), bool(more & abi.SETXATTR_ACL_KILL_SGID)
-        command = r.SetXattr(ino, _xattr_name(body, start), value, self._files.now(), flags, drop)
+        command = SetXattr(ino, _xattr_name(body, start), value, self._files.now(), flags, drop)
         if command.name.startswith(WARMUP_PREFIX):
             raise _error(errno.EPERM)
         with self._xattr_cache.changing(ino):
@@ -422,12 +425,12 @@ class FilesystemOperations(Operations):
         return b""
 
     async def _removexattr(self, request: Request, ino: int, body: memoryview) -> bytes:
-        command = r.SetXattr(ino, _xattr_name(body, 0), None, self._files.now())
+        command = SetXattr(ino, _xattr_name(body, 0), None, self._files.now())
         self._files.check_not_replaced(await self._files.change_inode(ino, command, request.fuse_request_id))
         return b""
 
     async def _statfs(self, request: Request, ino: int, body: memoryview) -> bytes:
-        reply = await self._metadata.query(ino, r.GetUsage(ino))
+        reply = await self._metadata.query(ino, GetUsage(ino))
         assert reply.usage is not None
         return replies.statfs(reply.usage, reply.store_free)
 
@@ -524,7 +527,7 @@ class FilesystemOperations(Operations):
         how = bool(mode & _CLEARING), bool(mode & abi.Fallocate.KEEP_SIZE)
         await privileges.before_write(self._files, inode, keeps_setid=not request.uid)
         await self._files.flush_and_execute(
-            request.fuse_request_id, r.Allocate(inode, offset, length, *how, self._files.now())
+            request.fuse_request_id, Allocate(inode, offset, length, *how, self._files.now())
         )
         await self._refresh_passthrough(inode)
 

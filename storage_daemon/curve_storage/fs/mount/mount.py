@@ -30,7 +30,7 @@ from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager, PassthroughPolicy
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import DEFAULT_LATE_WRITE_LIMIT, EndSession
+from curve_storage.fs.protocol.requests.sessions import DEFAULT_LATE_WRITE_LIMIT, EndSession
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import FuseSession

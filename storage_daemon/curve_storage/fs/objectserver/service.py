@@ -29,7 +29,7 @@ from curve_storage.errors import (
     PermissionDenied,
     Unavailable,
 )
-from curve_storage.fs.protocol.requests import SCOPE
+from curve_storage.fs.protocol.requests.base import SCOPE
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import (
     MARKER_NAME,

@@ -27,8 +27,18 @@ from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import decode_quota_dir
 from curve_storage.fs.metadata.state import PartitionState
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, QuotaDirectory, QuotaUsage
+from curve_storage.fs.protocol.requests.base import BaseCommand, Reply
+from curve_storage.fs.protocol.requests.quotas import GetUsage
+from curve_storage.fs.protocol.requests.snapshots import (
+    AddSnapshotPage,
+    BeginCapture,
+    BeginSnapshot,
+    CommitSnapshot,
+    QuiesceWriters,
+    ResumeWriters,
+    UnpinSnapshot,
+)
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree
 from curve_storage.fs.snapshots import catalog, cleanup
 from curve_storage.fs.snapshots.tree_reader import TreeReader, View
@@ -55,7 +65,7 @@ async def create(
     if (snapshot := await catalog.find(session.metadata, name)) is None:
         async with temporary(session, source) as taken:
             taken.name, taken.labels = name, dict(labels or {})
-            snapshot = (await session.metadata.execute(ROOT_INO, r.CommitSnapshot(taken))).snapshot
+            snapshot = (await session.metadata.execute(ROOT_INO, CommitSnapshot(taken))).snapshot
     assert snapshot is not None
     if snapshot.source != os.fsencode(source or ""):
         raise AlreadyExists(
@@ -76,7 +86,7 @@ async def temporary(session: MaintenanceSession, source: str | None) -> AsyncIte
         snapshot = Snapshot(secrets.randbits(63), "", os.fsencode(source or ""), 0, partitions)
         try:
             try:
-                await metadata.execute(ROOT_INO, r.BeginSnapshot(snapshot))
+                await metadata.execute(ROOT_INO, BeginSnapshot(snapshot))
                 await _Attempt(metadata, snapshot, quota_dir).run()
             except Aborted as error:
                 cause = error.what
@@ -84,7 +94,7 @@ async def temporary(session: MaintenanceSession, source: str | None) -> AsyncIte
                 yield snapshot
                 return
         finally:
-            await catalog.try_to_release(metadata.execute(ROOT_INO, r.UnpinSnapshot("", snapshot.id)))
+            await catalog.try_to_release(metadata.execute(ROOT_INO, UnpinSnapshot("", snapshot.id)))
         await asyncio.sleep(backoff.next())
     raise Unavailable(f"cannot take the snapshot: {cause}", where=session.filesystem.name, todo="Retry")
 
@@ -111,15 +121,15 @@ class _Attempt:
     async def _open_views(self) -> None:
         snapshot = self._snapshot
         try:
-            await self._execute_everywhere(r.BeginCapture(snapshot.id, self._quota_dir))
+            await self._execute_everywhere(BeginCapture(snapshot.id, self._quota_dir))
             # A recall can take seconds, so no partition is frozen until all of them are free of leases.
-            await self._execute_everywhere(r.QuiesceWriters(snapshot.id))
+            await self._execute_everywhere(QuiesceWriters(snapshot.id))
             if self._needs_freeze:
-                await self._execute_everywhere(r.QuiesceWriters(snapshot.id, freeze=True))
+                await self._execute_everywhere(QuiesceWriters(snapshot.id, freeze=True))
             snapshot.time = int(self._metadata.clock.wall() * 1e9)
             states = await gather_or_cancel(view.open() for view in self._views)
         finally:
-            await catalog.try_to_release(self._execute_everywhere(r.ResumeWriters(snapshot.id)))
+            await catalog.try_to_release(self._execute_everywhere(ResumeWriters(snapshot.id)))
         if not all(map(self._is_quiescent, states)):
             raise Aborted("the metaservers answered too slowly to establish a consistent point in time")
 
@@ -137,11 +147,11 @@ class _Attempt:
             tree = SnapshotTree(source.name, limits, partition=view.partition, first_page=page)
             reader = TreeReader(view, source.ino or ROOT_INO, tree)
             async for items in reader.pages():
-                await self._execute(view, r.AddSnapshotPage(self._snapshot.id, page, source.ino, items))
+                await self._execute(view, AddSnapshotPage(self._snapshot.id, page, source.ino, items))
                 page += 1
             if unknown := reader.partitions.difference(self._snapshot.partitions):
                 # This request makes the client reload the list of partitions for the next attempt.
-                await self._metadata.query(max(unknown) << INO_BITS, r.GetUsage())
+                await self._metadata.query(max(unknown) << INO_BITS, GetUsage())
                 raise Aborted("a partition was added")
             tree.pages = page - tree.first_page
             self._snapshot.trees.append(tree)
@@ -157,9 +167,9 @@ class _Attempt:
             raise Aborted("the quota directory was deleted")
         return found
 
-    async def _execute_everywhere(self, command: r.BaseCommand[r.Reply]) -> None:
+    async def _execute_everywhere(self, command: BaseCommand[Reply]) -> None:
         await gather_or_cancel(self._execute(view, command) for view in self._views)
 
-    async def _execute(self, view: View, command: r.BaseCommand[r.Reply]) -> None:
+    async def _execute(self, view: View, command: BaseCommand[Reply]) -> None:
         if (await self._metadata.execute(view.partition << INO_BITS, command, expected=(errno.ESTALE,))).errno:
             raise Aborted("the maintenance session was out of contact for too long")

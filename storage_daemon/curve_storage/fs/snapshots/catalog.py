@@ -11,8 +11,15 @@ from typing import Final
 from curve_storage.errors import Aborted, CurveError, NotFound
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
+from curve_storage.fs.protocol.requests.snapshots import (
+    DeleteSnapshot,
+    GetSnapshot,
+    GetSnapshotPage,
+    ListSnapshots,
+    PinSnapshot,
+    UnpinSnapshot,
+)
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree, TreeItem, decode_items
 
 _RELEASE_TIMEOUT: Final = 5.0
@@ -20,14 +27,14 @@ _RELEASE_TIMEOUT: Final = 5.0
 
 async def find(metadata: MetadataClient, name: str) -> Snapshot | None:
     """Return the snapshot with this name, or None."""
-    return (await metadata.query(ROOT_INO, r.GetSnapshot(name))).snapshot
+    return (await metadata.query(ROOT_INO, GetSnapshot(name))).snapshot
 
 
 async def list_all(metadata: MetadataClient, *, unnamed: bool = False) -> list[Snapshot]:
     """Return all snapshots, oldest first. With `unnamed`, return the incomplete, temporary and deleted ones instead."""
     found: list[Snapshot] = []
     after = b""
-    while (page := await metadata.query(ROOT_INO, r.ListSnapshots(after, unnamed))).snapshots:
+    while (page := await metadata.query(ROOT_INO, ListSnapshots(after, unnamed))).snapshots:
         found += page.snapshots
         after = page.next_after
     return sorted(found, key=lambda snapshot: snapshot.time)
@@ -36,24 +43,24 @@ async def list_all(metadata: MetadataClient, *, unnamed: bool = False) -> list[S
 async def delete(metadata: MetadataClient, name: str) -> None:
     """Delete a snapshot if it exists. Its name is free at once, and sessions that have pinned it can still read it."""
     if (snapshot := await find(metadata, name)) is not None:
-        await metadata.execute(ROOT_INO, r.DeleteSnapshot(name, snapshot.id))
+        await metadata.execute(ROOT_INO, DeleteSnapshot(name, snapshot.id))
 
 
 @asynccontextmanager
 async def pinned(session: MaintenanceSession, name: str) -> AsyncIterator[Snapshot]:
     """Provide a snapshot, and keep its pages and objects even if it is deleted. Raises NotFound."""
-    if (snapshot := (await session.metadata.execute(ROOT_INO, r.PinSnapshot(name))).snapshot) is None:
+    if (snapshot := (await session.metadata.execute(ROOT_INO, PinSnapshot(name))).snapshot) is None:
         raise not_found_error(session.filesystem.name, name)
     try:
         yield snapshot
     finally:
-        await try_to_release(session.metadata.execute(ROOT_INO, r.UnpinSnapshot(name, snapshot.id)))
+        await try_to_release(session.metadata.execute(ROOT_INO, UnpinSnapshot(name, snapshot.id)))
 
 
 async def read_pages(metadata: MetadataClient, snapshot: Snapshot, tree: SnapshotTree) -> AsyncIterator[list[TreeItem]]:
     """Yield the items of one tree, page by page. Raises Aborted if the snapshot has been removed."""
     for page in range(tree.first_page, tree.first_page + tree.pages):
-        query = r.GetSnapshotPage(snapshot.id, page)
+        query = GetSnapshotPage(snapshot.id, page)
         reply = await metadata.query(tree.partition << INO_BITS, query, expected=(errno.ESTALE,))
         if reply.errno:
             raise Aborted("the snapshot was deleted while it was being read", where=snapshot.name)

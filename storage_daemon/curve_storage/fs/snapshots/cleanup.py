@@ -6,8 +6,9 @@ import errno
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
+from curve_storage.fs.protocol.requests.restores import AbortRestore, ListAbandonedRestores
+from curve_storage.fs.protocol.requests.snapshots import EndCapture, ForgetSnapshot
 from curve_storage.fs.protocol.snapshots import Snapshot
 from curve_storage.fs.snapshots import catalog
 
@@ -29,7 +30,7 @@ async def remove_snapshots(metadata: MetadataClient) -> None:
     async def remove(snapshots: list[Snapshot]) -> None:
         for each in snapshots:
             await gather_or_cancel(end_capture(metadata, number, each.id, drop=True) for number in each.partitions)
-            await metadata.execute(ROOT_INO, r.ForgetSnapshot(each.id))
+            await metadata.execute(ROOT_INO, ForgetSnapshot(each.id))
 
     # An unavailable partition must not keep the snapshots of the others from being removed.
     await gather_or_cancel(map(remove, groups.values()))
@@ -37,12 +38,12 @@ async def remove_snapshots(metadata: MetadataClient) -> None:
 
 async def abort_restores(metadata: MetadataClient, partition_ino: int) -> None:
     """Delete the unfinished directories of a partition whose sessions have ended."""
-    for ino in (await metadata.query(partition_ino, r.ListAbandonedRestores())).inos:
-        await metadata.execute(ino, r.AbortRestore(ino))
+    for ino in (await metadata.query(partition_ino, ListAbandonedRestores())).inos:
+        await metadata.execute(ino, AbortRestore(ino))
 
 
 async def end_capture(metadata: MetadataClient, partition: int, snapshot_id: int, *, drop: bool) -> None:
     """Repeat `EndCapture` until it is done."""
-    command = r.EndCapture(snapshot_id, drop)
+    command = EndCapture(snapshot_id, drop)
     while (await metadata.execute(partition << INO_BITS, command, expected=(errno.EINPROGRESS,))).errno:
         pass

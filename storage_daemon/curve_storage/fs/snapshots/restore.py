@@ -25,8 +25,11 @@ from curve_storage.errors import (
 from curve_storage.fs.admin import lifecycle, partitions, quotas, referrals
 from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
+from curve_storage.fs.protocol.requests.base import Reply, ReplyT
+from curve_storage.fs.protocol.requests.directories import Lookup
+from curve_storage.fs.protocol.requests.quotas import GetQuotaDirectory, GetUsage
+from curve_storage.fs.protocol.requests.restores import AbortRestore, AddRestoredItems, BeginRestore, FinishRestore
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree, TreeItem
 from curve_storage.fs.snapshots import capture, catalog, object_copier
 from curve_storage.fs.snapshots.object_copier import ObjectCopier, ObjectReader
@@ -111,9 +114,9 @@ async def fill(
 async def is_restored(session: MaintenanceSession, target: Target, origin: str) -> bool:
     """Return whether the target was restored from `origin`. Raises AlreadyExists if something else has its name."""
     name = quotas.encode_name(target.name)
-    if (await session.metadata.query(ROOT_INO, r.Lookup(ROOT_INO, name), expected=(errno.ENOENT,))).errno:
+    if (await session.metadata.query(ROOT_INO, Lookup(ROOT_INO, name), expected=(errno.ENOENT,))).errno:
         return False
-    found = (await session.metadata.query(ROOT_INO, r.GetQuotaDirectory(name), expected=(errno.ENOENT,))).quota_dir
+    found = (await session.metadata.query(ROOT_INO, GetQuotaDirectory(name), expected=(errno.ENOENT,))).quota_dir
     if found is None or found.origin != _printable(origin):
         raise exists_error(session.filesystem.name, target.name)
     return True
@@ -130,7 +133,7 @@ async def check_fits(session: MaintenanceSession, target: Target, trees: list[Sn
     """Raise OutOfRange or NoSpace unless the trees fit. With `copy`, their objects must fit into the store too."""
     quotas.check_limits(target.max_bytes or 0, target.max_files or 0)
     name, failure = session.filesystem.name, f"cannot create {target.name!r}"
-    whole = (await session.metadata.query(ROOT_INO, r.GetUsage())).usage
+    whole = (await session.metadata.query(ROOT_INO, GetUsage())).usage
     assert whole is not None
     for unit, needed, limit, used, quota in (
         ("bytes", sum(each.usage.bytes for each in trees), target.max_bytes, whole.bytes, whole.max_bytes),
@@ -192,7 +195,7 @@ async def _build(
     """Create one directory. Without `read`, it borrows the objects of a snapshot, in that snapshot's partition."""
     metadata = session.metadata
 
-    def check(reply: r.ReplyT) -> r.ReplyT:
+    def check(reply: ReplyT) -> ReplyT:
         if reply.errno:
             error, cause, remedy = _REFUSALS.get(reply.errno, _INVALID_ITEMS)
             raise error(f"cannot create {target.name!r}: {cause}", where=session.filesystem.name, todo=remedy)
@@ -204,13 +207,13 @@ async def _build(
     else:
         partition_ino = await partitions.choose(metadata)
         await session.stores.check_all(session.stores.table.writable)
-    (top,) = check(await metadata.execute(partition_ino, r.BeginRestore(tree.inodes), expected=ANY_ERRNO)).inos
+    (top,) = check(await metadata.execute(partition_ino, BeginRestore(tree.inodes), expected=ANY_ERRNO)).inos
     try:
         copier = None if read is None else ObjectCopier(session, top, read)
         async for page in pages:
-            command = r.AddRestoredItems(top, await copier.copy(page) if copier else page, borrow=copier is None)
+            command = AddRestoredItems(top, await copier.copy(page) if copier else page, borrow=copier is None)
             check(await metadata.execute(top, command, expected=ANY_ERRNO))
-        finish = r.FinishRestore(
+        finish = FinishRestore(
             top,
             quotas.encode_name(target.name),
             int(metadata.clock.wall() * 1e9),
@@ -223,15 +226,15 @@ async def _build(
             check(reply)
     finally:
         # This does nothing if the directory has got its name, even if the reply to that command was lost.
-        await catalog.try_to_release(metadata.execute(top, r.AbortRestore(top)))
+        await catalog.try_to_release(metadata.execute(top, AbortRestore(top)))
 
 
-async def _attach(metadata: MetadataClient, command: r.FinishRestore) -> r.Reply:
+async def _attach(metadata: MetadataClient, command: FinishRestore) -> Reply:
     """Give a complete directory its name. The reply has EEXIST if any partition uses that name."""
     while await referrals.assign_name(metadata, command.name, command.ino):
         if (reply := await metadata.execute(command.ino, command, expected=ANY_ERRNO)).errno != errno.EREMOTE:
             return reply
-    return r.Reply(errno.EEXIST)
+    return Reply(errno.EEXIST)
 
 
 def _printable(origin: str) -> str:

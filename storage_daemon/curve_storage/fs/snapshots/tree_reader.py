@@ -14,9 +14,11 @@ from curve_storage.fs.metadata.keys import KeyRange
 from curve_storage.fs.metadata.ops.slices import decode_slice
 from curve_storage.fs.metadata.partition import decode_inode, decode_state
 from curve_storage.fs.metadata.state import PartitionState
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import INO_BITS, Inode
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, encode
+from curve_storage.fs.protocol.requests.partitions import ExportPage
+from curve_storage.fs.protocol.requests.snapshots import ReadView, ViewReply
 from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeLink, TreeSlice, TreeXattr
 from curve_storage.units import KiB
 
@@ -39,21 +41,21 @@ class View:
         return decode_state((await self._query([(keys.STATE, keys.prefix_end(keys.STATE))])).pairs[0][1])
 
     async def close(self) -> None:
-        await self._metadata.query(self.partition << INO_BITS, r.ExportPage(self._id, None))
+        await self._metadata.query(self.partition << INO_BITS, ExportPage(self._id, None))
 
     async def read(self, ranges: list[KeyRange]) -> AsyncIterator[list[Pair]]:
         """Yield pages of the pairs in sorted, disjoint ranges."""
         while ranges:
-            reply = await self._query(ranges[: r.MAX_PAGE_ITEMS])
+            reply = await self._query(ranges[:MAX_PAGE_ITEMS])
             yield reply.pairs
             if reply.has_more:
                 following = reply.pairs[-1][0] + b"\0"
                 ranges = [(max(start, following), end) for start, end in ranges if end > following]
             else:
-                ranges = ranges[r.MAX_PAGE_ITEMS :]
+                ranges = ranges[MAX_PAGE_ITEMS:]
 
-    async def _query(self, ranges: list[KeyRange]) -> r.ViewReply:
-        query = r.ReadView(self._id, ranges, create=self._applied is None)
+    async def _query(self, ranges: list[KeyRange]) -> ViewReply:
+        query = ReadView(self._id, ranges, create=self._applied is None)
         reply = await self._metadata.query(self.partition << INO_BITS, query, expected=(errno.ESTALE, errno.EBUSY))
         if reply.errno == errno.EBUSY:
             raise Aborted("too many snapshots and exports are running")
@@ -92,14 +94,14 @@ class TreeReader:
                     yield page
                     page, size = [], 0
                 page.append(item)
-                size += len(r.encode(item))
+                size += len(encode(item))
         yield page
 
     async def _list_names(self) -> AsyncIterator[list[tuple[int, int, bytes]]]:
         """Yield sorted batches of (inode number, index of the parent, name)."""
         yield [(self._top, 0, b"")]
         while self._directories:
-            parents = dict(self._directories.popleft() for _ in range(min(len(self._directories), r.MAX_PAGE_ITEMS)))
+            parents = dict(self._directories.popleft() for _ in range(min(len(self._directories), MAX_PAGE_ITEMS)))
             async for pairs in self._view.read(_ranges(keys.POSITION, parents)):
                 names = [
                     (int.from_bytes(entry[:8]), parents[keys.unpack(key, 1)[0]], entry[8:]) for key, entry in pairs

@@ -16,8 +16,11 @@ from curve_storage.fs.maintenance.compactor import Compactor, load_chunk
 from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata.ops.space import MAX_DIRECTORY_INLINE_BYTES, MAX_INLINE_BYTES
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_INT64, Inode
+from curve_storage.fs.protocol.requests.attributes import PeekInode
+from curve_storage.fs.protocol.requests.compaction import ChangedChunk, ForgetChangedChunks, ListChangedChunks
+from curve_storage.fs.protocol.requests.quotas import GetUsage
+from curve_storage.fs.protocol.requests.space import SpaceReply
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.telemetry import logs
@@ -71,7 +74,7 @@ class ChunkScanner:
         self._failed: dict[int | None, set[tuple[int, int]]] = {}
         """For each value of `urgent_dir`, the chunks at which its scan has failed since it last reached the end."""
 
-    def update_space(self, space: r.SpaceReply) -> None:
+    def update_space(self, space: SpaceReply) -> None:
         """Use this space usage for the following decisions."""
         self.urgent = {each.quota_dir for each in space.directories if each.urgent}
         self._free = space.free or 0
@@ -92,7 +95,7 @@ class ChunkScanner:
         }
         failed = self._failed.setdefault(urgent_dir, set())
         while True:
-            page = await self._metadata.query(self._partition_ino, r.ListChangedChunks(urgent_dir, after))
+            page = await self._metadata.query(self._partition_ino, ListChangedChunks(urgent_dir, after))
             finished = []
             for changed in page.chunks:
                 if (changed.quota_dir in self.urgent) == is_routine or (changed.ino, changed.chunk) in failed:
@@ -104,14 +107,14 @@ class ChunkScanner:
                     failed.add((changed.ino, changed.chunk))
                     raise
             if finished:
-                await self._metadata.execute(self._partition_ino, r.ForgetChangedChunks(finished))
+                await self._metadata.execute(self._partition_ino, ForgetChangedChunks(finished))
             if not (after := page.next_after):
                 self._failed.pop(urgent_dir, None)
                 return
             if is_routine:
                 await asyncio.sleep(_PAGE_PAUSE)
 
-    async def _visit(self, changed: r.ChangedChunk) -> bool:
+    async def _visit(self, changed: ChangedChunk) -> bool:
         """Examine a chunk unless the result is known, and return whether it can leave the list."""
         conditions = Conditions(
             self._config.compaction_threshold,
@@ -122,7 +125,7 @@ class ChunkScanner:
         last = self._examined.get((changed.ino, changed.chunk))
         if last is not None and (last.version, last.conditions) == (changed.version, conditions):
             return False
-        inode = (await self._metadata.query(changed.ino, r.PeekInode(changed.ino))).inode
+        inode = (await self._metadata.query(changed.ino, PeekInode(changed.ino))).inode
         if inode is None:
             return True
         if not (inode.links or inode.open_unlinked or inode.trash_links):
@@ -137,7 +140,7 @@ class ChunkScanner:
                 _log.error("a chunk has unreadable data and is not compacted", filesystem=self._name, reason=str(error))
         return False
 
-    async def _examine(self, changed: r.ChangedChunk, inode: Inode, conditions: Conditions) -> bool:
+    async def _examine(self, changed: ChangedChunk, inode: Inode, conditions: Conditions) -> bool:
         """Compact a chunk once if it needs that now, and return whether it can leave the list."""
         started = self._now()
         if (chunk := await load_chunk(self._metadata, changed.ino, changed.chunk)) is None:
@@ -171,11 +174,11 @@ class ChunkScanner:
         """Return whether a file is sparse, so that its hidden bytes count towards a quota, which is nearly used up."""
         if inode.stored_bytes >= inode.size:
             return False
-        usage = (await self._metadata.query(inode.ino, r.GetUsage(inode.ino), expected=(errno.ESTALE,))).usage
+        usage = (await self._metadata.query(inode.ino, GetUsage(inode.ino), expected=(errno.ESTALE,))).usage
         return usage is not None and 0 < usage.max_bytes * _NEAR_QUOTA_PERCENT <= usage.bytes * 100
 
     def _leave_alone(
-        self, changed: r.ChangedChunk, conditions: Conditions, awaited_space: int = MAX_INT64, is_shared: bool = False
+        self, changed: ChangedChunk, conditions: Conditions, awaited_space: int = MAX_INT64, is_shared: bool = False
     ) -> None:
         seconds = _SHARED_RECHECK_SECONDS if is_shared and conditions.short_of_space else _RECHECK_SECONDS
         examination = _Examination(changed.version, conditions, self._now() + seconds, awaited_space)

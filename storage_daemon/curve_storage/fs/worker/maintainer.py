@@ -19,7 +19,10 @@ from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.session import RENEW_INTERVAL, MaintenanceSession
 from curve_storage.fs.metadata.ops.space import AMPLE_FREE_BYTES
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, PartitionTotals, QuotaDirectory
-from curve_storage.fs.protocol.requests import SESSION_TTL, DescribePartition, ExpireTrash, ReportPartitions, SpaceReply
+from curve_storage.fs.protocol.requests.partitions import DescribePartition
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
+from curve_storage.fs.protocol.requests.space import ReportPartitions, SpaceReply
+from curve_storage.fs.protocol.requests.trash import ExpireTrash
 from curve_storage.fs.snapshots import catalog, cleanup
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner

@@ -6,7 +6,7 @@ import os
 
 from curve_storage.fs.admin.stores import StoreStatus
 from curve_storage.fs.protocol.model import PartitionTotals, QuotaDirectory
-from curve_storage.fs.protocol.requests import SpaceReply
+from curve_storage.fs.protocol.requests.space import SpaceReply
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.telemetry import claims, metrics
 from curve_storage.telemetry.scraped import printable

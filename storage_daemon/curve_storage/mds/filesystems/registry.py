@@ -28,7 +28,7 @@ from curve_storage.errors import (
 )
 from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.fs.protocol.model import MAX_PARTITIONS
-from curve_storage.fs.protocol.requests import SCOPE
+from curve_storage.fs.protocol.requests.base import SCOPE
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.filesystems import placement

@@ -23,8 +23,11 @@ from curve_storage.fs.client.cache.cached_file import CachedFile, CacheOwner, Co
 from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
 from curve_storage.fs.client.cache.passthrough_refresh import BackingFileUpdater
 from curve_storage.fs.client.data import object_io
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import CHUNK_SIZE, OBJECT_SIZE, PIECE_SIZE, Inode
+from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes
+from curve_storage.fs.protocol.requests.base import RequestHeader
+from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.slices import Allocate, Write
 from curve_storage.units import KiB, MiB
 
 DATA = random.Random(1).randbytes(5 * PIECE_SIZE + 77)
@@ -68,10 +71,10 @@ async def change(rng: random.Random, world: Any, mount: Any, model: bytearray) -
             await mount.write(data, flags=os.O_APPEND)
             model += data
         elif kind < 0.95:
-            await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=offset))
+            await mount.files.flush_and_execute(0, SetAttributes(world.node, 1, size=offset))
             model[:] = model[:offset].ljust(offset, b"\0")
         else:
-            await mount.files.flush_and_execute(0, r.Allocate(world.node, offset, len(data), True, True, 1))
+            await mount.files.flush_and_execute(0, Allocate(world.node, offset, len(data), True, True, 1))
             model[offset : offset + len(data)] = bytes(len(model[offset : offset + len(data)]))
     await mount.flush()
 
@@ -86,7 +89,7 @@ async def test_reads_and_fully_cached_file_match_latest_content_from_any_mount(w
         if rng.random() < 0.1:
             one.files.stop()
             one = world.mount(1, generation=number)
-        inode = await one.files.query_inode(world.node, r.GetInode(world.node))
+        inode = await one.files.query_inode(world.node, GetInode(world.node))
         if (file := one.files.cache.pin(world.node, ContentStamp.of(inode))) is not None:
             whole += 1
             assert os.pread(file.descriptor, MiB, 0) == model
@@ -358,15 +361,15 @@ async def test_uploads_queued_after_rejected_one_leave_no_objects(world: Any, mo
     monkeypatch.setattr(open_file, "FLUSH_THRESHOLD", PIECE_SIZE)
     mount, written = world.mount(1), asyncio.Event()
     await mount.open()
-    mount.calls.before = lambda command: written.wait() if isinstance(command, r.Write) else asyncio.sleep(0)
+    mount.calls.before = lambda command: written.wait() if isinstance(command, Write) else asyncio.sleep(0)
     for offset in range(0, 3 * PIECE_SIZE, PIECE_SIZE):
         await mount.write(DATA[offset : offset + PIECE_SIZE], offset)
-    world.apply(r.RequestHeader(1, 1, 0), r.SetQuota(1, None))
+    world.apply(RequestHeader(1, 1, 0), SetQuota(1, None))
     written.set()
     with pytest.raises(OSError, match="No space"):
         await mount.sync(0)
     assert list(world.store.glob("*/*")) == []
-    world.apply(r.RequestHeader(1, 1, 0), r.SetQuota(0, None))
+    world.apply(RequestHeader(1, 1, 0), SetQuota(0, None))
     await mount.flush()
     assert await world.mount(2).read() == await mount.read() == b""
 
@@ -448,7 +451,7 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
                 if kind < 0.9:
                     await mount.write(data, offset, 0 if kind < 0.6 else os.O_DSYNC)
                 else:
-                    await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=offset))
+                    await mount.files.flush_and_execute(0, SetAttributes(world.node, 1, size=offset))
             except NoSpace:
                 versions[-1] = old
             changing = False

@@ -17,8 +17,8 @@ from curve_storage.fs.client.cache import cached_file, retained
 from curve_storage.fs.client.cache.cached_file import CachedFile, CacheOwner, ContentStamp
 from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
 from curve_storage.fs.client.cache.passthrough_refresh import BackingFileUpdater
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import PIECE_SIZE, Inode
+from curve_storage.fs.protocol.requests.attributes import GetInode
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import KiB, MiB
 from curve_storage.volumehost.config import FileCacheConfig
@@ -58,7 +58,7 @@ async def test_next_mount_reads_and_updates_retained_cache(world: Any) -> None:
     for each in world.store.glob("*/*"):
         each.unlink()
     assert await third.read() == DATA[:5] + b"new" + DATA[8:]
-    inode = await third.files.query_inode(world.node, r.GetInode(world.node))
+    inode = await third.files.query_inode(world.node, GetInode(world.node))
     assert await passed_through(third.files.cache, inode) == DATA[:5] + b"new" + DATA[8:]
 
 

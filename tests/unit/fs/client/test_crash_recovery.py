@@ -16,8 +16,13 @@ from structlog.testing import capture_logs
 
 from curve_storage.fs.client import crash_recovery, open_file
 from curve_storage.fs.client.write_behind.journal import Journal, JournalEntry
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
+from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import Reply, encode
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.leases import ReleaseInode
+from curve_storage.fs.protocol.requests.locks import CloseLocks
+from curve_storage.fs.protocol.requests.slices import SetWriteError, Write
 
 PART = 20_000
 
@@ -118,7 +123,7 @@ async def test_already_committed_staging_file_is_not_recovered_again(world: Any)
     mount = await three_stages(world)
     shutil.copytree(staged(world), world.folder / "disk")
     await mount.flush()
-    await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=PART))
+    await mount.files.flush_and_execute(0, SetAttributes(world.node, 1, size=PART))
     shutil.copytree(world.folder / "disk", staged(world), dirs_exist_ok=True)
     assert len(await save(world)) == 3 and await content(world) == part(0)
 
@@ -156,13 +161,13 @@ async def test_writes_dropped_with_lost_lock_are_deleted_durably_before_lock_is_
     await other.lock(await other.open())
     await loser.write(b"late")
 
-    async def sent(command: r.Command) -> None:
+    async def sent(command: Command) -> None:
         events.append(type(command))
 
     loser.calls.before = sent
     monkeypatch.setattr(os, "fsync", lambda directory: events.append(os.listdir(directory)))
     await loser.release(handle)
-    assert events == [r.Write, r.SetWriteError, [], r.CloseLocks]
+    assert events == [Write, SetWriteError, [], CloseLocks]
 
 
 async def test_recovery_succeeds_if_expired_lock_was_not_taken_by_another_mount(world: Any) -> None:
@@ -179,7 +184,7 @@ async def test_interrupted_recovery_resumes_without_duplicate_commits(world: Any
     await three_stages(world)
     first, stopped, left = saver(world, 2), asyncio.Event(), iter(range(commands, -1, -1))
 
-    async def hang(_: r.Command) -> None:
+    async def hang(_: Command) -> None:
         if not next(left):
             stopped.set()
             await asyncio.Event().wait()
@@ -191,7 +196,7 @@ async def test_interrupted_recovery_resumes_without_duplicate_commits(world: Any
     await stopped.wait()
     task.cancel()
     assert await save(world) == [] and await content(world) == WHOLE
-    assert (await world.mount(51).files.query_inode(world.node, r.GetInode(world.node))).version == 4
+    assert (await world.mount(51).files.query_inode(world.node, GetInode(world.node))).version == 4
 
 
 @pytest.mark.parametrize("theirs", [b"", b"theirs"])
@@ -200,7 +205,7 @@ async def test_recovery_does_not_repeat_commit_whose_reply_was_lost(world: Any, 
     if theirs:
         await world.mount(2).write(theirs, 3 * PART, flags=os.O_DSYNC)
 
-    async def hang(_: r.Command) -> None:
+    async def hang(_: Command) -> None:
         stopped.set()
         await asyncio.Event().wait()
 
@@ -209,7 +214,7 @@ async def test_recovery_does_not_repeat_commit_whose_reply_was_lost(world: Any, 
     await stopped.wait()
     assert bool(await save(world)) == bool(theirs)
     assert await content(world) == (WHOLE[: 3 * PART] + theirs if theirs else WHOLE)
-    assert (await world.mount(51).files.query_inode(world.node, r.GetInode(world.node))).version == (3 if theirs else 4)
+    assert (await world.mount(51).files.query_inode(world.node, GetInode(world.node))).version == (3 if theirs else 4)
     task.cancel()
 
 
@@ -226,7 +231,7 @@ async def test_staged_writes_based_on_lost_journal_entry_are_rejected(world: Any
     await files.write(2, world.node, 0, memoryview(b"staged"), 0)
     world.wait(20)
     other = await mount(2, take_leases=False)
-    theirs = await other.do(world.node, r.Write(world.node, [Slice(0, 4, data=b"them")], 1))
+    theirs = await other.do(world.node, Write(world.node, [Slice(0, 4, data=b"them")], 1))
     assert theirs.inode.version == inode.version
     assert len(await save(world)) == 1 and await content(world) == b"them"
 
@@ -247,7 +252,7 @@ def test_journal_entry_is_valid_only_at_its_original_position(tmp_path: Path) ->
         (folder := tmp_path / mount / "journals").mkdir(parents=True, exist_ok=True)
         journal = Journal(folder / name)
         for node in range(3):
-            journal.append(JournalEntry(0, r.ReleaseInode(node), r.encode(r.Reply()), []))
+            journal.append(JournalEntry(0, ReleaseInode(node), encode(Reply()), []))
         journal.close()
         return journal
 
@@ -266,7 +271,7 @@ def test_journal_entry_is_valid_only_at_its_original_position(tmp_path: Path) ->
 async def test_recovery_rejects_writes_if_file_permissions_have_changed(world: Any, change: Any) -> None:
     await three_stages(world)
     await world.mount(2).files.change_inode(
-        world.node, (r.SetXattr if "name" in change else r.SetAttributes)(world.node, time=1, **change), 0
+        world.node, (SetXattr if "name" in change else SetAttributes)(world.node, time=1, **change), 0
     )
     assert len(await save(world)) == 3 and await content(world) == part(0)
 
@@ -277,7 +282,7 @@ async def test_staged_writes_are_rejected_if_preceding_chmod_was_lost(world: Any
     world.node = await lost.make(await lost.busy_in(b"busy"), b"file")
     await lost.behind.sync(ROOT_INO)
     lost.link.up.clear()
-    inode = (await lost.do(world.node, r.SetAttributes(world.node, 1, mode=0o600))).inode
+    inode = (await lost.do(world.node, SetAttributes(world.node, 1, mode=0o600))).inode
     lost.behind.stop()
     files = world.mount(1).files
     files.add_handle(1, inode, os.O_RDWR)
@@ -335,7 +340,7 @@ async def test_bad_sector_loses_only_rest_of_affected_file(
     files._staged = staged(world)
     staged(world).mkdir()
     for node in nodes:
-        files.add_handle(node, (await lost.behind.query(node, r.GetInode(node))).inode, os.O_RDWR)
+        files.add_handle(node, (await lost.behind.query(node, GetInode(node))).inode, os.O_RDWR)
         files.metadata.session = 1
         for number in range(2):
             files.files[node].write(number * PART, memoryview(part(number)), files.now())

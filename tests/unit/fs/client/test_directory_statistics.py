@@ -6,20 +6,21 @@ import json
 from typing import Any
 
 from curve_storage.fs.mount.directory_statistics import IDLE_SECONDS, LABEL_TTL
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.base import RequestHeader
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, GetQuotaDirectory, SetQuota
 from curve_storage.fuse.request import Request
 from curve_storage.telemetry import claims
 from curve_storage.volumehost.ipc.packet import MAX_PACKET
 
-ADMIN = r.RequestHeader(1, 1, 0)
+ADMIN = RequestHeader(1, 1, 0)
 
 
 async def write_to_claim(world: Any, mount: Any, directory: bytes, claim: str) -> None:
-    world.apply(ADMIN, r.CreateQuotaDirectory(directory, 0o777, 1, 0, 0))
-    world.apply(ADMIN, r.SetQuota(None, None, directory, claims.labels_for("shop", claim, "pv")))
+    world.apply(ADMIN, CreateQuotaDirectory(directory, 0o777, 1, 0, 0))
+    world.apply(ADMIN, SetQuota(None, None, directory, claims.labels_for("shop", claim, "pv")))
     await mount.requests._lookup(Request(0, False, 0, 0, 0), ROOT_INO, memoryview(directory))
-    ino = world.query(ADMIN, r.GetQuotaDirectory(directory)).quota_dir.ino
+    ino = world.query(ADMIN, GetQuotaDirectory(directory)).quota_dir.ino
     mount.requests.statistics_for(ino).writes.record(0.001, 10)
 
 
@@ -49,5 +50,5 @@ async def test_report_fits_in_a_control_message_and_prefers_recent_directories(w
 
 async def test_changing_a_quota_keeps_the_labels(world: Any) -> None:
     await write_to_claim(world, world.mount(1), b"data", "db")
-    world.apply(ADMIN, r.SetQuota(100, None, b"data"))
-    assert claims.claim_of(world.query(ADMIN, r.GetQuotaDirectory(b"data")).quota_dir.labels) == ("shop", "db", "pv")
+    world.apply(ADMIN, SetQuota(100, None, b"data"))
+    assert claims.claim_of(world.query(ADMIN, GetQuotaDirectory(b"data")).quota_dir.labels) == ("shop", "db", "pv")

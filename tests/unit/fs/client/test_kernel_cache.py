@@ -11,7 +11,7 @@ from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
 from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
 from curve_storage.fs.mount.retries import RetryTracker
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import GetInode
+from curve_storage.fs.protocol.requests.attributes import GetInode
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
 

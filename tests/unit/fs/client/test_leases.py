@@ -25,9 +25,24 @@ from curve_storage.fs.client.write_behind.removals import RemovalPredictor
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, FileLock, Slice, SpaceUsage
-from curve_storage.fs.protocol.requests import LEASE_TTL
+from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, META_OP, META_READ, RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import decode_command, decode_query, decode_reply
+from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory, Lookup, Remove, Rename
+from curve_storage.fs.protocol.requests.leases import (
+    LEASE_TTL,
+    MAX_LEASE_AHEAD,
+    AcquireLease,
+    EntryRange,
+    LeaseAhead,
+    ReleaseLeases,
+)
+from curve_storage.fs.protocol.requests.locks import SetLock
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, GetUsage
+from curve_storage.fs.protocol.requests.read_leases import READ_RANGE_BITS, AcquireReadLease, read_range_of
+from curve_storage.fs.protocol.requests.sessions import RenewSession
+from curve_storage.fs.protocol.requests.slices import Append, GetSlices
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
 from curve_storage.volumehost.fs import kept_writes
@@ -44,7 +59,7 @@ async def test_leased_changes_do_not_wait_for_metaserver_and_are_visible_to_othe
     assert not (await asyncio.wait([listing], timeout=0.05))[0], "it has seen a state that the holder has left"
     one.link.up.set()
     assert await listing == [b"%03d" % number for number in range(100)]
-    assert (await other.behind.query(work, r.GetSlices(nodes[7], 0))).slices[0][1].data == b"seven"
+    assert (await other.behind.query(work, GetSlices(nodes[7], 0))).slices[0][1].data == b"seven"
 
 
 @pytest.mark.parametrize("rejected", [False, True])
@@ -56,7 +71,7 @@ async def test_space_usage_includes_all_entries_of_a_batch_or_none(mount: Mount,
     one.link.up.clear()
     await one.write(kept, b"12345")
     await one.write(await one.make(work, b"removed"), b"123")
-    await one.do(work, r.Remove(work, b"removed", False, 1))
+    await one.do(work, Remove(work, b"removed", False, 1))
     if rejected:
         world.wait(int(LEASE_TTL) + 1)
         await other.make(work, b"conflict")
@@ -71,7 +86,7 @@ async def test_restarted_data_process_replays_journal_once_and_repeats_its_repli
     await one.make(work, b"sent")
     await one.behind.sync(work)
     one.link.up.clear()
-    command = r.CreateInode(work, b"unanswered", FILE, 0, 0, 0, 1)
+    command = CreateInode(work, b"unanswered", FILE, 0, 0, 0, 1)
     first = await one.do(work, command, unique=5000)
     one.behind.stop()
     for generation in (2, 3):
@@ -79,7 +94,7 @@ async def test_restarted_data_process_replays_journal_once_and_repeats_its_repli
         assert (await successor.do(work, command, unique=5000)).inode.ino == first.inode.ino
         assert await successor.names(work) == [b"sent", b"unanswered"]
         successor.behind.stop()
-    await (await mount(1, 4)).behind.execute(ROOT_INO, r.RenewSession())
+    await (await mount(1, 4)).behind.execute(ROOT_INO, RenewSession())
     assert not list((world.folder / "mount1" / "journals").iterdir())
 
 
@@ -89,7 +104,7 @@ async def test_restarted_data_process_never_replies_from_rejected_journal_entrie
 ) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
-    applied, refused = (r.CreateInode(work, name, FILE, 0, 0, 0, 1) for name in (b"applied", b"refused"))
+    applied, refused = (CreateInode(work, name, FILE, 0, 0, 0, 1) for name in (b"applied", b"refused"))
     first = await one.do(work, applied, unique=5000)
     await one.behind.sync(work)
     one.link.up.clear()
@@ -106,9 +121,9 @@ async def test_restarted_data_process_never_replies_from_rejected_journal_entrie
         successor = await mount(1, generation, settled=False)
         assert (await successor.do(work, applied, unique=5000)).inode.ino == first.inode.ino
         created = await successor.do(work, refused, unique=5002)
-        assert created.inode.ino == (await other.behind.query(work, r.Lookup(work, b"refused"))).inode.ino
+        assert created.inode.ino == (await other.behind.query(work, Lookup(work, b"refused"))).inode.ino
         successor.behind.stop()
-    await (await mount(1, 4)).behind.execute(ROOT_INO, r.RenewSession())
+    await (await mount(1, 4)).behind.execute(ROOT_INO, RenewSession())
     assert not list((world.folder / "mount1" / "refused").iterdir())
 
 
@@ -139,7 +154,7 @@ async def test_journal_of_expired_lease_is_accepted_if_others_only_read(mount: M
 async def test_a_journal_beyond_the_time_limit_is_refused_and_kept_aside(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2)
     one.behind.kept_writes = KeptWriteStore(kept := world.folder / "kept" / "mount1", "shared", "/mnt")
-    await one.behind.execute(ROOT_INO, r.RenewSession(limit=60_000))
+    await one.behind.execute(ROOT_INO, RenewSession(limit=60_000))
     work = await one.busy_in(b"a")
     one.link.up.clear()
     node = await one.make(work, b"late")
@@ -177,7 +192,7 @@ async def test_conflicting_journal_of_expired_lease_is_rejected_and_fsync_fails(
             await one.behind.sync(node)
         assert raised.value.errno == errno.EIO
     assert await other.names(apart) == []
-    found = await one.behind.query(file, r.GetSlices(file, 0))
+    found = await one.behind.query(file, GetSlices(file, 0))
     assert [record.data for _, record in found.slices] == [b"winner"]
     assert found.inode.change > believed.change and found.inode.version > believed.version
 
@@ -187,21 +202,21 @@ async def test_duplicate_of_command_blocked_by_lease_never_takes_effect(mount: M
     work = await one.busy_in(b"a")
     one.link.up.clear()
     making = asyncio.create_task(other.make(work, b"once"))
-    while not isinstance(other.link.commands[-1][1], r.CreateInode):
+    while not isinstance(other.link.commands[-1][1], CreateInode):
         await asyncio.sleep(0)
     other.link.up.clear()
     one.link.up.set()
     await one.behind.release_leases()
     head, command = other.link.commands[-1]
-    assert r.decode_reply(command, world.apply(head, command)).leased is not None
+    assert decode_reply(command, world.apply(head, command)).leased is not None
     other.link.up.set()
     await making
 
 
 async def test_quota_is_enforced_exactly_with_concurrent_leases(mount: Mount, world: Any) -> None:
-    world.apply(r.RequestHeader(1, 1, 0), r.CreateQuotaDirectory(b"claim", 0o777, 1, 0, 300))
+    world.apply(RequestHeader(1, 1, 0), CreateQuotaDirectory(b"claim", 0o777, 1, 0, 300))
     one, other = await mount(1), await mount(2)
-    tree = (await one.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"claim"))).inode.ino
+    tree = (await one.behind.query(ROOT_INO, Lookup(ROOT_INO, b"claim"))).inode.ino
 
     async def fill(client: Client, work: int) -> None:
         with pytest.raises(OSError) as raised:
@@ -211,39 +226,39 @@ async def test_quota_is_enforced_exactly_with_concurrent_leases(mount: Mount, wo
 
     places = await one.busy_in(b"a", tree), await other.busy_in(b"b", tree)
     await asyncio.gather(*map(fill, (one, other), places))
-    assert (await one.behind.query(tree, r.GetUsage(tree))).usage.files == 300
+    assert (await one.behind.query(tree, GetUsage(tree))).usage.files == 300
 
 
 async def test_locked_file_is_not_leased(mount: Mount) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
     file = await one.make(work, b"file")
-    await one.do(file, r.SetLock(file, FileLock(1, 1, 0, 9, True)))
-    await one.do(work, r.Rename(work, b"file", work, b"renamed", 1))
+    await one.do(file, SetLock(file, FileLock(1, 1, 0, 9, True)))
+    await one.do(work, Rename(work, b"file", work, b"renamed", 1))
     one.link.up.clear()
     with pytest.raises(BlockingIOError):
-        await other.do(file, r.SetLock(file, FileLock(2, 1, 0, 9, True)))
+        await other.do(file, SetLock(file, FileLock(2, 1, 0, 9, True)))
 
 
 async def test_series_of_removals_leases_the_following_files_unless_they_are_locked(mount: Mount, world: Any) -> None:
     one, other = await _mount_with_frozen_policy_clock(mount), await mount(2)
     work = await other.busy_in(b"a")
     files = [await other.make(work, b"%d" % number) for number in range(40)]
-    await other.do(files[12], r.SetLock(files[12], FileLock(2, 1, 0, 9, True)))
+    await other.do(files[12], SetLock(files[12], FileLock(2, 1, 0, 9, True)))
     await other.behind.release_leases()
     # Listings show the newest entry first.
     for number in range(39, 14, -1):
-        await one.do(work, r.Remove(work, b"%d" % number, False, 1))
+        await one.do(work, Remove(work, b"%d" % number, False, 1))
     (lease,) = one.behind._leases
     assert [_stored_lease(world, file) == lease.id for file in files[11:14]] == [True, False, True]
     await other.write(files[13], b"written")
-    assert (await one.behind.query(files[13], r.GetInode(files[13]))).inode.size == len(b"written")
+    assert (await one.behind.query(files[13], GetInode(files[13]))).inode.size == len(b"written")
     assert len(await other.names(work)) == 15
 
 
 async def test_series_of_removals_leaves_files_of_a_late_journal_alone(mount: Mount, world: Any) -> None:
     one, late = await mount(1), await mount(2)
-    await late.behind.execute(ROOT_INO, r.RenewSession(limit=3_600_000))
+    await late.behind.execute(ROOT_INO, RenewSession(limit=3_600_000))
     work = await late.busy_in(b"a")
     kept, *_ = [await late.make(work, b"%d" % number) for number in range(8)]
     await late.behind.sync(work)
@@ -251,10 +266,10 @@ async def test_series_of_removals_leaves_files_of_a_late_journal_alone(mount: Mo
     await late.write(kept, b"late")
     world.wait(int(LEASE_TTL) + 1)
     for number in range(7, 0, -1):
-        await one.do(work, r.Remove(work, b"%d" % number, False, 1))
+        await one.do(work, Remove(work, b"%d" % number, False, 1))
     late.link.up.set()
     await late.behind.sync(kept)
-    assert (await one.behind.query(kept, r.GetInode(kept))).inode.size == len(b"late")
+    assert (await one.behind.query(kept, GetInode(kept))).inode.size == len(b"late")
 
 
 async def _create_tree(client: Client, top: int, directories: int) -> list[int]:
@@ -267,10 +282,10 @@ async def _create_tree(client: Client, top: int, directories: int) -> list[int]:
 
 
 async def _remove_contents(client: Client, directory: int) -> None:
-    for entry in (await client.behind.query(directory, r.ListDirectory(directory, 0, r.MAX_PAGE_ITEMS))).entries:
+    for entry in (await client.behind.query(directory, ListDirectory(directory, 0, MAX_PAGE_ITEMS))).entries:
         if entry.inode.is_directory:
             await _remove_contents(client, entry.inode.ino)
-        await client.do(directory, r.Remove(directory, entry.name, entry.inode.is_directory, 1))
+        await client.do(directory, Remove(directory, entry.name, entry.inode.is_directory, 1))
 
 
 async def _mount_with_frozen_policy_clock(mount: Mount) -> Client:
@@ -286,7 +301,7 @@ async def test_removing_a_tree_leases_many_directories_with_one_command(mount: M
     top = await other.make(ROOT_INO, b"top", DIRECTORY)
     await _create_tree(other, top, 100)
     await _remove_contents(one, top)
-    assert sum(isinstance(command, r.AcquireLease) for _, command in one.link.commands) < 25
+    assert sum(isinstance(command, AcquireLease) for _, command in one.link.commands) < 25
     assert await one.names(top) == await other.names(top) == []
 
 
@@ -298,19 +313,19 @@ async def test_removing_only_files_leases_no_subdirectory(mount: Mount, world: A
         await other.make(top, b"file%d" % number)
     await one.names(top)
     for number in reversed(range(20)):
-        await one.do(top, r.Remove(top, b"file%d" % number, False, 1))
+        await one.do(top, Remove(top, b"file%d" % number, False, 1))
     assert _stored_lease(world, top) and not _stored_lease(world, kept)
 
 
 async def test_removing_directories_in_the_root_leases_no_quota_directory(mount: Mount, world: Any) -> None:
     one, other = await _mount_with_frozen_policy_clock(mount), await mount(2, take_leases=False)
-    world.apply(r.RequestHeader(1, 1, 0), r.CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
-    claim = (await other.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"claim"))).inode.ino
+    world.apply(RequestHeader(1, 1, 0), CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
+    claim = (await other.behind.query(ROOT_INO, Lookup(ROOT_INO, b"claim"))).inode.ino
     for number in range(20):
         await other.make(ROOT_INO, b"%d" % number, DIRECTORY)
     await one.names(ROOT_INO)
     for number in reversed(range(20)):
-        await one.do(ROOT_INO, r.Remove(ROOT_INO, b"%d" % number, True, 1))
+        await one.do(ROOT_INO, Remove(ROOT_INO, b"%d" % number, True, 1))
     assert _stored_lease(world, world.node) and not _stored_lease(world, claim)
 
 
@@ -319,7 +334,7 @@ async def test_removing_a_tree_leases_no_neighboring_tree(mount: Mount, world: A
     neighbor, top = [await other.make(ROOT_INO, name, DIRECTORY) for name in (b"neighbor", b"top")]
     await _create_tree(other, top, 5)
     await _remove_contents(one, top)
-    await one.do(ROOT_INO, r.Remove(ROOT_INO, b"top", True, 1))
+    await one.do(ROOT_INO, Remove(ROOT_INO, b"top", True, 1))
     assert _stored_lease(world, ROOT_INO) and not _stored_lease(world, neighbor)
 
 
@@ -330,19 +345,19 @@ def test_recall_stops_leasing_subdirectories_ahead_until_the_next_series() -> No
         for _ in range(3):
             predictor.on_change(now, is_removal=True)
             predictor.on_rmdir(5, 100)
-        assert predictor.predict(5, 101).ranges == [r.EntryRange(5, 101, recursive=True)]
+        assert predictor.predict(5, 101).ranges == [EntryRange(5, 101, recursive=True)]
         predictor.on_recalled()
-        assert predictor.predict(5, 101).ranges == [r.EntryRange(5, 101)]
+        assert predictor.predict(5, 101).ranges == [EntryRange(5, 101)]
 
 
 async def test_leasing_ahead_does_not_wait_for_a_read_lease(mount: Mount) -> None:
     one, reader = await mount(1), await mount(2, take_leases=False)
     top = await reader.make(ROOT_INO, b"top", DIRECTORY)
-    *_, last = [await reader.make(top, b"%d" % number) for number in range(1 << r.READ_RANGE_BITS)]
-    await reader.do(last, r.AcquireReadLease(0, 0, [r.read_range_of(last)]))
-    ahead = r.LeaseAhead([r.EntryRange(top, 0)], r.MAX_LEASE_AHEAD)
-    reply = await one.behind.remote.try_execute(top, r.AcquireLease(top, ahead=ahead))
-    assert {r.read_range_of(each.inode.ino) for each in reply.ahead} == {r.read_range_of(top)}
+    *_, last = [await reader.make(top, b"%d" % number) for number in range(1 << READ_RANGE_BITS)]
+    await reader.do(last, AcquireReadLease(0, 0, [read_range_of(last)]))
+    ahead = LeaseAhead([EntryRange(top, 0)], MAX_LEASE_AHEAD)
+    reply = await one.behind.remote.try_execute(top, AcquireLease(top, ahead=ahead))
+    assert {read_range_of(each.inode.ino) for each in reply.ahead} == {read_range_of(top)}
 
 
 @pytest.mark.parametrize("expires", [False, True])
@@ -356,18 +371,18 @@ async def test_listing_shows_own_changes_whose_journal_overtakes_its_reply(
     call = one.link.call
 
     async def answer_listing_before_journal(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
-        if kind != r.META_READ or not isinstance(query := r.decode_query(payload), r.ListDirectory):
+        if kind != META_READ or not isinstance(query := decode_query(payload), ListDirectory):
             return await call(kind, group, pack, payload, length=length)
-        reply = world.query(r.RequestHeader(1, 1, 0, 1), query)
+        reply = world.query(RequestHeader(1, 1, 0, 1), query)
         one.link.up.set()
         await one.behind.sync(work)
-        return SimpleNamespace(payload=r.encode(reply))
+        return SimpleNamespace(payload=encode(reply))
 
     one.link.call = answer_listing_before_journal
     one.link.up.clear()
     await one.write(file, b"unsent")
     world.wait(int(LEASE_TTL) + 1 if expires else 0)
-    (entry,) = (await one.behind.query(work, r.ListDirectory(work, 0, 10))).entries
+    (entry,) = (await one.behind.query(work, ListDirectory(work, 0, 10))).entries
     assert entry.inode.size == len(b"unsent")
 
 
@@ -379,29 +394,29 @@ async def test_command_that_needs_metaserver_is_not_starved_by_leased_changes(mo
     one = await mount(1)
     work = await one.busy_in(b"a")
     apart = await one.make(work, b"apart", DIRECTORY)
-    nameless = asyncio.create_task(one.do(apart, r.CreateInode(apart, None, FILE, 0, 0, 0, 1)))
+    nameless = asyncio.create_task(one.do(apart, CreateInode(apart, None, FILE, 0, 0, 0, 1)))
     for number in range(300):
-        await one.behind.execute(work, r.CreateInode(work, b"%d" % number, FILE, 0, 0, 0, 1))
+        await one.behind.execute(work, CreateInode(work, b"%d" % number, FILE, 0, 0, 0, 1))
         await asyncio.sleep(0)
     assert nameless.done()
 
 
 async def test_directory_rename_within_quota_directory_needs_no_lease_on_root(mount: Mount, world: Any) -> None:
-    world.apply(r.RequestHeader(1, 1, 0), r.CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
+    world.apply(RequestHeader(1, 1, 0), CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
     one, other = await mount(1), await mount(2)
-    tree = (await one.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"claim"))).inode.ino
+    tree = (await one.behind.query(ROOT_INO, Lookup(ROOT_INO, b"claim"))).inode.ino
     work = await one.busy_in(b"a", tree)
     into = await one.make(work, b"into", DIRECTORY)
     for name in (b"first", b"second"):
         await one.make(work, name, DIRECTORY)
-    await one.do(work, r.Rename(work, b"first", into, b"first", 1))
-    assert ROOT_INO not in [each.ino for _, each in one.link.commands if isinstance(each, r.AcquireLease)]
+    await one.do(work, Rename(work, b"first", into, b"first", 1))
+    assert ROOT_INO not in [each.ino for _, each in one.link.commands if isinstance(each, AcquireLease)]
     await one.behind.release_leases()
     await other.busy_in(b"b")
     await other.make(ROOT_INO, b"in the root")
     assert _stored_lease(world, ROOT_INO)
     other.link.up.clear()
-    await asyncio.wait_for(one.do(work, r.Rename(work, b"second", into, b"second", 1)), 5)
+    await asyncio.wait_for(one.do(work, Rename(work, b"second", into, b"second", 1)), 5)
 
 
 async def test_recalled_directory_is_not_leased_again_as_rename_target(mount: Mount, world: Any) -> None:
@@ -410,10 +425,10 @@ async def test_recalled_directory_is_not_leased_again_as_rename_target(mount: Mo
     work = await one.busy_in(b"a")
     for name in (b"first", b"second"):
         await one.make(work, name)
-    await one.do(work, r.Rename(work, b"first", shared, b"first", 1))
+    await one.do(work, Rename(work, b"first", shared, b"first", 1))
     await other.make(shared, b"other")
     one.behind._policy._paused_until = float("-inf")
-    await one.do(work, r.Rename(work, b"second", shared, b"second", 1))
+    await one.do(work, Rename(work, b"second", shared, b"second", 1))
     assert not _stored_lease(world, shared)
 
 
@@ -459,7 +474,7 @@ async def test_late_journal_does_not_conflict_with_command_of_same_mount(mount: 
     work = await one.busy_in(b"a")
     one.behind._policy.on_ineffective(outside, one.behind.clock.monotonic() + 60)
     one.link.up.clear()
-    moving = asyncio.create_task(one.do(outside, r.Rename(outside, b"moved", work, b"moved", 1)))
+    moving = asyncio.create_task(one.do(outside, Rename(outside, b"moved", work, b"moved", 1)))
     for _ in range(10):
         await asyncio.sleep(0)
     node = await one.make(work, b"late")
@@ -477,7 +492,7 @@ async def test_late_journal_does_not_conflict_on_file_that_it_only_releases(moun
     await one.behind.sync(work)
     one.link.up.clear()
     node = await one.make(work, b"late")
-    appending = asyncio.create_task(one.do(file, r.Append(file, [Slice(0, 1, data=b"!")], 1)))
+    appending = asyncio.create_task(one.do(file, Append(file, [Slice(0, 1, data=b"!")], 1)))
     for _ in range(10):
         await asyncio.sleep(0)
     world.wait(int(LEASE_TTL) + 1)
@@ -491,7 +506,7 @@ async def test_late_journal_does_not_conflict_on_file_that_it_only_releases(moun
 async def test_fsync_fails_if_metaserver_does_not_know_the_lease(mount: Mount) -> None:
     one = await mount(1)
     work = await one.busy_in(b"a")
-    await one.behind.remote.execute(ROOT_INO, r.ReleaseLeases())
+    await one.behind.remote.execute(ROOT_INO, ReleaseLeases())
     with pytest.raises(OSError) as raised:
         await one.behind.sync(await one.make(work, b"dropped"))
     assert raised.value.errno == errno.EIO
@@ -508,7 +523,7 @@ async def _overtaken(mount: Mount, world: Any) -> tuple[Client, Client, int]:
     world.wait(int(LEASE_TTL) + 1)
     await other.write(file, b"winner")
     await other.busy_in(b"b")
-    await other.do(work, r.Rename(work, b"file", work, b"renamed", 1))
+    await other.do(work, Rename(work, b"file", work, b"renamed", 1))
     return one, other, file
 
 
@@ -551,11 +566,11 @@ async def test_negative_lookups_count_toward_lease_memory(mount: Mount, monkeypa
     (lease,) = one.behind._leases
     before = lease.memory_estimate
     for number in range(100):
-        await one.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"%0200d" % number), expected=(errno.ENOENT,))
+        await one.behind.query(ROOT_INO, Lookup(ROOT_INO, b"%0200d" % number), expected=(errno.ENOENT,))
     assert lease.memory_estimate - before >= 100 * 200
 
 
-@pytest.mark.parametrize("count", [5, r.MAX_PAGE_ITEMS, r.MAX_PAGE_ITEMS + 1])
+@pytest.mark.parametrize("count", [5, MAX_PAGE_ITEMS, MAX_PAGE_ITEMS + 1])
 async def test_leased_directory_entries_are_prefetched_and_count_toward_lease_memory(mount: Mount, count: int) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
     await one.busy_in(b"a")
@@ -565,7 +580,7 @@ async def test_leased_directory_entries_are_prefetched_and_count_toward_lease_me
         await other.make(old, name)
     for number in range(20):
         await one.make(old, b"new%d" % number)
-    await one.do(old, r.Remove(old, names.pop(), False, 1))
+    await one.do(old, Remove(old, names.pop(), False, 1))
     one.link.up.clear()
     async with asyncio.timeout(5):
         await one.make(old, b"without a question")
@@ -623,7 +638,7 @@ async def test_command_waiting_for_disk_space_does_not_pin_cached_replies(mount:
 
     async def disk_full(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
         pack(1, None)
-        while kind == r.META_OP and isinstance(r.decode_command(payload), r.CreateInode) and not space.is_set():
+        while kind == META_OP and isinstance(decode_command(payload), CreateInode) and not space.is_set():
             await asyncio.sleep(0)
             pack(1, StoreReadOnly("the metaserver's disk is full"))
         return await call(kind, group, pack, payload, length=length)
@@ -631,7 +646,7 @@ async def test_command_waiting_for_disk_space_does_not_pin_cached_replies(mount:
     one.link.call = disk_full
     making = asyncio.create_task(one.make(ROOT_INO, b"waits"))
     for _ in range(50):
-        await one.do(ROOT_INO, r.SetAttributes(ROOT_INO, 1))
+        await one.do(ROOT_INO, SetAttributes(ROOT_INO, 1))
     kept = len(sessions.load(Partition(world.engine, 1, 0), 1).replies)
     space.set()
     await making

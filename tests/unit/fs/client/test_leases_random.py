@@ -13,9 +13,13 @@ import pytest
 
 from curve_storage.fs.metadata import consistency, queries
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
-from curve_storage.fs.protocol.requests import LEASE_TTL
+from curve_storage.fs.protocol.requests.attributes import GetXattr, SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, InodeReply, RequestHeader
+from curve_storage.fs.protocol.requests.directories import CreateInode, Link, ListDirectory, Lookup, Remove, Rename
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL, ReplayJournal
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, GetQuotaDirectory
+from curve_storage.fs.protocol.requests.slices import Append, GetSlices, Write
 from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
 
 
@@ -25,35 +29,35 @@ async def _random_change(client: Client, rng: random.Random, top: int) -> Any:
     async def place() -> tuple[int, bytes]:
         node = top
         for _ in range(rng.randrange(3)):
-            found = await client.behind.query(node, r.Lookup(node, rng.choice([b"a", b"b"])), expected=(errno.ENOENT,))
+            found = await client.behind.query(node, Lookup(node, rng.choice([b"a", b"b"])), expected=(errno.ENOENT,))
             node = found.inode.ino if found.inode is not None and found.inode.is_directory else node
         return node, rng.choice([b"a", b"b", b"c", b"d"])
 
     (parent, name), (target, new), time, size = await place(), await place(), rng.randrange(99), rng.randrange(1, 40)
-    found = (await client.behind.query(parent, r.Lookup(parent, name), expected=(errno.ENOENT,))).inode
+    found = (await client.behind.query(parent, Lookup(parent, name), expected=(errno.ENOENT,))).inode
     node = parent if found is None else found.ino
     where, command = rng.choice([
-        *[(parent, r.CreateInode(parent, name, mode, 0, 0, 0, time)) for mode in (FILE, FILE, DIRECTORY)],
-        (parent, r.Remove(parent, name, rng.random() < 0.3, time)),
-        (parent, r.Rename(parent, name, target, new, time, exchange=rng.random() < 0.2)),
-        (target, r.Link(node, target, new, time)),
-        (node, r.Write(node, [Slice(rng.randrange(3) * 10, size, data=rng.randbytes(size))], time)),
-        (node, r.Append(node, [Slice(0, size, data=rng.randbytes(size))], time)),
-        (node, r.SetAttributes(node, time, size=size)),
-        (node, r.SetXattr(node, b"user.x", rng.choice([None, name]), time)),
+        *[(parent, CreateInode(parent, name, mode, 0, 0, 0, time)) for mode in (FILE, FILE, DIRECTORY)],
+        (parent, Remove(parent, name, rng.random() < 0.3, time)),
+        (parent, Rename(parent, name, target, new, time, exchange=rng.random() < 0.2)),
+        (target, Link(node, target, new, time)),
+        (node, Write(node, [Slice(rng.randrange(3) * 10, size, data=rng.randbytes(size))], time)),
+        (node, Append(node, [Slice(0, size, data=rng.randbytes(size))], time)),
+        (node, SetAttributes(node, time, size=size)),
+        (node, SetXattr(node, b"user.x", rng.choice([None, name]), time)),
     ])  # fmt: skip
     try:
         reply = await client.do(where, command)
-        inode = reply.inode if isinstance(reply, r.InodeReply) else None
+        inode = reply.inode if isinstance(reply, InodeReply) else None
     except OSError as error:
         return error.errno
     return inode and (inode.mode, inode.links, inode.size, inode.stored_bytes, inode.mtime, inode.ctime)
 
 
 async def _described(client: Client, node: int) -> Any:
-    listed = await client.behind.query(node, r.ListDirectory(node, 0, r.MAX_PAGE_ITEMS))
-    records = (await client.behind.query(node, r.GetSlices(node, 0))).slices
-    xattrs = (await client.behind.query(node, r.GetXattr(node, None))).data
+    listed = await client.behind.query(node, ListDirectory(node, 0, MAX_PAGE_ITEMS))
+    records = (await client.behind.query(node, GetSlices(node, 0))).slices
+    xattrs = (await client.behind.query(node, GetXattr(node, None))).data
     below = [(each.name, await _described(client, each.inode.ino)) for each in listed.entries]
     return listed.inode.links, listed.inode.size, listed.inode.mtime, records, xattrs, below
 
@@ -70,7 +74,7 @@ async def test_write_behind_gives_same_results_as_synchronous_mode(mount: Mount,
         ours = await _random_change(holder if number % 10 or seed % 2 else rival, rngs[0], tops[0])
         assert ours == await _random_change(plain, rngs[1], tops[1]), f"change {number}"
     assert await _described(plain, tops[0]) == await _described(plain, tops[1])
-    assert sum(len(each.changes) for _, each in holder.link.commands if isinstance(each, r.ReplayJournal)) > 50
+    assert sum(len(each.changes) for _, each in holder.link.commands if isinstance(each, ReplayJournal)) > 50
 
 
 @pytest.mark.parametrize("expiring", [False, True])
@@ -79,7 +83,7 @@ async def test_concurrent_mounts_with_crashes_leave_consistent_metadata(
     mount: Mount, world: Any, seed: int, expiring: bool
 ) -> None:
     """As long as no lease expires, no journal is rejected and the quota holds."""
-    world.apply(r.RequestHeader(1, 1, 0), r.CreateQuotaDirectory(b"claim", 0o777, 1, 2000, 40))
+    world.apply(RequestHeader(1, 1, 0), CreateQuotaDirectory(b"claim", 0o777, 1, 2000, 40))
     rng, clients = random.Random(seed), {}
 
     async def work(client: Client, top: int) -> None:
@@ -92,7 +96,7 @@ async def test_concurrent_mounts_with_crashes_leave_consistent_metadata(
         for session in (1, 2):
             clients[session] = await mount(session, generation)
             clients[session].behind._policy.should_acquire = lambda *_: rng.random() < 0.8
-        top = queries.execute(world.engine, r.RequestHeader(1, 1, 0), r.GetQuotaDirectory(b"claim")).quota_dir.ino
+        top = queries.execute(world.engine, RequestHeader(1, 1, 0), GetQuotaDirectory(b"claim")).quota_dir.ino
         tasks = {n: [asyncio.create_task(work(each, top)) for _ in range(3)] for n, each in clients.items()}
         for _ in range(rng.randrange(300)):
             await asyncio.sleep(0)

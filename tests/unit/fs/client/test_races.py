@@ -13,14 +13,16 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import NoSpace
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, FileLock
-from curve_storage.fs.protocol.requests import SESSION_TTL
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
 
 
-async def killed(_: r.Command) -> None:
+async def killed(_: Command) -> None:
     raise asyncio.CancelledError
 
 
@@ -62,8 +64,8 @@ async def test_delayed_release_does_not_drop_later_lock(world: Any) -> None:
     old = await one.open()
     await one.lock(old, exclusive=False)
 
-    async def to_a_former_leader(command: r.Command) -> None:
-        await asyncio.sleep(0.05 if isinstance(command, r.CloseLocks) else 0)
+    async def to_a_former_leader(command: Command) -> None:
+        await asyncio.sleep(0.05 if isinstance(command, CloseLocks) else 0)
 
     one.calls.before = to_a_former_leader
     releasing = asyncio.create_task(one.release(old))
@@ -157,16 +159,16 @@ async def test_synchronous_write_resent_by_kernel_is_applied_once(world: Any, si
     assert await other.read(os.O_DIRECT) == await successor.read(os.O_DIRECT) == b"b" * size
 
 
-@pytest.mark.parametrize("slow", [r.SetLock, r.CloseLocks])
+@pytest.mark.parametrize("slow", [SetLock, CloseLocks])
 async def test_lock_taken_during_concurrent_close_can_be_released(world: Any, slow: type) -> None:
     one, other = world.mount(1), world.mount(2)
     handle, lock = await one.open(), FileLock(0, 7, 0, 9, True, False)
     await one.locking.acquire(world.node, handle, lock)
 
-    async def held_up(command: r.Command) -> None:
+    async def held_up(command: Command) -> None:
         await asyncio.sleep(0.02 if isinstance(command, slow) else 0)
 
-    setattr(one.calls, "before" if slow is r.SetLock else "after", held_up)
+    setattr(one.calls, "before" if slow is SetLock else "after", held_up)
     await asyncio.gather(one.locking.on_close(world.node, lock.owner), one.locking.acquire(world.node, handle, lock))
     await one.locking.unlock(world.node, lock)
     await other.locking.acquire(world.node, await other.open(), lock)
@@ -181,8 +183,8 @@ async def test_signal_interrupts_lock_wait_but_not_unlock(world: Any, kind: int)
     await other.lock(others, exclusive=False)
     await one.write(b"x" * 2 * INLINE_LIMIT)
 
-    async def signal(command: r.Command) -> None:
-        if isinstance(command, r.Write):
+    async def signal(command: Command) -> None:
+        if isinstance(command, Write):
             call.cancel()
         await asyncio.sleep(0)
 

@@ -23,8 +23,31 @@ from curve_storage.fs.client.write_behind.lease_policy import MIN_CHANGES_PER_SE
 from curve_storage.fs.metadata import keys, queries
 from curve_storage.fs.metadata.ops import leases, read_leases
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, FileLock, Slice
+from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, META_OP, Reply
+from curve_storage.fs.protocol.requests.codec import decode_command
+from curve_storage.fs.protocol.requests.directories import (
+    INODES_PER_LISTING_GROUP,
+    CreateInode,
+    GetListings,
+    Link,
+    ListDirectory,
+    Lookup,
+    Remove,
+    Rename,
+)
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL, LEASE_VALID_SECONDS, AcquireLease, ReplayJournal
+from curve_storage.fs.protocol.requests.locks import SetLock
+from curve_storage.fs.protocol.requests.read_leases import (
+    MAX_READ_LEASES_PER_MOUNT,
+    AcquireReadLease,
+    ReleaseReadLease,
+    read_range_of,
+)
+from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewMaintenance
+from curve_storage.fs.protocol.requests.slices import FILES_PER_GROUP, Allocate, Append, GetSlices, GetSmallFiles, Write
+from curve_storage.fs.protocol.requests.trash import SetTrashRetention
 from curve_storage.fs.snapshots import restore
 from curve_storage.objectstore.api import MARKER_NAME
 from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
@@ -32,7 +55,7 @@ from tests.unit.fs.maintenance.conftest import Maintenance
 from tests.unit.fs.maintenance.trees import BLOCK, Trees
 
 FILES = policy.MIN_INODES + 8
-TTL = int(r.LEASE_TTL)
+TTL = int(LEASE_TTL)
 
 
 async def settle() -> None:
@@ -49,23 +72,23 @@ async def walk(client: Client, directory: int) -> dict[bytes, Any]:
     """Return what listings, lookups and requests for inodes and extended attributes report about a tree."""
     query = client.behind.query
     found: dict[bytes, Any] = {
-        b".": (await query(directory, r.GetInode(directory))).inode,
-        b"absent?": (await query(directory, r.Lookup(directory, b"absent"), expected=(errno.ENOENT,))).errno,
+        b".": (await query(directory, GetInode(directory))).inode,
+        b"absent?": (await query(directory, Lookup(directory, b"absent"), expected=(errno.ENOENT,))).errno,
     }
-    for entry in (await query(directory, r.ListDirectory(directory, 0, r.MAX_PAGE_ITEMS))).entries:
+    for entry in (await query(directory, ListDirectory(directory, 0, MAX_PAGE_ITEMS))).entries:
         ino = entry.inode.ino
         found[entry.name] = (
             entry.inode,
-            (await query(directory, r.Lookup(directory, entry.name))).inode,
-            (await query(ino, r.GetInode(ino))).inode,
-            (await query(ino, r.GetXattr(ino, None))).data,
+            (await query(directory, Lookup(directory, entry.name))).inode,
+            (await query(ino, GetInode(ino))).inode,
+            (await query(ino, GetXattr(ino, None))).data,
             await walk(client, ino) if entry.inode.is_directory else None,
         )
     return found
 
 
 async def slices_of(client: Client, ino: int) -> list[bytes]:
-    return [each.data for _, each in (await client.behind.query(ino, r.GetSlices(ino, 0))).slices]
+    return [each.data for _, each in (await client.behind.query(ino, GetSlices(ino, 0))).slices]
 
 
 class Scene:
@@ -96,11 +119,11 @@ class Scene:
     def has_lease(self) -> bool:
         return bool(read_leases._load(Partition(self.world.engine, 1, 0)).leases)
 
-    def chmod(self) -> asyncio.Task[r.Reply]:
-        return asyncio.create_task(self.writer.do(self.files[0], r.SetAttributes(self.files[0], 2, mode=FILE | 0o111)))
+    def chmod(self) -> asyncio.Task[Reply]:
+        return asyncio.create_task(self.writer.do(self.files[0], SetAttributes(self.files[0], 2, mode=FILE | 0o111)))
 
     async def mode_seen_by_reader(self) -> int:
-        return (await self.reader.behind.query(self.files[0], r.GetInode(self.files[0]))).inode.mode & 0o777
+        return (await self.reader.behind.query(self.files[0], GetInode(self.files[0]))).inode.mode & 0o777
 
 
 @pytest.fixture
@@ -118,7 +141,7 @@ async def scene(clock: SimpleNamespace, mount: Mount, world: Any) -> Scene:
     # The worker needs a link that delivers its recalls.
     worker.metadata.calls = (await mount(9)).link
     worker.metadata._stall, worker.metadata.on_own_lease = StallMonitor(SystemClock(), "test"), None
-    await worker.do(r.RenewMaintenance())
+    await worker.do(RenewMaintenance())
     made = Scene(world, await mount(2), await mount(3, take_leases=False), Trees(worker))
     await made.trees.claim("a")
     made.top = await made.trees.ino("a")
@@ -148,10 +171,10 @@ async def test_disabled_cache_acquires_no_lease(scene: Scene) -> None:
 
 async def test_lease_is_acquired_only_after_many_different_inodes_were_read(scene: Scene) -> None:
     for ino in scene.files[: policy.MIN_INODES - 1] * 2:
-        await scene.reader.behind.query(ino, r.GetInode(ino))
+        await scene.reader.behind.query(ino, GetInode(ino))
     await settle()
     assert not scene.has_lease()
-    await scene.reader.behind.query(scene.files[-1], r.GetInode(scene.files[-1]))
+    await scene.reader.behind.query(scene.files[-1], GetInode(scene.files[-1]))
     await settle()
     assert scene.has_lease()
 
@@ -159,13 +182,13 @@ async def test_lease_is_acquired_only_after_many_different_inodes_were_read(scen
 async def test_root_directory_is_not_cached(scene: Scene) -> None:
     # This leases the root's own range, in the part of the file system that is outside of all quota directories.
     for ino in [await scene.writer.make(ROOT_INO, b"%d" % number) for number in range(FILES)]:
-        await scene.reader.behind.query(ino, r.GetInode(ino))
+        await scene.reader.behind.query(ino, GetInode(ino))
     await settle()
     before = await scene.reader.names(ROOT_INO)
-    await scene.reader.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"new"), expected=(errno.ENOENT,))
+    await scene.reader.behind.query(ROOT_INO, Lookup(ROOT_INO, b"new"), expected=(errno.ENOENT,))
     created = await scene.writer.make(ROOT_INO, b"new")
     assert scene.has_lease()
-    assert (await scene.reader.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"new"))).inode.ino == created
+    assert (await scene.reader.behind.query(ROOT_INO, Lookup(ROOT_INO, b"new"))).inode.ino == created
     assert await scene.reader.names(ROOT_INO) == sorted([*before, b"new"])
 
 
@@ -196,15 +219,15 @@ async def test_reply_that_was_sent_before_the_lease_began_is_not_cached(
 Change = Callable[[Client, int, int], Awaitable[Any]]
 CHANGES: dict[str, Change] = {
     "write": lambda client, _, ino: client.write(ino, b"new and longer"),
-    "append": lambda client, _, ino: client.do(ino, r.Append(ino, [Slice(0, 4, data=b"more")], 2)),
-    "truncate": lambda client, _, ino: client.do(ino, r.SetAttributes(ino, 2, size=0)),
-    "punch a hole": lambda client, _, ino: client.do(ino, r.Allocate(ino, 0, 100, True, True, 2)),
-    "chmod": lambda client, _, ino: client.do(ino, r.SetAttributes(ino, 2, mode=FILE | 0o111)),
-    "xattr": lambda client, _, ino: client.do(ino, r.SetXattr(ino, b"user.a", b"value", 2)),
-    "rename": lambda client, parent, _: client.do(parent, r.Rename(parent, b"0", parent, b"absent", 2)),
-    "replace": lambda client, parent, _: client.do(parent, r.Rename(parent, b"1", parent, b"0", 2)),
-    "link": lambda client, parent, ino: client.do(parent, r.Link(ino, parent, b"absent", 2)),
-    "unlink": lambda client, parent, _: client.do(parent, r.Remove(parent, b"0", False, 2)),
+    "append": lambda client, _, ino: client.do(ino, Append(ino, [Slice(0, 4, data=b"more")], 2)),
+    "truncate": lambda client, _, ino: client.do(ino, SetAttributes(ino, 2, size=0)),
+    "punch a hole": lambda client, _, ino: client.do(ino, Allocate(ino, 0, 100, True, True, 2)),
+    "chmod": lambda client, _, ino: client.do(ino, SetAttributes(ino, 2, mode=FILE | 0o111)),
+    "xattr": lambda client, _, ino: client.do(ino, SetXattr(ino, b"user.a", b"value", 2)),
+    "rename": lambda client, parent, _: client.do(parent, Rename(parent, b"0", parent, b"absent", 2)),
+    "replace": lambda client, parent, _: client.do(parent, Rename(parent, b"1", parent, b"0", 2)),
+    "link": lambda client, parent, ino: client.do(parent, Link(ino, parent, b"absent", 2)),
+    "unlink": lambda client, parent, _: client.do(parent, Remove(parent, b"0", False, 2)),
     "create": lambda client, parent, _: client.make(parent, b"absent"),
 }
 """Each change takes the mount that makes it, the directory and the file `0` in it."""
@@ -216,7 +239,7 @@ async def test_change_is_visible_to_the_reader_as_soon_as_it_returns(scene: Scen
     before, ino = await scene.fill_cache(), scene.files[0]
     for each in scene.files[1], ino, ino:
         await slices_of(scene.reader, each)
-    assert scene.cache.answer(ino, r.GetSlices(ino, 0)) is not None
+    assert scene.cache.answer(ino, GetSlices(ino, 0)) is not None
     await CHANGES[change](scene.reader if own else scene.writer, scene.directory, ino)
     seen = await slices_of(scene.reader, ino), await walk(scene.reader, scene.top)
     assert seen == (await slices_of(scene.writer, ino), await walk(scene.writer, scene.top)) and seen[1] != before
@@ -236,7 +259,7 @@ async def test_change_in_another_quota_directory_does_not_recall_the_lease(scene
     await scene.fill_cache()
     scene.reader.link.up.clear()
     await asyncio.wait_for(scene.writer.make(other, b"file"), 5)
-    assert r.read_range_of(other) == r.read_range_of(scene.top) and scene.has_lease()
+    assert read_range_of(other) == read_range_of(scene.top) and scene.has_lease()
 
 
 @pytest.mark.parametrize("own", [False, True], ids=["another mount", "the reader"])
@@ -250,8 +273,8 @@ async def test_changes_under_a_write_lease_are_visible_to_the_reader(scene: Scen
     holder.link.commands.clear()
     created = await holder.make(scene.directory, b"absent")
     sent = {type(command) for _, command in holder.link.commands}
-    assert r.AcquireLease in sent and r.CreateInode not in sent
-    assert (await scene.reader.behind.query(scene.directory, r.Lookup(scene.directory, b"absent"))).inode.ino == created
+    assert AcquireLease in sent and CreateInode not in sent
+    assert (await scene.reader.behind.query(scene.directory, Lookup(scene.directory, b"absent"))).inode.ino == created
     # A third mount's listing ends the write lease, which would otherwise hide a stale cache from its holder.
     await scene.writer.names(scene.directory)
     assert b"absent" in await scene.reader.names(scene.directory)
@@ -267,22 +290,22 @@ async def test_reader_sees_its_own_journaled_change_after_its_write_lease_has_ex
     await reader.behind.sync(ino)
 
     async def delay_journal(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
-        if kind == r.META_OP and isinstance(r.decode_command(payload), r.ReplayJournal):
+        if kind == META_OP and isinstance(decode_command(payload), ReplayJournal):
             await deliver.wait()
         return await call(kind, group, pack, payload, length=length)
 
     monkeypatch.setattr(reader.link, "call", delay_journal)
     directory = scene.directory
-    await reader.do(directory, r.SetAttributes(directory, 2, mode=DIRECTORY | 0o777))
+    await reader.do(directory, SetAttributes(directory, 2, mode=DIRECTORY | 0o777))
     scene.world.wait(TTL + 1)
     clock.now += TTL + 1
     for each in scene.files:
-        await reader.behind.query(each, r.GetInode(each))
+        await reader.behind.query(each, GetInode(each))
     await settle()
     # The metaserver reports the directory as it was before the journal, and without a write lease.
     listing = asyncio.create_task(reader.names(scene.top))
     assert await is_blocked(listing) and scene.has_lease()
-    reading = asyncio.create_task(reader.behind.query(directory, r.GetInode(directory)))
+    reading = asyncio.create_task(reader.behind.query(directory, GetInode(directory)))
     await settle()
     deliver.set()
     assert (await reading).inode.mode & 0o777 == 0o777
@@ -320,7 +343,7 @@ async def test_third_mount_does_not_overtake_a_late_journal_that_waits_for_a_rea
     work, syncing = await block_late_journal(scene, holder)
     # A lock needs no read lease to end, but it would take the inode away from the expired write lease.
     lock = FileLock(session=0, owner=1, start=0, last=100, exclusive=False)
-    locking = asyncio.create_task(scene.writer.do(work, r.SetLock(work, lock)))
+    locking = asyncio.create_task(scene.writer.do(work, SetLock(work, lock)))
     assert await is_blocked(locking)
     holder.link.up.clear()
     scene.world.wait(TTL + 1)
@@ -334,9 +357,9 @@ async def test_third_mount_does_not_overtake_a_late_journal_that_waits_for_a_rea
 async def test_resent_late_journal_still_waits_for_the_reader_and_gets_no_grant(scene: Scene, mount: Mount) -> None:
     holder = await mount(4)
     work, syncing = await block_late_journal(scene, holder)
-    journal = [command for _, command in holder.link.commands if isinstance(command, r.ReplayJournal)][-1]
+    journal = [command for _, command in holder.link.commands if isinstance(command, ReplayJournal)][-1]
     assert (await holder.behind.remote.try_execute(work, journal)).leased.shared
-    assert (await holder.behind.remote.try_execute(work, r.ReplayJournal(journal.lease, 0, []))).grant is None
+    assert (await holder.behind.remote.try_execute(work, ReplayJournal(journal.lease, 0, []))).grant is None
     syncing.cancel()
 
 
@@ -356,13 +379,13 @@ async def test_later_change_of_the_same_mount_does_not_overtake_a_late_journal(s
 @pytest.mark.parametrize("reinstated", [False, True])
 async def test_mount_with_a_late_journal_gets_no_other_lease(scene: Scene, mount: Mount, reinstated: bool) -> None:
     holder, ino = (await mount(4)).behind.remote, scene.files[0]
-    lease_id = (await holder.execute(ino, r.AcquireLease(ino, True, None))).grant.lease
+    lease_id = (await holder.execute(ino, AcquireLease(ino, True, None))).grant.lease
     in_other_range = await scene.writer.make(scene.top, b"other")
     scene.world.wait(TTL + 1)
     if reinstated:
-        await scene.reader.behind.remote.execute(ino, r.AcquireReadLease(scene.top, 0, [r.read_range_of(ino)]))
-        assert (await holder.try_execute(ino, r.ReplayJournal(lease_id, 0, [r.SetAttributes(ino, 2, uid=1)]))).leased
-    reply = await holder.try_execute(in_other_range, r.AcquireLease(in_other_range, False, None))
+        await scene.reader.behind.remote.execute(ino, AcquireReadLease(scene.top, 0, [read_range_of(ino)]))
+        assert (await holder.try_execute(ino, ReplayJournal(lease_id, 0, [SetAttributes(ino, 2, uid=1)]))).leased
+    reply = await holder.try_execute(in_other_range, AcquireLease(in_other_range, False, None))
     assert reply.leased.lease == lease_id
 
 
@@ -377,8 +400,8 @@ async def test_late_journal_of_a_dead_mount_stops_blocking_others(scene: Scene, 
 
 async def test_late_journal_is_protected_for_as_long_as_it_makes_progress(scene: Scene, mount: Mount) -> None:
     holder, ino = (await mount(4)).behind.remote, scene.files[0]
-    lease_id = (await holder.execute(ino, r.AcquireLease(ino, False, None))).grant.lease
-    batches = [r.ReplayJournal(lease_id, first, [r.SetAttributes(ino, 2, uid=first)]) for first in range(4)]
+    lease_id = (await holder.execute(ino, AcquireLease(ino, False, None))).grant.lease
+    batches = [ReplayJournal(lease_id, first, [SetAttributes(ino, 2, uid=first)]) for first in range(4)]
     scene.world.wait(TTL + 1)
     await scene.fill_cache()
     scene.reader.link.up.clear()
@@ -387,7 +410,7 @@ async def test_late_journal_is_protected_for_as_long_as_it_makes_progress(scene:
     for batch in batches:
         await holder.execute(ino, batch)
         scene.world.wait(TTL - 1)
-        assert (await scene.writer.behind.remote.try_execute(ino, r.SetAttributes(ino, 2, gid=1))).leased
+        assert (await scene.writer.behind.remote.try_execute(ino, SetAttributes(ino, 2, gid=1))).leased
 
 
 async def test_recovered_journal_does_not_wait_behind_one_that_a_reader_blocks(scene: Scene, mount: Mount) -> None:
@@ -418,19 +441,19 @@ async def test_reinstated_leases_count_towards_the_limit(
     expired = []
     for session, ino in enumerate(scene.files[:3], 4):
         holder = (await mount(session)).behind.remote
-        expired.append((holder, ino, (await holder.execute(ino, r.AcquireLease(ino, False, None))).grant.lease))
+        expired.append((holder, ino, (await holder.execute(ino, AcquireLease(ino, False, None))).grant.lease))
         scene.world.wait(TTL + 1)
     await scene.fill_cache()
     for holder, ino, lease_id in expired:
-        assert (await holder.try_execute(ino, r.ReplayJournal(lease_id, 0, [r.SetAttributes(ino, 2, uid=1)]))).leased
+        assert (await holder.try_execute(ino, ReplayJournal(lease_id, 0, [SetAttributes(ino, 2, uid=1)]))).leased
     assert len(Partition(scene.world.engine, 1, 0).state.leases) == 2
 
 
 async def test_clone_of_a_cached_tree_is_visible_and_independent(scene: Scene) -> None:
     before, behind = await scene.fill_cache(), scene.reader.behind
-    assert (await behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"b"), expected=(errno.ENOENT,))).errno
+    assert (await behind.query(ROOT_INO, Lookup(ROOT_INO, b"b"), expected=(errno.ENOENT,))).errno
     await restore.clone(scene.trees.session, "a", restore.Target("b"))
-    clone = (await behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"b"))).inode.ino
+    clone = (await behind.query(ROOT_INO, Lookup(ROOT_INO, b"b"))).inode.ino
     assert await walk(scene.reader, scene.top) == await walk(scene.writer, scene.top)
     source, scene.top = scene.top, clone
     assert await scene.fill_cache() == await walk(scene.writer, clone)
@@ -447,7 +470,7 @@ async def test_deletion_of_the_quota_directory_is_visible_to_the_reader(scene: S
         except OSError as error:
             return error.errno
 
-    await scene.trees.worker.do(r.SetTrashRetention(600))
+    await scene.trees.worker.do(SetTrashRetention(600))
     before = await scene.fill_cache()
     await scene.trees.delete_claim("a", to_trash=to_trash)
     assert await outcome(scene.reader) == await outcome(scene.writer) != before
@@ -461,9 +484,9 @@ async def test_file_is_readable_after_compaction_and_garbage_collection(scene: S
     await scene.fill_cache()
     for each in scene.files[-1], ino:
         await slices_of(scene.reader, each)
-    assert scene.cache.answer(ino, r.GetSlices(ino, 0)) is not None
+    assert scene.cache.answer(ino, GetSlices(ino, 0)) is not None
     content, old_objects = await ContentReader(ino, behind, objects).read(0, 4 * BLOCK), trees.worker.objects()
-    await trees.worker.compactor.compact_tree((await trees.worker.ask(r.GetInode(ino))).inode, 2)
+    await trees.worker.compactor.compact_tree((await trees.worker.ask(GetInode(ino))).inode, 2)
     await trees.collect()
     assert old_objects and old_objects.keys().isdisjoint(trees.worker.objects())
     objects = SliceStore(scene.world.stores(), behind, StallMonitor(SystemClock(), "test"), 1)
@@ -486,7 +509,7 @@ async def test_dead_reader_delays_a_writer_until_its_lease_expires(scene: Scene)
 
 async def test_reader_that_ignores_recalls_cannot_renew_or_replace_its_lease(scene: Scene) -> None:
     async def acquire(number: int) -> int:
-        request = r.AcquireReadLease(scene.top, number, [r.read_range_of(scene.top)])
+        request = AcquireReadLease(scene.top, number, [read_range_of(scene.top)])
         return (await scene.reader.behind.remote.execute(scene.top, request)).lease
 
     number = await acquire(0)
@@ -503,18 +526,18 @@ async def test_reader_that_ignores_recalls_cannot_renew_or_replace_its_lease(sce
 
 async def test_reader_cannot_block_a_command_by_leasing_its_ranges_in_turn(scene: Scene) -> None:
     async def acquire(ino: int) -> int:
-        request = r.AcquireReadLease(scene.top, 0, [r.read_range_of(ino)])
+        request = AcquireReadLease(scene.top, 0, [read_range_of(ino)])
         return (await scene.reader.behind.remote.execute(scene.top, request)).lease
 
     writer = scene.writer.behind.remote
-    grant = (await writer.execute(scene.top, r.AcquireLease(scene.top, True, None))).grant
-    await writer.execute(scene.top, r.ReplayJournal(grant.lease, 0, [], last=True))
+    grant = (await writer.execute(scene.top, AcquireLease(scene.top, True, None))).grant
+    await writer.execute(scene.top, ReplayJournal(grant.lease, 0, [], last=True))
     far = await scene.writer.make(scene.directory, b"far")
-    assert r.read_range_of(far) != r.read_range_of(scene.directory)
+    assert read_range_of(far) != read_range_of(scene.directory)
     assert await acquire(scene.directory)
-    removing = asyncio.create_task(scene.writer.do(scene.directory, r.Remove(scene.directory, b"far", False, 2)))
+    removing = asyncio.create_task(scene.writer.do(scene.directory, Remove(scene.directory, b"far", False, 2)))
     assert await is_blocked(removing)
-    await scene.reader.behind.remote.execute(scene.top, r.ReleaseReadLease(999))
+    await scene.reader.behind.remote.execute(scene.top, ReleaseReadLease(999))
     for _ in range(TTL + 1):
         assert not await acquire(far)
         scene.world.wait(1)
@@ -529,24 +552,24 @@ def test_contention_in_one_quota_directory_does_not_delay_leases_in_another() ->
 
 
 async def test_one_mount_cannot_take_all_read_leases(scene: Scene) -> None:
-    request = r.AcquireReadLease(scene.top, 0, [0])
+    request = AcquireReadLease(scene.top, 0, [0])
     granted = [(await scene.reader.behind.remote.execute(scene.top, request)).lease for _ in range(20)]
-    assert sum(map(bool, granted)) == r.MAX_READ_LEASES_PER_MOUNT
+    assert sum(map(bool, granted)) == MAX_READ_LEASES_PER_MOUNT
 
 
 async def test_lock_on_a_formerly_write_leased_file_does_not_recall_read_leases(scene: Scene) -> None:
     writer, ino = scene.writer.behind.remote, scene.files[0]
-    grant = (await writer.execute(ino, r.AcquireLease(ino, False, None))).grant
-    await writer.execute(ino, r.ReplayJournal(grant.lease, 0, [], last=True))
+    grant = (await writer.execute(ino, AcquireLease(ino, False, None))).grant
+    await writer.execute(ino, ReplayJournal(grant.lease, 0, [], last=True))
     await scene.fill_cache()
-    lock = r.SetLock(ino, FileLock(0, 1, 0, 100, False, True))
+    lock = SetLock(ino, FileLock(0, 1, 0, 100, False, True))
     assert (await writer.try_execute(ino, lock)).leased is None
 
 
 async def test_range_can_be_leased_again_soon_after_its_holder_has_released_it(scene: Scene, mount: Mount) -> None:
     await scene.fill_cache()
     await asyncio.wait_for(scene.chmod(), 5)
-    other, request = (await mount(4)).behind.remote, r.AcquireReadLease(scene.top, 0, [0])
+    other, request = (await mount(4)).behind.remote, AcquireReadLease(scene.top, 0, [0])
     assert not (await other.execute(scene.top, request)).lease
     scene.world.wait(3)
     assert (await other.execute(scene.top, request)).lease
@@ -559,8 +582,8 @@ async def test_reader_that_is_cut_off_stops_using_its_cache_before_the_writer_pr
     scene.reader.link.up.clear()
     writing = scene.chmod()
     assert await is_blocked(writing) and await scene.mode_seen_by_reader() == 0o644
-    clock.now += r.LEASE_VALID_SECONDS + 0.001
-    scene.world.wait(int(r.LEASE_VALID_SECONDS) + 1)
+    clock.now += LEASE_VALID_SECONDS + 0.001
+    scene.world.wait(int(LEASE_VALID_SECONDS) + 1)
     reading = asyncio.create_task(scene.mode_seen_by_reader())
     assert await is_blocked(reading) and await is_blocked(writing)
     scene.world.wait(TTL)
@@ -606,7 +629,7 @@ async def test_lease_ends_with_its_data_process(scene: Scene, mount: Mount, even
 async def test_lease_of_an_evicted_mount_lasts_until_it_expires(scene: Scene) -> None:
     await scene.fill_cache()
     scene.reader.link.up.clear()
-    await scene.trees.worker.do(r.EvictSession(2))
+    await scene.trees.worker.do(EvictSession(2))
     writing = scene.chmod()
     assert await is_blocked(writing)
     scene.world.wait(TTL + 1)
@@ -620,7 +643,7 @@ async def test_lookup_waits_for_the_unsent_journal_of_an_expired_write_lease(
     reader, call, deliver = scene.reader, scene.reader.link.call, asyncio.Event()
 
     async def delay_journals(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
-        if kind == r.META_OP and isinstance(r.decode_command(payload), r.ReplayJournal):
+        if kind == META_OP and isinstance(decode_command(payload), ReplayJournal):
             await deliver.wait()
         return await call(kind, group, pack, payload, length=length)
 
@@ -629,10 +652,10 @@ async def test_lookup_waits_for_the_unsent_journal_of_an_expired_write_lease(
         await reader.make(ROOT_INO, b"%d" % number)
     await reader.behind.sync(await reader.make(scene.directory, b"inner", DIRECTORY))
     monkeypatch.setattr(reader.link, "call", delay_journals)
-    await reader.do(scene.directory, r.SetAttributes(scene.directory, 2, mode=0o700))
+    await reader.do(scene.directory, SetAttributes(scene.directory, 2, mode=0o700))
     scene.world.wait(TTL + 1)
     clock.now += TTL + 1
-    lookup = asyncio.create_task(reader.behind.query(scene.top, r.Lookup(scene.top, b"directory")))
+    lookup = asyncio.create_task(reader.behind.query(scene.top, Lookup(scene.top, b"directory")))
     assert await is_blocked(lookup)
     deliver.set()
     assert (await asyncio.wait_for(lookup, 5)).inode.mode & 0o777 == 0o700
@@ -644,12 +667,12 @@ async def test_lease_ends_when_its_cache_exceeds_the_memory_limit(
     # Missing names take no memory in a directory that has been listed, so `top` must not be.
     monkeypatch.setattr(cache, "MISSES_BEFORE_LISTING", 1000)
     await acquire_lease(scene)
-    await scene.reader.behind.query(scene.top, r.GetInode(scene.top))
+    await scene.reader.behind.query(scene.top, GetInode(scene.top))
     (held,) = scene.cache._leases
     limit = held.inodes.memory_estimate + 10_000
     monkeypatch.setattr(cache, "MAX_MEMORY", limit)
     for number in range(100):
-        await scene.reader.behind.query(scene.top, r.Lookup(scene.top, b"%0200d" % number), expected=(errno.ENOENT,))
+        await scene.reader.behind.query(scene.top, Lookup(scene.top, b"%0200d" % number), expected=(errno.ENOENT,))
         assert held.inodes.memory_estimate <= limit
     await settle()
     assert held.ended and not scene.has_lease()
@@ -677,8 +700,8 @@ async def add_directories(scene: Scene, count: int) -> list[int]:
 async def prefetch_listings(scene: Scene) -> None:
     hits = scene.cache.hits
     for number in range(cache.MISSES_BEFORE_LISTING):
-        await scene.reader.behind.query(scene.top, r.Lookup(scene.top, b"absent%d" % number), expected=(errno.ENOENT,))
-    assert scene.reader.link.queries[-1] == r.GetListings(scene.top) and scene.cache.hits == hits
+        await scene.reader.behind.query(scene.top, Lookup(scene.top, b"absent%d" % number), expected=(errno.ENOENT,))
+    assert scene.reader.link.queries[-1] == GetListings(scene.top) and scene.cache.hits == hits
     scene.reader.link.queries.clear()
 
 
@@ -686,19 +709,19 @@ async def test_first_walk_of_many_directories_needs_few_requests(scene: Scene) -
     await add_directories(scene, 50)
     await acquire_lease(scene)
     assert await walk(scene.reader, scene.top) == await walk(scene.writer, scene.top)
-    assert [type(each) for each in scene.reader.link.queries] == [r.GetInode, r.Lookup, r.ListDirectory, r.GetListings]
+    assert [type(each) for each in scene.reader.link.queries] == [GetInode, Lookup, ListDirectory, GetListings]
 
 
 @pytest.mark.parametrize("limit", [1, 7, FILES, FILES + 1])
 async def test_pages_of_a_prefetched_listing_equal_those_of_the_metaserver(scene: Scene, limit: int) -> None:
     await acquire_lease(scene)
     await prefetch_listings(scene)
-    query, is_last = r.ListDirectory(scene.directory, 0, limit), False
+    query, is_last = ListDirectory(scene.directory, 0, limit), False
     while not is_last:
         page = await scene.writer.behind.query(scene.directory, query)
         assert await scene.reader.behind.query(scene.directory, query) == page
         if not (is_last := page.is_last):
-            query = r.ListDirectory(scene.directory, page.entries[-1].position, limit)
+            query = ListDirectory(scene.directory, page.entries[-1].position, limit)
     assert scene.reader.link.queries == []
 
 
@@ -707,9 +730,9 @@ async def test_lookup_that_causes_a_prefetch_fails_as_on_the_metaserver(scene: S
     await acquire_lease(scene)
     for number in range(cache.MISSES_BEFORE_LISTING):
         with pytest.raises(OSError) as failure:
-            await scene.reader.behind.query(scene.top, r.Lookup(scene.top, name + b"%d" % number))
+            await scene.reader.behind.query(scene.top, Lookup(scene.top, name + b"%d" % number))
         assert failure.value.errno == error
-    assert any(isinstance(each, r.GetListings) for each in scene.reader.link.queries)
+    assert any(isinstance(each, GetListings) for each in scene.reader.link.queries)
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -727,7 +750,8 @@ async def test_change_is_visible_after_listings_were_prefetched(scene: Scene, ch
 async def test_prefetched_listings_do_not_displace_what_a_sparse_reader_needs(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(r, "INODES_PER_LISTING_GROUP", 16)
+    for module in cache, queries:
+        monkeypatch.setattr(module, "INODES_PER_LISTING_GROUP", 16)
     monkeypatch.setattr(cache, "MAX_MEMORY", 200_000)
     directories = []
     for number in range(20):
@@ -738,9 +762,9 @@ async def test_prefetched_listings_do_not_displace_what_a_sparse_reader_needs(
     for _ in range(2):
         scene.reader.link.queries.clear()
         for each in directories:
-            await scene.reader.behind.query(each, r.GetInode(each))
+            await scene.reader.behind.query(each, GetInode(each))
             for name in range(cache.MISSES_BEFORE_LISTING):
-                await scene.reader.behind.query(each, r.Lookup(each, b"%d" % name))
+                await scene.reader.behind.query(each, Lookup(each, b"%d" % name))
     assert scene.reader.link.queries == []
 
 
@@ -750,13 +774,13 @@ async def test_listings_omit_directories_that_are_large_removed_leased_or_in_ano
     monkeypatch.setattr(queries, "MAX_PAGE_ITEMS", FILES - 1)
     names = b"plain", b"removed", b"leased", b"with a leased file"
     plain, _, leased, parent = [await scene.writer.make(scene.directory, name, DIRECTORY) for name in names]
-    await scene.writer.do(scene.directory, r.Remove(scene.directory, b"removed", True, 2))
+    await scene.writer.do(scene.directory, Remove(scene.directory, b"removed", True, 2))
     await scene.trees.claim("b")
     holder = await mount(4)
     for ino in leased, await scene.writer.make(parent, b"file"):
-        assert (await holder.behind.remote.execute(ino, r.AcquireLease(ino, False, None))).grant
-    assert await scene.trees.ino("b") < r.INODES_PER_LISTING_GROUP
-    reply = await asyncio.wait_for(scene.reader.behind.query(leased, r.GetListings(leased)), 5)
+        assert (await holder.behind.remote.execute(ino, AcquireLease(ino, False, None))).grant
+    assert await scene.trees.ino("b") < INODES_PER_LISTING_GROUP
+    reply = await asyncio.wait_for(scene.reader.behind.query(leased, GetListings(leased)), 5)
     assert [each.inode.ino for each in reply.listings] == [scene.top, plain]
 
 
@@ -766,8 +790,8 @@ async def test_listings_with_long_symbolic_links_fit_into_a_reply(
     monkeypatch.setattr(queries, "_MAX_REPLY_BYTES", 10_000)
     directories = await add_directories(scene, 4)
     for each in directories:
-        await scene.writer.do(each, r.CreateInode(each, b"link", stat.S_IFLNK | 0o777, 0, 0, 0, 1, target=b"x" * 4000))
-    reply = await scene.reader.behind.query(scene.top, r.GetListings(scene.top))
+        await scene.writer.do(each, CreateInode(each, b"link", stat.S_IFLNK | 0o777, 0, 0, 0, 1, target=b"x" * 4000))
+    reply = await scene.reader.behind.query(scene.top, GetListings(scene.top))
     assert [each.inode.ino for each in reply.listings] == [scene.top, scene.directory, *directories[:2]]
 
 
@@ -777,23 +801,23 @@ async def test_listings_with_long_symbolic_links_fit_into_a_reply(
 async def test_small_files_are_fetched_in_groups_and_only_recent_ones_are_kept(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inodes, "_MAX_PREFETCHED_FILES", 2 * r.FILES_PER_GROUP)
-    await scene.add_files(3 * r.FILES_PER_GROUP)
+    monkeypatch.setattr(inodes, "_MAX_PREFETCHED_FILES", 2 * FILES_PER_GROUP)
+    await scene.add_files(3 * FILES_PER_GROUP)
     await scene.fill_cache()
     for number, ino in enumerate(scene.files):
         assert await slices_of(scene.reader, ino) == [b"data %d" % number]
-    groups = len({ino // r.FILES_PER_GROUP for ino in scene.files})
-    assert [type(each) for each in scene.reader.link.queries] == [r.GetSlices] + [r.GetSmallFiles] * groups
-    kept = [ino for ino in scene.files if scene.cache.answer(ino, r.GetSlices(ino, 0)) is not None]
-    assert kept == scene.files[-2 * r.FILES_PER_GROUP :]
+    groups = len({ino // FILES_PER_GROUP for ino in scene.files})
+    assert [type(each) for each in scene.reader.link.queries] == [GetSlices] + [GetSmallFiles] * groups
+    kept = [ino for ino in scene.files if scene.cache.answer(ino, GetSlices(ino, 0)) is not None]
+    assert kept == scene.files[-2 * FILES_PER_GROUP :]
 
 
 async def test_prefetched_files_are_announced_in_the_order_of_reading(scene: Scene) -> None:
-    await scene.add_files(3 * r.FILES_PER_GROUP)
+    await scene.add_files(3 * FILES_PER_GROUP)
     await scene.fill_cache()
     announced: list[int] = []
     scene.cache.on_prefetched = lambda files: announced.extend(each.inode.ino for each in files)
-    group = [ino for ino in scene.files if ino // r.FILES_PER_GROUP == 1]
+    group = [ino for ino in scene.files if ino // FILES_PER_GROUP == 1]
     for ino in group[-1] + 1, group[-1]:
         await slices_of(scene.reader, ino)
     assert announced == group[::-1]
@@ -804,12 +828,12 @@ async def test_group_omits_files_that_are_large_unlinked_leased_or_in_another_qu
 ) -> None:
     large, unlinked, leased = scene.files[1:4]
     for offset in 0, INLINE_LIMIT:
-        await scene.writer.do(large, r.Write(large, [Slice(offset, INLINE_LIMIT, data=os.urandom(INLINE_LIMIT))], 2))
-    await scene.writer.do(scene.directory, r.Remove(scene.directory, b"2", False, 2))
-    assert (await (await mount(4)).behind.remote.execute(leased, r.AcquireLease(leased, False, None))).grant
-    reply = await asyncio.wait_for(scene.reader.behind.query(large, r.GetSmallFiles(large)), 5)
-    group = {ino for ino in scene.files if ino < r.FILES_PER_GROUP}
-    assert scene.world.node < r.FILES_PER_GROUP
+        await scene.writer.do(large, Write(large, [Slice(offset, INLINE_LIMIT, data=os.urandom(INLINE_LIMIT))], 2))
+    await scene.writer.do(scene.directory, Remove(scene.directory, b"2", False, 2))
+    assert (await (await mount(4)).behind.remote.execute(leased, AcquireLease(leased, False, None))).grant
+    reply = await asyncio.wait_for(scene.reader.behind.query(large, GetSmallFiles(large)), 5)
+    group = {ino for ino in scene.files if ino < FILES_PER_GROUP}
+    assert scene.world.node < FILES_PER_GROUP
     assert {each.inode.ino for each in reply.files} == group - {large, unlinked, leased}
 
 
@@ -841,5 +865,5 @@ async def test_writer_gets_its_lease_after_recalling_many_readers(scene: Scene, 
         await scene.fill_cache(reader)
     writer = await mount(4)
     await writer.busy_in(b"elsewhere")
-    await writer.do(scene.directory, r.Remove(scene.directory, b"0", False, 1))
-    assert not any(isinstance(command, r.Remove) for _, command in writer.link.commands)
+    await writer.do(scene.directory, Remove(scene.directory, b"0", False, 1))
+    assert not any(isinstance(command, Remove) for _, command in writer.link.commands)

@@ -15,8 +15,15 @@ import pytest
 from curve_storage.errors import NoSpace
 from curve_storage.fs.client import admission, open_file
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, FileLock
+from curve_storage.fs.protocol.requests.attributes import SetAttributes
+from curve_storage.fs.protocol.requests.base import RequestHeader
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.sessions import EndSession
+from curve_storage.fs.protocol.requests.slices import SetWriteError
 from curve_storage.units import KiB, MiB
 
 LARGE = b"x" * 2 * INLINE_LIMIT
@@ -24,7 +31,7 @@ LARGE = b"x" * 2 * INLINE_LIMIT
 
 
 def quota(world: Any, size: int) -> None:
-    world.apply(r.RequestHeader(1, 1, 0), r.SetQuota(size, None))
+    world.apply(RequestHeader(1, 1, 0), SetQuota(size, None))
 
 
 def state(world: Any) -> Any:
@@ -46,7 +53,7 @@ def full_store(mount: Any) -> Iterator[None]:
 
 
 async def another_file(world: Any, mount: Any, name: bytes) -> int:
-    inode = await mount.files.change_inode(ROOT_INO, r.CreateInode(ROOT_INO, name, stat.S_IFREG, 0, 0, 0, 1), 0)
+    inode = await mount.files.change_inode(ROOT_INO, CreateInode(ROOT_INO, name, stat.S_IFREG, 0, 0, 0, 1), 0)
     await mount.files.open(next(world.numbers), inode.ino, os.O_RDWR)
     return inode.ino
 
@@ -111,9 +118,9 @@ async def test_quota_reservation_is_released_on_idle_expiry_or_unmount(world: An
         for _ in range(2):
             await mount.files.admission.renew(ROOT_INO)
     elif end == "silent":
-        world.wait(int(r.LEASE_TTL) + 1)
+        world.wait(int(LEASE_TTL) + 1)
     else:
-        await mount.files.metadata.execute(ROOT_INO, r.EndSession())
+        await mount.files.metadata.execute(ROOT_INO, EndSession())
     assert not state(world).reservations
 
 
@@ -162,7 +169,7 @@ async def drop_writes(world: Any, mount: Any, how: str) -> None:
             with pytest.raises(NoSpace):
                 await mount.files.close(world.node, handle)
         elif how == "chmod":
-            await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, mode=0o600))
+            await mount.files.flush_and_execute(0, SetAttributes(world.node, 1, mode=0o600))
         elif how == "background":
             await mount.files.flush_all()
         elif how == "mapping":
@@ -209,8 +216,8 @@ async def test_descriptor_that_was_open_on_another_mount_reports_dropped_writes(
 
 
 async def test_crash_before_the_error_is_recorded_keeps_the_writes(world: Any) -> None:
-    async def crash(command: r.Command) -> None:
-        if isinstance(command, r.SetWriteError):
+    async def crash(command: Command) -> None:
+        if isinstance(command, SetWriteError):
             raise asyncio.CancelledError
 
     mount = world.mount(1)
@@ -253,7 +260,7 @@ async def test_refused_writes_do_not_come_back_while_a_reader_has_the_file_open(
     reader = await mount.open(os.O_RDONLY)
     await drop_writes(world, mount, "close")
     handle = await other.open()
-    await other.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=0))
+    await other.files.flush_and_execute(0, SetAttributes(world.node, 1, size=0))
     await other.write(b"repeated")
     # The truncation has cleared the error.
     await other.sync(handle)
@@ -282,7 +289,7 @@ async def test_truncation_works_on_a_full_store(world: Any) -> None:
     await mount.write(b"old", flags=os.O_DSYNC)
     await mount.write(LARGE)
     with full_store(mount):
-        await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=0))
+        await mount.files.flush_and_execute(0, SetAttributes(world.node, 1, size=0))
     await mount.sync(await mount.open())
     assert await world.mount(2).read() == b""
 

@@ -19,8 +19,10 @@ from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.client.write_behind import small_files
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_JOURNALED_DATA, Slice
+from curve_storage.fs.protocol.requests.attributes import SetAttributes
+from curve_storage.fs.protocol.requests.base import encode
+from curve_storage.fs.protocol.requests.slices import GetSlices, Write
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.proto import filesystems_pb2
 from curve_storage.units import KiB, MiB
@@ -79,7 +81,7 @@ class Process:
         return bytes(await self.files.read(node, 0, MiB, 0))
 
     async def records(self, node: int) -> list[Slice]:
-        return [record for _, record in (await self.client.behind.query(node, r.GetSlices(node, 0))).slices]
+        return [record for _, record in (await self.client.behind.query(node, GetSlices(node, 0))).slices]
 
 
 def content(seed: int, size: int) -> bytes:
@@ -111,7 +113,7 @@ async def test_prefetched_files_are_downloaded_once_and_within_the_memory_limit(
     work = await other.begin()
     nodes = [await other.put(work, b"%d" % number, content(number, 20 * KiB)) for number in range(140)]
     await other.files.sync(work)
-    files = [await one.client.behind.query(node, r.GetSlices(node, 0)) for node in nodes]
+    files = [await one.client.behind.query(node, GetSlices(node, 0)) for node in nodes]
     one.files.prefetch(files)
     await asyncio.wait(one.files.objects._blocks.values())
     assert len(store.gets) == 128
@@ -124,7 +126,7 @@ async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Proc
     work, objects = await other.begin(), one.files.objects
     nodes = [await other.put(work, b"%d" % number, content(number, 20 * KiB)) for number in range(128)]
     await other.files.sync(work)
-    one.files.prefetch([await one.client.behind.query(node, r.GetSlices(node, 0)) for node in nodes])
+    one.files.prefetch([await one.client.behind.query(node, GetSlices(node, 0)) for node in nodes])
     await asyncio.wait(objects._blocks.values())
     large = await objects.write(1000, 0, 12 * MiB, lambda _, size: bytes(size))
     objects.read_ahead(1000, large, 0, 12 * MiB, evict_unread=False)
@@ -134,9 +136,9 @@ async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Proc
 
 async def test_prefetch_skips_the_large_object_of_a_truncated_file(one: Process, other: Process) -> None:
     node = await other.put(await other.begin(), b"large", content(1, MiB))
-    await other.files.flush_and_execute(0, r.SetAttributes(node, 1, size=100))
+    await other.files.flush_and_execute(0, SetAttributes(node, 1, size=100))
     await other.files.sync(node)
-    one.files.prefetch([await one.client.behind.query(node, r.GetSlices(node, 0))])
+    one.files.prefetch([await one.client.behind.query(node, GetSlices(node, 0))])
     assert not one.files.objects._blocks
 
 
@@ -207,7 +209,7 @@ async def test_failed_small_file_upload_falls_back_to_inline_data(
         store.full = True
         store.open.set()
     await one.files.sync(work)
-    assert all(len(r.encode(command)) < MiB for _, command in one.client.link.commands)
+    assert all(len(encode(command)) < MiB for _, command in one.client.link.commands)
     store.full = True
     store.open.set()
     with pytest.raises(NoSpace):
@@ -232,7 +234,7 @@ async def test_restarted_data_process_uploads_journaled_small_files(
 async def test_upload_timeout_starts_cooldown_that_skips_further_uploads(
     one: Process, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    command = r.Write(2, [Slice(0, INLINE_LIMIT + 1, data=bytes(INLINE_LIMIT + 1))], 1)
+    command = Write(2, [Slice(0, INLINE_LIMIT + 1, data=bytes(INLINE_LIMIT + 1))], 1)
     store.open.clear()
     for timeout in (0.01, 60):
         monkeypatch.setattr(small_files, "UPLOAD_TIMEOUT", timeout)

@@ -11,8 +11,8 @@ import pytest
 
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.directories import CreateInode, Rename
 from curve_storage.fuse import abi
 from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.request import Request
@@ -46,12 +46,12 @@ class Mounts:
         return await self.ask(Opcode.LOOKUP, parent, name + b"\0")
 
     async def create_cached(self, name: bytes, kind: int = stat.S_IFREG, parent: int = ROOT_INO) -> int:
-        reply = await self.other.execute(parent, r.CreateInode(parent, name, kind | 0o700, 0, 0, 0, 1))
+        reply = await self.other.execute(parent, CreateInode(parent, name, kind | 0o700, 0, 0, 0, 1))
         assert await self.look_up(name, parent) == 0
         return reply.inode.ino
 
     async def rename(self, source: bytes, target: bytes) -> None:
-        await self.other.execute(ROOT_INO, r.Rename(ROOT_INO, source, ROOT_INO, target, 2, False, False))
+        await self.other.execute(ROOT_INO, Rename(ROOT_INO, source, ROOT_INO, target, 2, False, False))
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ async def test_retried_open_succeeds_if_the_file_is_replaced_again(mounts: Mount
 async def test_open_that_is_retried_because_its_directory_was_replaced_succeeds(mounts: Mounts) -> None:
     old, new = [await mounts.create_cached(name, stat.S_IFDIR) for name in (b"d", b"e")]
     file = await mounts.create_cached(b"a", parent=old)
-    await mounts.other.execute(old, r.Rename(old, b"a", new, b"a", 2, False, False))
+    await mounts.other.execute(old, Rename(old, b"a", new, b"a", 2, False, False))
     await mounts.rename(b"e", b"d")
     assert await mounts.look_up(b"a", old) == errno.ESTALE
     assert [await mounts.look_up(b"a", new), await mounts.ask(Opcode.OPEN, file)] == [0, 0]

@@ -10,8 +10,9 @@ import pytest
 
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.kept_writes import KeptWriteStore
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.leases import AcquireLease
+from curve_storage.fs.protocol.requests.sessions import RenewSession
 from curve_storage.volumehost.fs import kept_writes
 
 LIMIT = 60
@@ -67,11 +68,11 @@ async def test_a_mount_stays_overdue_until_it_resumes_in_time(world: Any) -> Non
     mount, _, _ = await silent_mount(world)
     change = mount.files.metadata.execute
     world.wait(LIMIT + 1)
-    assert (await change(ROOT_INO, r.RenewSession())).overdue and (await change(ROOT_INO, r.RenewSession())).overdue
-    assert (await change(ROOT_INO, r.AcquireLease(world.node, False))).grant is None
+    assert (await change(ROOT_INO, RenewSession())).overdue and (await change(ROOT_INO, RenewSession())).overdue
+    assert (await change(ROOT_INO, AcquireLease(world.node, False))).grant is None
     world.wait(LIMIT + 1)
-    assert (await change(ROOT_INO, r.RenewSession(resume=True))).overdue
-    assert not (await change(ROOT_INO, r.RenewSession(resume=True))).overdue
+    assert (await change(ROOT_INO, RenewSession(resume=True))).overdue
+    assert not (await change(ROOT_INO, RenewSession(resume=True))).overdue
 
 
 def test_kept_file_and_its_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from curve_storage.fs.mount.xattr_cache import NegativeXattrCache
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Inode
+from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fuse import abi
 from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.request import Request
@@ -69,7 +69,7 @@ async def test_returning_fresh_attributes_invalidates_xattr_cache(world: Any, cl
         return await requests.handlers[opcode](requests, request, node, memoryview(body))
 
     await ask(Opcode.READDIRPLUS, ROOT_INO, abi.IO_IN_START.pack(0, 0, 4096))
-    await world.mount(2).files.change_inode(node, r.SetXattr(node, b"user.a", b"new", 1), 0)
+    await world.mount(2).files.change_inode(node, SetXattr(node, b"user.a", b"new", 1), 0)
     assert await ask(Opcode.LISTXATTR, node, abi.XATTR_SIZE.pack(99, 0)) == b""
     about = {
         "LOOKUP": (ROOT_INO, b"file\0"),

@@ -13,8 +13,10 @@ from curve_storage.fs.maintenance.compactor import Chunk, Compactor, load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata import consistency
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.base import RequestHeader
+from curve_storage.fs.protocol.requests.codec import AdminCommand, Command, Query, decode_reply
+from curve_storage.fs.protocol.requests.sessions import RenewMaintenance
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.objectstore.api import MARKER_NAME
@@ -37,12 +39,12 @@ class Maintenance:
         """Return a scanner for which every chunk is idle."""
         return ChunkScanner(self.session, self.compactor, WorkerConfig(mds=["unused:1"], idle_seconds=0), ROOT_INO)
 
-    async def do(self, command: r.Command) -> Any:
-        if isinstance(command, r.AdminCommand):
-            return r.decode_reply(command, self.world.apply(r.RequestHeader(1, 1, 0), command))
+    async def do(self, command: Command) -> Any:
+        if isinstance(command, AdminCommand):
+            return decode_reply(command, self.world.apply(RequestHeader(1, 1, 0), command))
         return await self.metadata.execute(ROOT_INO, command)
 
-    async def ask(self, query: r.Query) -> Any:
+    async def ask(self, query: Query) -> Any:
         return await self.metadata.query(ROOT_INO, query)
 
     async def chunk(self) -> Chunk:
@@ -70,6 +72,6 @@ async def worker(world: Any) -> AsyncIterator[Maintenance]:
     """Provide a maintenance session, and check the metadata and its space counters after the test."""
     (world.store / MARKER_NAME).write_bytes(world.stores().marker(0))
     made = Maintenance(world, 1000)
-    await made.do(r.RenewMaintenance())
+    await made.do(RenewMaintenance())
     yield made
     assert made.problems() == []

@@ -12,8 +12,15 @@ from curve_storage.errors import Corruption, FailedPrecondition
 from curve_storage.fs.client import crash_recovery
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.policy import Conditions
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import CHUNK_SIZE, ROOT_INO, Slice, SliceObjects
+from curve_storage.fs.protocol.requests.attributes import SetAttributes
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.compaction import Compact
+from curve_storage.fs.protocol.requests.directories import Remove
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL, AcquireLease, ReplayJournal
+from curve_storage.fs.protocol.requests.quotas import GetUsage, SetQuota
+from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL, RenewSession
+from curve_storage.fs.protocol.requests.slices import Allocate, Write
 from curve_storage.units import KiB, MiB
 
 PART = 20 * KiB
@@ -29,7 +36,7 @@ async def write_parts(writer: Any, count: int, step: int = PART) -> bytes:
 
 
 async def truncate(world: Any, writer: Any, size: int) -> None:
-    await writer.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=size))
+    await writer.files.flush_and_execute(0, SetAttributes(world.node, 1, size=size))
 
 
 async def test_thirty_rewrites_become_one_slice_with_the_same_content_and_times(world: Any, worker: Any) -> None:
@@ -69,10 +76,10 @@ async def test_truncated_and_punched_data_leaves_the_store_and_the_quota(world: 
     writer, data = world.mount(1), os.urandom(MiB)
     await writer.write(data, flags=os.O_DSYNC)
     await truncate(world, writer, 3 * PART)
-    await writer.files.flush_and_execute(0, r.Allocate(world.node, PART, PART, True, True, 1))
+    await writer.files.flush_and_execute(0, Allocate(world.node, PART, PART, True, True, 1))
     await worker.compact()
     await worker.collect()
-    assert sum(worker.objects().values()) == (await worker.ask(r.GetUsage())).usage.bytes == 2 * PART
+    assert sum(worker.objects().values()) == (await worker.ask(GetUsage())).usage.bytes == 2 * PART
     assert await world.mount(2).read() == data[:PART] + bytes(PART) + data[2 * PART : 3 * PART]
 
 
@@ -110,11 +117,11 @@ async def test_live_lease_blocks_compaction_and_late_journal_is_accepted_after_i
     writer = world.mount(1)
     content, chunk = await write_parts(writer, 21), await worker.chunk()
     plan, execute = policy.choose(chunk.slices, Conditions(idle=True)), writer.files.metadata.execute
-    lease = (await execute(world.node, r.AcquireLease(world.node))).grant.lease
+    lease = (await execute(world.node, AcquireLease(world.node))).grant.lease
     assert not await worker.compactor.execute(chunk, plan) and len(worker.objects()) == 21
-    world.wait(int(r.LEASE_TTL) + 1)
+    world.wait(int(LEASE_TTL) + 1)
     assert await worker.compactor.execute(chunk, plan)
-    await execute(world.node, r.ReplayJournal(lease, 0, [r.Write(world.node, [Slice(0, 4, data=b"late")], 1)], True))
+    await execute(world.node, ReplayJournal(lease, 0, [Write(world.node, [Slice(0, 4, data=b"late")], 1)], True))
     assert await world.mount(2).read() == b"late" + content[4:]
 
 
@@ -127,7 +134,7 @@ async def test_acknowledged_write_survives_when_compaction_frees_the_quota_it_co
     await truncate(world, writer, 10 * PART)
     await writer.write(b"x" * PART, 9 * PART)
     await worker.compact()
-    await worker.do(r.SetQuota(PART + 20, None))
+    await worker.do(SetQuota(PART + 20, None))
     await writer.sync(handle)
     assert (await world.mount(2).read())[9 * PART :] == b"x" * PART
 
@@ -135,12 +142,12 @@ async def test_acknowledged_write_survives_when_compaction_frees_the_quota_it_co
 async def test_older_mount_blocks_compaction_and_is_named(world: Any, worker: Any) -> None:
     old = world.mount(0xABC)
     await write_parts(old, 21)
-    await old.files.metadata.execute(ROOT_INO, r.RenewSession(limit=60_000))
+    await old.files.metadata.execute(ROOT_INO, RenewSession(limit=60_000))
     with pytest.raises(FailedPrecondition, match="0000000000000abc"):
         await worker.compact()
     with pytest.raises(OSError, match="Protocol error"):
-        await worker.do(r.Compact(world.node, 0, 0, 0, [1], []))
-    await old.files.metadata.execute(ROOT_INO, r.RenewSession(limit=60_000, level=r.MOUNT_LEVEL))
+        await worker.do(Compact(world.node, 0, 0, 0, [1], []))
+    await old.files.metadata.execute(ROOT_INO, RenewSession(limit=60_000, level=MOUNT_LEVEL))
     await worker.compact()
     assert len((await worker.chunk()).slices) == 1
 
@@ -158,8 +165,8 @@ async def test_file_that_is_deleted_during_its_compaction_leaves_no_objects(worl
     await write_parts(world.mount(1), 21)
     other = worker.another()
 
-    async def delete_file(_: r.Command) -> None:
-        await other.do(r.Remove(ROOT_INO, b"file", False, 1))
+    async def delete_file(_: Command) -> None:
+        await other.do(Remove(ROOT_INO, b"file", False, 1))
         world.wait(3)
         await other.collect()
 
@@ -188,7 +195,7 @@ async def test_content_is_right_when_changes_and_two_workers_interleave(
             await truncate(world, writer, start)
         elif action == "punch":
             expected[start : start + length] = bytes(len(expected[start : start + length]))
-            await writer.files.flush_and_execute(0, r.Allocate(world.node, start, length, True, True, 1))
+            await writer.files.flush_and_execute(0, Allocate(world.node, start, length, True, True, 1))
         elif action == "plan":
             chunk = await worker.chunk()
             if plan := policy.choose(chunk.slices, Conditions(2, *(rng.random() < 0.3 for _ in range(3)))):
@@ -249,7 +256,7 @@ async def test_partly_compacted_range_stays_below_its_newer_slices_despite_anoth
 ) -> None:
     monkeypatch.setattr(policy, "_USUAL_WINDOW", 4)
     for number, offset in enumerate(offsets, 1):
-        await worker.do(r.Write(world.node, [Slice(offset, 10, data=bytes([number]) * 10)], 1))
+        await worker.do(Write(world.node, [Slice(offset, 10, data=bytes([number]) * 10)], 1))
     before = await world.mount(1).read()
     await worker.compact(1)
     assert await world.mount(2).read() == before and len((await worker.chunk()).slices) == 2

@@ -11,8 +11,15 @@ import pytest
 from curve_storage.errors import Corruption, CurveError, Fenced, Unavailable
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.metadata import sessions
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
+from curve_storage.fs.protocol.requests.base import RequestHeader
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.compaction import Compact
+from curve_storage.fs.protocol.requests.gc import CollectGarbage
+from curve_storage.fs.protocol.requests.leases import AcquireLease, ReleaseLeases, ReplayJournal
+from curve_storage.fs.protocol.requests.partitions import ExportPage
+from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewSession
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.objectstore.api import MARKER_NAME
 
 DATA = os.urandom(20_000)
@@ -20,17 +27,17 @@ DATA = os.urandom(20_000)
 
 async def upload(world: Any, mount: Any) -> Slice:
     """Upload DATA as the beginning of the file, without committing it."""
-    await mount.files.metadata.execute(ROOT_INO, r.RenewSession())
+    await mount.files.metadata.execute(ROOT_INO, RenewSession())
     return await mount.files.objects.write(world.node, 0, len(DATA), lambda *_: DATA)
 
 
 @pytest.mark.parametrize(
     ("moment", "step", "orphaned"),
     [
-        ("before", r.Compact, 1),
-        ("after", r.Compact, 0),
-        ("before", r.CollectGarbage, 0),
-        ("after", r.CollectGarbage, 0),
+        ("before", Compact, 1),
+        ("after", Compact, 0),
+        ("before", CollectGarbage, 0),
+        ("after", CollectGarbage, 0),
     ],
 )
 async def test_crash_after_each_step_leaves_a_readable_file_and_only_its_objects(
@@ -40,7 +47,7 @@ async def test_crash_after_each_step_leaves_a_readable_file_and_only_its_objects
     for number in range(21):
         await writer.write(DATA, number * len(DATA), os.O_DSYNC)
 
-    async def crash(command: r.Command) -> None:
+    async def crash(command: Command) -> None:
         if isinstance(command, step):
             raise asyncio.CancelledError
 
@@ -51,7 +58,7 @@ async def test_crash_after_each_step_leaves_a_readable_file_and_only_its_objects
     assert await world.mount(2).read() == 21 * DATA
     assert (await orphans.collect(worker.session)).objects == 0
 
-    await worker.do(r.EvictSession(victim.metadata.session))
+    await worker.do(EvictSession(victim.metadata.session))
     listed = (await orphans.collect(worker.session, dry_run=True)).names
     assert len(listed) == orphaned and set(listed) <= set(worker.objects())
     await orphans.collect(worker.session)
@@ -62,14 +69,14 @@ async def test_crash_after_each_step_leaves_a_readable_file_and_only_its_objects
 
 async def test_node_that_returns_after_a_collection_can_commit_its_journal(world: Any, worker: Any) -> None:
     lost = world.mount(1)
-    lease = (await lost.files.metadata.execute(ROOT_INO, r.AcquireLease(world.node))).grant.lease
+    lease = (await lost.files.metadata.execute(ROOT_INO, AcquireLease(world.node))).grant.lease
     journaled, _ = await upload(world, lost), await upload(world, lost)
     world.wait(700)
     returned = world.mount(1, 2)
     await upload(world, returned)
     assert (await orphans.collect(worker.session)).kept_objects == 3
 
-    for command in (r.ReplayJournal(lease, 0, [r.Write(world.node, [journaled], 1)], True), r.ReleaseLeases()):
+    for command in (ReplayJournal(lease, 0, [Write(world.node, [journaled], 1)], True), ReleaseLeases()):
         await returned.files.metadata.execute(ROOT_INO, command)
     report = await orphans.collect(worker.session)
     assert (report.objects, report.kept_objects) == (1, 1) and await world.mount(2).read() == DATA
@@ -79,18 +86,18 @@ async def test_released_mount_cannot_commit_and_foreign_objects_are_kept(world: 
     released = world.mount(1)
     uploaded, foreign = await upload(world, released), f"{1:016x}/notes"
     (world.store / foreign).write_bytes(b"x")
-    await worker.do(r.EvictSession(1))
+    await worker.do(EvictSession(1))
     await orphans.collect(worker.session)
     assert list(worker.objects()) == [foreign]
     with pytest.raises(Fenced):
-        await released.files.metadata.execute(ROOT_INO, r.Write(world.node, [uploaded], 1))
+        await released.files.metadata.execute(ROOT_INO, Write(world.node, [uploaded], 1))
 
 
 @pytest.mark.parametrize("fault", ["listing", "export", "marker", "missing object"])
 async def test_nothing_is_deleted_after_a_read_error_or_a_finding(world: Any, worker: Any, fault: str) -> None:
     await world.mount(2).write(DATA, flags=os.O_DSYNC)
     await upload(world, world.mount(1))
-    await worker.do(r.EvictSession(1))
+    await worker.do(EvictSession(1))
     orphan, committed = sorted(worker.objects())
     listing, export = worker.session.stores.client(0).listing, world.exports.handle
 
@@ -99,9 +106,9 @@ async def test_nothing_is_deleted_after_a_read_error_or_a_finding(world: Any, wo
             raise Unavailable("the listing failed")
         return await listing(after)
 
-    def export_only_first_page(header: r.RequestHeader, query: r.ExportPage) -> Any:
+    def export_only_first_page(header: RequestHeader, query: ExportPage) -> Any:
         if query.after:
-            export(header, r.ExportPage(query.view, None))
+            export(header, ExportPage(query.view, None))
             raise Corruption("a table file is corrupt")
         return export(header, query)
 
@@ -123,15 +130,15 @@ async def test_objects_of_a_rejected_journal_are_kept_for_export(
     monkeypatch.setattr(sessions, "REJECTED_JOURNAL_RETENTION_MS", 10_000)
     lost = world.mount(1)
     execute = lost.files.metadata.execute
-    lease = (await execute(ROOT_INO, r.AcquireLease(world.node))).grant.lease
-    write = r.Write(world.node, [await upload(world, lost)], 1)
+    lease = (await execute(ROOT_INO, AcquireLease(world.node))).grant.lease
+    write = Write(world.node, [await upload(world, lost)], 1)
     world.wait(60)
     if cause == "conflict":
         await world.mount(2).write(b"x", flags=os.O_DSYNC)
         with pytest.raises(OSError, match="Stale"):
-            await execute(ROOT_INO, r.ReplayJournal(lease, 0, [write], True))
-        await execute(ROOT_INO, r.ReplayJournal(lease, 0, [], True))
-    await worker.do(r.EvictSession(1))
+            await execute(ROOT_INO, ReplayJournal(lease, 0, [write], True))
+        await execute(ROOT_INO, ReplayJournal(lease, 0, [], True))
+    await worker.do(EvictSession(1))
     for remaining in (1, 0):
         world.wait(6)
         await orphans.collect(worker.session)

@@ -18,8 +18,15 @@ from curve_storage.fs.maintenance import orphans, trash
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops.space import AMPLE_FREE_BYTES
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, PIECE_SIZE, ROOT_INO, PartitionTotals, Slice, SliceObjects
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.directories import CreateInode, GetEntry, Link, ListDirectory, Remove, Rename
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, SetQuota
+from curve_storage.fs.protocol.requests.referrals import RemoveReferral
+from curve_storage.fs.protocol.requests.sessions import EvictSession
+from curve_storage.fs.protocol.requests.slices import Write
+from curve_storage.fs.protocol.requests.space import ReportPartitions, ReportStore, RequestSpace
+from curve_storage.fs.protocol.requests.trash import ExpireTrash
 from curve_storage.units import GiB, MiB
 from tests.unit.fs.maintenance.trees import Trees
 
@@ -39,21 +46,21 @@ def metadata(world: Any, worker: Any) -> Any:
 
 
 async def create(metadata: Any, name: str, *candidates: int) -> int:
-    command = r.CreateQuotaDirectory(name.encode(), 0o777, 1, 0, 0)
+    command = CreateQuotaDirectory(name.encode(), 0o777, 1, 0, 0)
     assert not (await quotas.create_in(metadata, command, list(candidates))).errno
     return (await paths.resolve(metadata, name)).ino
 
 
 async def create_file(metadata: Any, parent: int, size: int) -> int:
-    ino = (await metadata.execute(parent, r.CreateInode(parent, b"data", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
-    await metadata.execute(ino, r.Write(ino, [Slice(0, size, data=bytes(size))], 1))
+    ino = (await metadata.execute(parent, CreateInode(parent, b"data", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
+    await metadata.execute(ino, Write(ino, [Slice(0, size, data=bytes(size))], 1))
     return ino
 
 
 async def list_root(metadata: Any) -> list[tuple[bytes, int]]:
     """Return the names and inode numbers of the root's subdirectories, which it reads one entry at a time."""
     found, after = [], 0
-    while entries := (await metadata.query(ROOT_INO, r.ListDirectory(ROOT_INO, after, 1))).entries:
+    while entries := (await metadata.query(ROOT_INO, ListDirectory(ROOT_INO, after, 1))).entries:
         found += [(each.name, each.inode.ino) for each in entries if each.name != b"file"]
         after = entries[-1].position
     return sorted(found)
@@ -80,7 +87,7 @@ async def test_client_killed_at_any_step_leaves_no_lost_or_duplicate_directory(
     """A creation and a deletion take seven commands. The one that is interrupted arrives after the name's reuse."""
     victim, sent = world.mount(7), []
 
-    async def kill(command: r.Command) -> None:
+    async def kill(command: Command) -> None:
         sent.append(command)
         if len(sent) > steps:
             raise KilledError
@@ -88,7 +95,7 @@ async def test_client_killed_at_any_step_leaves_no_lost_or_duplicate_directory(
     victim.calls.before = kill
     with pytest.raises(KilledError):
         ino = await create(victim.files.metadata, "claim", 1)
-        await victim.files.metadata.execute(ino, r.DeleteQuotaDirectory(ino, 1))
+        await victim.files.metadata.execute(ino, DeleteQuotaDirectory(ino, 1))
         await referrals.release_name(victim.files.metadata, b"claim")
     await check_names(metadata)
     await referrals.release_name(metadata, b"claim")
@@ -103,14 +110,14 @@ async def test_names_do_not_cross_partitions_and_referrals_cannot_be_changed(wor
     file = await create_file(metadata, one, 1)
     await create(metadata, "neighbour", 1)
     for ino, command, error in (
-        (one, r.Rename(one, b"data", other, b"x", 1), errno.EXDEV),
-        (one, r.Rename(one, b"data", ROOT_INO, b"x", 1), errno.EXDEV),
-        (other, r.Link(file, other, b"x", 1), errno.EXDEV),
-        (ROOT_INO, r.Remove(ROOT_INO, b"one", True, 1), errno.EBUSY),
-        (ROOT_INO, r.Rename(ROOT_INO, b"one", ROOT_INO, b"x", 1), errno.EBUSY),
-        (ROOT_INO, r.Rename(ROOT_INO, b"one", ROOT_INO, b"neighbour", 1), errno.EBUSY),
-        (ROOT_INO, r.Rename(ROOT_INO, b"file", ROOT_INO, b"one", 1), errno.EBUSY),
-        (ROOT_INO, r.CreateInode(ROOT_INO, b"one", stat.S_IFREG, 0, 0, 0, 1), errno.EEXIST),
+        (one, Rename(one, b"data", other, b"x", 1), errno.EXDEV),
+        (one, Rename(one, b"data", ROOT_INO, b"x", 1), errno.EXDEV),
+        (other, Link(file, other, b"x", 1), errno.EXDEV),
+        (ROOT_INO, Remove(ROOT_INO, b"one", True, 1), errno.EBUSY),
+        (ROOT_INO, Rename(ROOT_INO, b"one", ROOT_INO, b"x", 1), errno.EBUSY),
+        (ROOT_INO, Rename(ROOT_INO, b"one", ROOT_INO, b"neighbour", 1), errno.EBUSY),
+        (ROOT_INO, Rename(ROOT_INO, b"file", ROOT_INO, b"one", 1), errno.EBUSY),
+        (ROOT_INO, CreateInode(ROOT_INO, b"one", stat.S_IFREG, 0, 0, 0, 1), errno.EEXIST),
     ):
         assert (await metadata.execute(ino, command, expected=ANY_ERRNO)).errno == error, command
     assert not await referrals.assign_name(metadata, b"file", SECOND)
@@ -128,9 +135,9 @@ async def test_mount_that_has_leased_the_root_follows_referrals(metadata: Any, m
 
 async def test_quota_of_the_file_system_counts_partitions_that_have_become_unreachable(metadata: Any) -> None:
     await create_file(metadata, await create(metadata, "one", 1), 600)
-    await metadata.execute(THIRD, r.SetQuota(1000, None))
-    await metadata.execute(THIRD, r.ReportPartitions(await partitions.read_totals(metadata, THIRD)))
-    await metadata.execute(THIRD, r.ReportPartitions({}))
+    await metadata.execute(THIRD, SetQuota(1000, None))
+    await metadata.execute(THIRD, ReportPartitions(await partitions.read_totals(metadata, THIRD)))
+    await metadata.execute(THIRD, ReportPartitions({}))
     with pytest.raises(OSError, match="No space"):
         await create_file(metadata, await create(metadata, "other", 2), 600)
     assert [each.files for each in (await partitions.read_totals(metadata)).values()] == [2, 2, 2]
@@ -138,34 +145,34 @@ async def test_quota_of_the_file_system_counts_partitions_that_have_become_unrea
 
 async def test_full_store_purges_the_trash_of_other_partitions_as_a_last_resort(metadata: Any) -> None:
     await create_file(metadata, claim := await create(metadata, "claim", 1), 600)
-    await metadata.execute(claim, r.DeleteQuotaDirectory(claim, 1, True))
-    await metadata.execute(THIRD, r.ReportStore())
-    await metadata.execute(THIRD, r.ReportPartitions(await partitions.read_totals(metadata, THIRD)))
-    assert (await metadata.execute(THIRD, r.RequestSpace())).expected
+    await metadata.execute(claim, DeleteQuotaDirectory(claim, 1, True))
+    await metadata.execute(THIRD, ReportStore())
+    await metadata.execute(THIRD, ReportPartitions(await partitions.read_totals(metadata, THIRD)))
+    assert (await metadata.execute(THIRD, RequestSpace())).expected
     others = await partitions.read_totals(metadata, SECOND)
     for first, purged in (
         (PartitionTotals(reclaimable=64 * MiB), 0),
         (PartitionTotals(trashed_files=1), 0),
         (others[0], 1),
     ):
-        await metadata.execute(SECOND, r.ReportPartitions(others | {0: first}))
-        assert (await metadata.execute(SECOND, r.ExpireTrash())).purged == purged
+        await metadata.execute(SECOND, ReportPartitions(others | {0: first}))
+        assert (await metadata.execute(SECOND, ExpireTrash())).purged == purged
 
 
 async def trash_claim(metadata: Any, name: str, partition: int, time: int) -> None:
     """Create a quota directory with 40 MiB of data, and move it to the trash."""
     ino = await create_file(metadata, claim := await create(metadata, name, partition), 1)
     objects = SliceObjects(1, time, bytes(4 * (40 * MiB // PIECE_SIZE)))
-    await metadata.execute(ino, r.Write(ino, [Slice(0, 40 * MiB, objects)], 1))
-    await metadata.execute(claim, r.DeleteQuotaDirectory(claim, time, True))
+    await metadata.execute(ino, Write(ino, [Slice(0, 40 * MiB, objects)], 1))
+    await metadata.execute(claim, DeleteQuotaDirectory(claim, time, True))
 
 
 async def exchange_totals_and_expire(metadata: Any) -> list[bytes]:
     """Run these two steps of the worker in every partition, and return the names that remain in the trash."""
     for ino in metadata.partition_inos:
-        await metadata.execute(ino, r.ReportPartitions(await partitions.read_totals(metadata, ino)))
+        await metadata.execute(ino, ReportPartitions(await partitions.read_totals(metadata, ino)))
     for ino in metadata.partition_inos:
-        await metadata.execute(ino, r.ExpireTrash())
+        await metadata.execute(ino, ExpireTrash())
     return [each.entry.name for each in await trash.list_items(metadata)]
 
 
@@ -177,9 +184,9 @@ async def test_partitions_together_purge_only_the_oldest_claims_that_a_shortage_
         await trash_claim(metadata, name, partition, time)
     if missing:
         for ino in metadata.partition_inos:
-            await metadata.execute(ino, r.ReportStore(100 * GiB, AMPLE_FREE_BYTES - missing))
+            await metadata.execute(ino, ReportStore(100 * GiB, AMPLE_FREE_BYTES - missing))
     else:
-        await metadata.execute(ROOT_INO, r.RequestSpace())  # A store of unknown size has refused an object.
+        await metadata.execute(ROOT_INO, RequestSpace())  # A store of unknown size has refused an object.
     assert await exchange_totals_and_expire(metadata) == kept
     assert await exchange_totals_and_expire(metadata) == kept, "the purged data is about to be freed"
     await worker.collect()
@@ -190,15 +197,15 @@ async def test_writer_waits_while_another_partition_removes_a_purged_claim(metad
     await trash_claim(metadata, "claim", 1, 1)
     await trash.purge(metadata, await trash.list_items(metadata))
     await exchange_totals_and_expire(metadata)
-    await metadata.execute(THIRD, r.ReportStore())
-    assert (await metadata.execute(THIRD, r.RequestSpace())).expected
+    await metadata.execute(THIRD, ReportStore())
+    assert (await metadata.execute(THIRD, RequestSpace())).expected
 
 
 async def test_trash_restores_and_purges_in_the_right_partition(metadata: Any) -> None:
     inos = []
     for number in (2, 1):
         inos.append(await create(metadata, "claim", number))
-        await metadata.execute(inos[-1], r.DeleteQuotaDirectory(inos[-1], len(inos), True))
+        await metadata.execute(inos[-1], DeleteQuotaDirectory(inos[-1], len(inos), True))
         await referrals.release_name(metadata, b"claim")
     path, (older, newer) = PurePosixPath("/claim"), await trash.list_items(metadata)
     await trash.restore(metadata, trash.find_deletion([older, newer], path, last_id=older.entry.id), path, path)
@@ -218,11 +225,11 @@ async def test_orphans_are_judged_by_their_partition_and_kept_if_a_referral_is_m
     (needed,) = worker.objects()
     (world.store / needed).with_name(f"{world.node}_99_0_0").write_bytes(b"orphan")
     for ended_in, deleted in ((ROOT_INO, 0), (SECOND, 1)):
-        await metadata.execute(ended_in, r.EvictSession(1))
+        await metadata.execute(ended_in, EvictSession(1))
         assert (await orphans.collect(worker.session)).objects == deleted
     assert list(worker.objects()) == [needed]
-    entry = (await metadata.query(ROOT_INO, r.GetEntry(ROOT_INO, b"claim"))).entry
-    await metadata.execute(ROOT_INO, r.RemoveReferral(b"claim", entry.ticket, 1))
+    entry = (await metadata.query(ROOT_INO, GetEntry(ROOT_INO, b"claim"))).entry
+    await metadata.execute(ROOT_INO, RemoveReferral(b"claim", entry.ticket, 1))
     with pytest.raises(Corruption, match="found 1 problems"):
         await orphans.collect(worker.session)
 

@@ -31,8 +31,25 @@ from curve_storage.fs.maintenance.compactor import load_chunk
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import sharing
 from curve_storage.fs.metaserver import exports
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, QuotaUsage, Slice
+from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import Reply, RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import Command, Query, decode_reply
+from curve_storage.fs.protocol.requests.directories import Link
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL, AcquireLease
+from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewMaintenance, RenewSession
+from curve_storage.fs.protocol.requests.slices import Append, Write
+from curve_storage.fs.protocol.requests.snapshots import (
+    AddSnapshotPage,
+    BeginCapture,
+    EndCapture,
+    QuiesceWriters,
+    ReadView,
+    ResumeWriters,
+)
+from curve_storage.fs.protocol.requests.space import GetWriteBudget, ReportStore
+from curve_storage.fs.protocol.requests.trash import PurgeTrash
 from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeLink, TreeSlice
 from curve_storage.fs.snapshots import capture, catalog, object_copier, restore, tree_reader
 from curve_storage.fs.snapshots.restore import Target
@@ -72,7 +89,7 @@ async def elsewhere(tmp_path: Path) -> AsyncIterator[Trees]:
 
 async def start_session(world: Any, session_id: int = 1001) -> Maintenance:
     made = Maintenance(world, session_id)
-    await made.do(r.RenewMaintenance())
+    await made.do(RenewMaintenance())
     return made
 
 
@@ -86,9 +103,9 @@ async def add_every_kind_of_file(trees: Trees) -> None:
     await trees.truncate("a/two", 100)
     await trees.truncate("a/two", 2 * BLOCK)
     for name in (b"hard", b"harder"):
-        await trees.metadata.execute(ino, r.Link(ino, directory, name, 3))
+        await trees.metadata.execute(ino, Link(ino, directory, name, 3))
     for each in (ino, directory, await trees.ino("a")):
-        await trees.metadata.execute(each, r.SetXattr(each, b"user.note", b"%d" % each, 4))
+        await trees.metadata.execute(each, SetXattr(each, b"user.note", b"%d" % each, 4))
 
 
 async def test_restore_returns_the_tree_of_the_snapshot_without_copying_objects(trees: Trees) -> None:
@@ -135,8 +152,8 @@ async def test_deletion_in_any_order_keeps_the_rest_and_empties_the_store(trees:
 async def test_slices_that_are_removed_while_the_snapshot_is_read_are_kept(trees: Trees) -> None:
     before, other = await trees.describe("a"), await start_session(trees.world)
 
-    async def overwrite(command: r.Command) -> None:
-        if isinstance(command, r.AddSnapshotPage):
+    async def overwrite(command: Command) -> None:
+        if isinstance(command, AddSnapshotPage):
             await trees.write("a/one")
             await trees.truncate("a/two")
             await trees.collect()
@@ -152,16 +169,16 @@ async def test_slices_that_are_removed_while_the_snapshot_is_read_are_kept(trees
 async def test_data_that_is_written_and_removed_while_the_snapshot_is_read_is_freed(trees: Trees) -> None:
     other = await start_session(trees.world)
 
-    async def overwrite(command: r.Command) -> None:
-        if isinstance(command, r.QuiesceWriters | r.AddSnapshotPage):
+    async def overwrite(command: Command) -> None:
+        if isinstance(command, QuiesceWriters | AddSnapshotPage):
             for _ in range(3):
                 await trees.write("a/one")
             await trees.collect()
             objects.append(len(trees.worker.objects()))
             assert not trees.worker.problems()
-        elif isinstance(command, r.ResumeWriters):
+        elif isinstance(command, ResumeWriters):
             expected["first"] = await trees.describe("a")
-        elif isinstance(command, r.EndCapture) and "second" not in expected:
+        elif isinstance(command, EndCapture) and "second" not in expected:
             expected["second"] = await trees.describe("a")
             await capture.create(trees.session, "second", "a")
             await trees.truncate("a/one")
@@ -195,13 +212,13 @@ async def test_closing_a_file_does_not_cancel_a_read_of_its_clone(trees: Trees) 
 async def test_snapshot_starts_again_if_its_view_is_lost(trees: Trees, replaced: bool) -> None:
     world, attempts = trees.world, []
 
-    async def lose_view(command: r.Command) -> None:
-        if isinstance(command, r.ResumeWriters):
+    async def lose_view(command: Command) -> None:
+        if isinstance(command, ResumeWriters):
             attempts.append(command.id)
             if len(attempts) == 1:
                 world.exports = exports.ExportViews(world.engine)
                 world.engine.write({keys.APPLIED: b"\1"})
-                world.query(r.RequestHeader(1, 1, 0), r.ReadView(command.id, [], create=replaced))
+                world.query(RequestHeader(1, 1, 0), ReadView(command.id, [], create=replaced))
 
     trees.session.metadata.calls.before = lose_view
     assert (await capture.create(trees.session, "s", "a")).id == attempts[1]
@@ -219,7 +236,7 @@ async def test_crash_after_each_step_is_cleaned_up_and_a_repetition_succeeds(tre
     for steps in itertools.count():
         victim, sent = await start_session(trees.world, 3000 + steps), itertools.count(-steps)
 
-        async def crash(_: r.Command, sent: Any = sent) -> None:
+        async def crash(_: Command, sent: Any = sent) -> None:
             if next(sent) >= 0:
                 raise Unavailable("the process has crashed")
 
@@ -227,7 +244,7 @@ async def test_crash_after_each_step_is_cleaned_up_and_a_repetition_succeeds(tre
         (failure,) = await asyncio.gather(work(victim), return_exceptions=True)
         assert isinstance(failure, Unavailable | None) and not trees.worker.problems()
         assert {each.name for each in await quotas.list_directories(trees.metadata)} <= {b"a", b"b"}
-        await trees.worker.do(r.EvictSession(3000 + steps))
+        await trees.worker.do(EvictSession(3000 + steps))
         await work(trees.worker)
         assert await trees.describe("b") == before
         await trees.delete_claim("b")
@@ -245,10 +262,10 @@ async def test_snapshot_includes_journaled_changes_and_leases_return_afterwards(
     await capture.create(dataclasses.replace(trees.session, metadata=metadata), "s", "a")
     await restore.restore(trees.session, "s", Target("b"))
     assert (await paths.resolve(trees.metadata, "b/busy/work/journaled")).size == 4
-    await trees.worker.do(r.BeginCapture(1, 0))
-    assert (await trees.metadata.execute(idle, r.AcquireLease(idle))).grant is None
-    trees.world.wait(int(2 * r.LEASE_TTL))
-    assert (await trees.metadata.execute(idle, r.AcquireLease(idle))).grant is not None
+    await trees.worker.do(BeginCapture(1, 0))
+    assert (await trees.metadata.execute(idle, AcquireLease(idle))).grant is None
+    trees.world.wait(int(2 * LEASE_TTL))
+    assert (await trees.metadata.execute(idle, AcquireLease(idle))).grant is not None
 
 
 async def test_repeated_and_concurrent_calls_have_one_result(trees: Trees) -> None:
@@ -272,7 +289,7 @@ async def test_repeated_and_concurrent_calls_have_one_result(trees: Trees) -> No
     await trees.delete_snapshot("s")
     await trees.collect()
     assert len(trees.worker.objects()) == 2
-    await trees.worker.do(r.PurgeTrash([1]))
+    await trees.worker.do(PurgeTrash([1]))
     await trees.assert_empty()
 
 
@@ -281,7 +298,7 @@ async def test_restore_survives_the_deletion_of_its_snapshot(trees: Trees) -> No
     await capture.create(trees.session, "s", "a")
     await trees.delete_claim("a")
 
-    async def delete(_: r.Command) -> None:
+    async def delete(_: Command) -> None:
         await trees.delete_snapshot("s")
         await trees.collect()
 
@@ -298,15 +315,15 @@ async def test_restore_that_does_not_fit_is_refused_before_it_starts(
     for target in (Target("b", max_bytes=2 * BLOCK - 1), Target("b", max_files=2)):
         with pytest.raises(OutOfRange):
             await restore.restore(trees.session, "s", target)
-    await trees.worker.do(r.SetQuota(4 * BLOCK - 1, None))
+    await trees.worker.do(SetQuota(4 * BLOCK - 1, None))
     with pytest.raises(NoSpace, match="quota has room"):
         await restore.restore(trees.session, "s", Target("b"))
     monkeypatch.setattr(DirectoryStore, "space", lambda _: asyncio.sleep(0, StoreSpace(MiB, BLOCK, MiB)))
     with pytest.raises(NoSpace, match="store has room"):
         await restore.restore(trees.session, "s", Target("b"), into=elsewhere.session)
     assert [each.partitions()[0].state.ino_counter for each in (trees, elsewhere)] == counters
-    await trees.worker.do(r.SetQuota(4 * BLOCK, None))
-    trees.world.wait(int(r.LEASE_TTL) + 1)  # The idle mount's quota reservation expires.
+    await trees.worker.do(SetQuota(4 * BLOCK, None))
+    trees.world.wait(int(LEASE_TTL) + 1)  # The idle mount's quota reservation expires.
     await restore.restore(trees.session, "s", Target("b", 2 * BLOCK, 3))
     assert (await quotas.get(trees.metadata, "test", "b")).usage == QuotaUsage(2 * BLOCK, 3, 2 * BLOCK, 3)
 
@@ -340,7 +357,7 @@ async def test_compaction_rewrites_shared_slices_only_after_the_snapshot_is_dele
     assert await count_slices() == 3
     await trees.collect()
     # Writers would otherwise wait for hidden bytes that nothing frees.
-    assert (await trees.worker.ask(r.GetWriteBudget(await trees.ino("a")))).reclaimable == 0
+    assert (await trees.worker.ask(GetWriteBudget(await trees.ino("a")))).reclaimable == 0
     await trees.delete_snapshot("s")
     await trees.collect()
     assert await count_slices() == 1 and await trees.describe("a") == before
@@ -350,17 +367,17 @@ async def test_writer_that_waits_for_space_continues_soon_after_a_snapshot_is_de
     for offset in range(3):
         await trees.write("a/large", MiB, offset)
     await capture.create(trees.session, "s", "a")
-    await trees.worker.do(r.ReportStore(100 * MiB, 4 * MiB, 100 * MiB))
+    await trees.worker.do(ReportStore(100 * MiB, 4 * MiB, 100 * MiB))
     claim, scanner = await trees.ino("a"), trees.worker.scanner()
     scanner.urgent, scanner._now = {claim}, lambda: 0.0
     await scanner.scan(claim)
     await trees.delete_snapshot("s")
     await trees.collect()
-    assert not (await trees.worker.ask(r.GetWriteBudget(claim))).bytes
+    assert not (await trees.worker.ask(GetWriteBudget(claim))).bytes
     scanner._now = lambda: 10.0
     await scanner.scan(claim)
     await trees.collect()
-    assert (await trees.worker.ask(r.GetWriteBudget(claim))).bytes
+    assert (await trees.worker.ask(GetWriteBudget(claim))).bytes
 
 
 async def test_orphan_collection_keeps_held_objects_and_the_check_covers_them(trees: Trees) -> None:
@@ -368,7 +385,7 @@ async def test_orphan_collection_keeps_held_objects_and_the_check_covers_them(tr
     await restore.restore(trees.session, "s", Target("b"))
     for name in ("a/one", "b/one"):
         await trees.truncate(name)
-    await trees.worker.do(r.EvictSession(1))
+    await trees.worker.do(EvictSession(1))
     assert (await orphans.collect(trees.session)).objects == 0
     (trees.world.store / min(trees.worker.objects())).unlink()
     report = await trees.check()
@@ -379,7 +396,7 @@ async def test_check_finds_a_wrong_reference_count(trees: Trees) -> None:
     await capture.create(trees.session, "s", "a")
     partition = trees.partitions()[0]
     key, value = partition.scan_prefix(keys.SHARED)[0]
-    trees.world.engine.write({partition.prefix + key: r.encode(replace(sharing.decode(value), holds=2))})
+    trees.world.engine.write({partition.prefix + key: encode(replace(sharing.decode(value), holds=2))})
     assert "a shared slice records" in trees.worker.problems()[0][1]
     trees.world.engine.write({partition.prefix + key: value})
 
@@ -389,18 +406,18 @@ async def test_mount_cannot_forge_a_reference_to_shared_objects(trees: Trees) ->
     one, two = await trees.ino("a/one"), await trees.ino("a/two")
     ((_, shared),) = (await load_chunk(trees.metadata, one, 0)).slices
     for ino, forged in ((one, shared), (two, replace(shared, objects=replace(shared.objects, origin=one, number=9)))):
-        for command in (r.Write(ino, [forged], 1), r.Append(ino, [forged], 1)):
+        for command in (Write(ino, [forged], 1), Append(ino, [forged], 1)):
             assert (await trees.metadata.execute(ino, command, expected=(errno.EINVAL,))).errno
 
 
 async def test_older_mount_blocks_a_restore_and_is_named(trees: Trees) -> None:
-    await trees.world.mount(0xABC).files.metadata.execute(1, r.RenewSession(limit=1000, level=0))
+    await trees.world.mount(0xABC).files.metadata.execute(1, RenewSession(limit=1000, level=0))
     with pytest.raises(FailedPrecondition, match="0abc"):
         await restore.clone(trees.session, "a", Target("b"))
 
 
 async def add_claim_in_another_partition(trees: Trees) -> None:
-    await trees.session.metadata.execute(trees.world.add_partition(), r.RenewMaintenance())
+    await trees.session.metadata.execute(trees.world.add_partition(), RenewMaintenance())
     await trees.claim("b", partition=1)
     await trees.write("b/one")
 
@@ -422,7 +439,7 @@ async def test_whole_file_system_is_restored_into_the_partitions_of_its_sources(
     for name in ("a", "b", "x", "x-a", "x-b", "y"):
         await trees.delete_claim(name)
     await trees.truncate("file")
-    await trees.worker.do(r.PurgeTrash([1]))
+    await trees.worker.do(PurgeTrash([1]))
     await trees.delete_snapshot("s")
     await trees.assert_empty()
 
@@ -434,13 +451,13 @@ async def test_partitions_are_captured_at_one_point_in_time(trees: Trees, delay:
     world, inos = trees.world, [await trees.ino(path) for path in ("a/one", "b/one")]
     views, replies, query = [world.exports, exports.ExportViews(world.engine)], [], world.query
 
-    def write_between_views(header: r.RequestHeader, request: r.Query) -> r.Reply:
+    def write_between_views(header: RequestHeader, request: Query) -> Reply:
         world.exports = views[header.partition]
-        if isinstance(request, r.ReadView) and header.partition and not replies:
+        if isinstance(request, ReadView) and header.partition and not replies:
             world.wait(delay)
             for number, ino in enumerate(inos):
-                command = r.SetAttributes(ino, 1, size=0)
-                replies.append(r.decode_reply(command, world.apply(r.RequestHeader(1, 1, number, 77), command)))
+                command = SetAttributes(ino, 1, size=0)
+                replies.append(decode_reply(command, world.apply(RequestHeader(1, 1, number, 77), command)))
         return query(header, request)
 
     world.query = write_between_views

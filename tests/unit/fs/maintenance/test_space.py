@@ -19,8 +19,16 @@ from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.mount import replies
 from curve_storage.fs.protocol import model
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, ROOT_INO, QuotaUsage, Slice
+from curve_storage.fs.protocol.requests.attributes import PeekInode
+from curve_storage.fs.protocol.requests.codec import Query
+from curve_storage.fs.protocol.requests.directories import CreateInode, Remove
+from curve_storage.fs.protocol.requests.gc import CollectGarbage, GetGcWork
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, GetQuotaDirectory
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL, RenewSession
+from curve_storage.fs.protocol.requests.slices import GetSlices, Write
+from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, HoldGarbage, ReportStore, RequestSpace
+from curve_storage.fs.protocol.requests.trash import ExpireTrash, SetTrashRetention
 from curve_storage.fuse import abi
 from curve_storage.units import KiB, MiB
 
@@ -28,18 +36,18 @@ from curve_storage.units import KiB, MiB
 async def test_directory_with_too_much_garbage_is_refused_until_it_is_collected(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await worker.do(r.ReportStore(16 * MiB, 16 * MiB, 16 * MiB))
-    await worker.do(r.CreateQuotaDirectory(b"neighbour", 0o777, 1, MiB, 0))
-    neighbour = (await worker.ask(r.GetQuotaDirectory(b"neighbour"))).quota_dir.ino
+    await worker.do(ReportStore(16 * MiB, 16 * MiB, 16 * MiB))
+    await worker.do(CreateQuotaDirectory(b"neighbour", 0o777, 1, MiB, 0))
+    neighbour = (await worker.ask(GetQuotaDirectory(b"neighbour"))).quota_dir.ino
     writer = world.mount(1)
     handle = await writer.open()
     with monkeypatch.context() as patch, pytest.raises(OSError, match="No space"):
         patch.setattr(write_budget, "MAX_WAIT_SECONDS", 0)
         for offset in range(16):
             await writer.write(bytes(MiB), offset, os.O_DSYNC, handle)
-    (directory,) = (await worker.ask(r.GetSpace())).directories
+    (directory,) = (await worker.ask(GetSpace())).directories
     assert directory.throttled and directory.usage.total == sum(worker.objects().values()) <= 6 * MiB
-    assert (await worker.ask(r.GetWriteBudget(neighbour))).bytes > 2 * MiB
+    assert (await worker.ask(GetWriteBudget(neighbour))).bytes > 2 * MiB
 
     waiting = asyncio.create_task(writer.write(b"x", 0, os.O_DSYNC, handle))
     await worker.compact()
@@ -52,9 +60,9 @@ async def test_writes_do_not_wait_for_a_compaction_that_has_no_room(world: Any, 
     writer = world.mount(1)
     for offset in range(4):
         await writer.write(bytes(MiB), offset, os.O_DSYNC)
-    await worker.do(r.ReportStore(4 * MiB, 0, 4 * MiB))
-    budget = await worker.ask(r.GetWriteBudget(0))
-    assert budget.bytes and not budget.inline_bytes and not (await worker.do(r.RequestSpace())).expected
+    await worker.do(ReportStore(4 * MiB, 0, 4 * MiB))
+    budget = await worker.ask(GetWriteBudget(0))
+    assert budget.bytes and not budget.inline_bytes and not (await worker.do(RequestSpace())).expected
 
 
 async def test_small_synced_writes_need_no_object_until_they_are_compacted(world: Any, worker: Any) -> None:
@@ -66,7 +74,7 @@ async def test_small_synced_writes_need_no_object_until_they_are_compacted(world
         await writer.sync(handle)
     assert worker.objects() == {}
     await worker.compact()
-    assert len(worker.objects()) == 1 and (await worker.ask(r.GetSpace())).usage.inline == 0
+    assert len(worker.objects()) == 1 and (await worker.ask(GetSpace())).usage.inline == 0
     assert await world.mount(2).read() == 10 * line
 
 
@@ -78,7 +86,7 @@ async def test_inline_limit_holds_while_no_worker_runs(
     writers, data = [world.mount(1), world.mount(2)], os.urandom(INLINE_LIMIT)
     for writer in writers * 24:
         await writer.write(data, flags=os.O_APPEND)
-    assert 0 < (await worker.ask(r.GetSpace())).usage.inline <= 512 * KiB
+    assert 0 < (await worker.ask(GetSpace())).usage.inline <= 512 * KiB
     assert await world.mount(3).read() == 48 * data
 
 
@@ -87,12 +95,12 @@ async def test_early_collection_waits_until_every_mount_has_reported_its_open_fi
 
     async def report(*open_inos: int) -> None:
         world.wait(3)
-        await mount.files.metadata.execute(ROOT_INO, r.RenewSession(list(open_inos)))
-        await mount.files.metadata.execute(ROOT_INO, r.RenewSession(limit=3_600_000, open_files_reported=True))
+        await mount.files.metadata.execute(ROOT_INO, RenewSession(list(open_inos)))
+        await mount.files.metadata.execute(ROOT_INO, RenewSession(limit=3_600_000, open_files_reported=True))
 
     await report()
     await mount.write(bytes(MiB), flags=os.O_DSYNC)
-    await worker.do(r.Remove(ROOT_INO, b"file", False, 1))
+    await worker.do(Remove(ROOT_INO, b"file", False, 1))
     world.wait(60)
     for _ in range(4):
         assert await worker.collect() == 0
@@ -107,10 +115,10 @@ async def test_short_retention_keeps_unlinked_files_while_a_mount_restarts(world
     partition.state.retention_ms = MIN_RETENTION * 1000
     world.engine.write(partition.changes())
     mount = world.mount(1)
-    await mount.files.metadata.execute(ROOT_INO, r.RenewSession(limit=3_600_000, open_files_reported=True))
+    await mount.files.metadata.execute(ROOT_INO, RenewSession(limit=3_600_000, open_files_reported=True))
     await mount.write(b"data", flags=os.O_DSYNC)
-    await worker.do(r.Remove(ROOT_INO, b"file", False, 1))
-    world.wait(int(r.SESSION_TTL) - 1)
+    await worker.do(Remove(ROOT_INO, b"file", False, 1))
+    world.wait(int(SESSION_TTL) - 1)
     await worker.collect(early=False)
     assert await mount.read(os.O_DIRECT) == b"data"
     # A mount that never returns must not prevent the collection.
@@ -122,7 +130,7 @@ async def test_short_retention_keeps_unlinked_files_while_a_mount_restarts(world
 async def test_objects_are_held_for_a_dump_beyond_the_retention_period(world: Any, worker: Any) -> None:
     writer = world.mount(1)
     await writer.write(bytes(MiB), flags=os.O_DSYNC)
-    await worker.do(r.HoldGarbage(700))
+    await worker.do(HoldGarbage(700))
     await writer.write(bytes(MiB), flags=os.O_DSYNC)
     world.wait(699)
     assert await worker.collect(early=False) == 0
@@ -137,14 +145,14 @@ def test_df_shows_no_more_than_the_store_has(quota: int, store_free: int, size: 
 
 
 async def test_removal_of_a_large_quota_directory_does_not_delay_its_neighbours(world: Any, worker: Any) -> None:
-    await worker.do(r.CreateQuotaDirectory(b"large", 0o777, 1, 0, 0))
-    large = (await worker.ask(r.GetQuotaDirectory(b"large"))).quota_dir.ino
-    await worker.do(r.CreateInode(large, b"directory", stat.S_IFDIR, 0, 0, 0, 1))
-    await worker.do(r.DeleteQuotaDirectory(large, 1, to_trash=False))
-    await worker.do(r.Remove(ROOT_INO, b"file", False, 1))
+    await worker.do(CreateQuotaDirectory(b"large", 0o777, 1, 0, 0))
+    large = (await worker.ask(GetQuotaDirectory(b"large"))).quota_dir.ino
+    await worker.do(CreateInode(large, b"directory", stat.S_IFDIR, 0, 0, 0, 1))
+    await worker.do(DeleteQuotaDirectory(large, 1, to_trash=False))
+    await worker.do(Remove(ROOT_INO, b"file", False, 1))
     world.wait(3)
-    await worker.do(r.CollectGarbage(early=True))
-    assert (await worker.ask(r.GetGcWork())).inodes_due and (await worker.ask(r.PeekInode(world.node))).inode is None
+    await worker.do(CollectGarbage(early=True))
+    assert (await worker.ask(GetGcWork())).inodes_due and (await worker.ask(PeekInode(world.node))).inode is None
 
 
 async def test_deleting_files_does_not_block_writes_to_a_store_of_unknown_size(
@@ -152,8 +160,8 @@ async def test_deleting_files_does_not_block_writes_to_a_store_of_unknown_size(
 ) -> None:
     monkeypatch.setattr(space, "_UNKNOWN_STORE_ALLOWANCE", MiB // 2)
     await world.mount(1).write(bytes(MiB), flags=os.O_DSYNC)
-    await worker.do(r.Remove(ROOT_INO, b"file", False, 1))
-    assert (await worker.ask(r.GetWriteBudget(0))).bytes > 0
+    await worker.do(Remove(ROOT_INO, b"file", False, 1))
+    assert (await worker.ask(GetWriteBudget(0))).bytes > 0
 
 
 async def test_chunk_is_not_loaded_again_until_the_store_has_room_to_compact_it(
@@ -164,26 +172,26 @@ async def test_chunk_is_not_loaded_again_until_the_store_has_room_to_compact_it(
         await writer.write(bytes(MiB), offset, os.O_DSYNC)
     monkeypatch.setattr(world, "query", queries := Mock(wraps=world.query))
     for free in (KiB, KiB, KiB, 2 * MiB):
-        await worker.do(r.ReportStore(16 * MiB, free, 16 * MiB))
-        scanner.update_space(await worker.ask(r.GetSpace()))
+        await worker.do(ReportStore(16 * MiB, free, 16 * MiB))
+        scanner.update_space(await worker.ask(GetSpace()))
         await scanner.scan(0)
-    assert sum(isinstance(call.args[1], r.GetSlices) for call in queries.call_args_list) == 2
-    assert (await worker.ask(r.GetSpace())).usage.hidden == 0
+    assert sum(isinstance(call.args[1], GetSlices) for call in queries.call_args_list) == 2
+    assert (await worker.ask(GetSpace())).usage.hidden == 0
 
 
 async def test_full_trash_does_not_block_the_replacement_of_a_large_file(
     worker: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(model, "DELETED_BYTES_ALLOWANCE", 100)
-    await worker.do(r.SetTrashRetention(100))
-    await worker.do(r.CreateQuotaDirectory(b"claim", 0o777, 1, 1000, 0))
-    claim = (await worker.ask(r.GetQuotaDirectory(b"claim"))).quota_dir.ino
+    await worker.do(SetTrashRetention(100))
+    await worker.do(CreateQuotaDirectory(b"claim", 0o777, 1, 1000, 0))
+    claim = (await worker.ask(GetQuotaDirectory(b"claim"))).quota_dir.ino
 
     async def rotate_backup() -> None:
-        ino = (await worker.do(r.CreateInode(claim, b"backup", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
-        await worker.do(r.Write(ino, [Slice(0, 500, data=bytes(500))], 1))
-        await worker.do(r.Remove(claim, b"backup", False, 1))
-        await worker.do(r.ExpireTrash())
+        ino = (await worker.do(CreateInode(claim, b"backup", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
+        await worker.do(Write(ino, [Slice(0, 500, data=bytes(500))], 1))
+        await worker.do(Remove(claim, b"backup", False, 1))
+        await worker.do(ExpireTrash())
 
     for _ in range(5):
         await rotate_backup()
@@ -193,12 +201,12 @@ async def test_full_trash_does_not_block_the_replacement_of_a_large_file(
 
 
 async def test_objects_of_a_purged_quota_directory_are_held_for_a_dump(world: Any, worker: Any) -> None:
-    await worker.do(r.CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
-    claim = (await worker.ask(r.GetQuotaDirectory(b"claim"))).quota_dir.ino
-    world.node = (await worker.do(r.CreateInode(claim, b"file", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
+    await worker.do(CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
+    claim = (await worker.ask(GetQuotaDirectory(b"claim"))).quota_dir.ino
+    world.node = (await worker.do(CreateInode(claim, b"file", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
     await world.mount(1).write(bytes(MiB), flags=os.O_DSYNC)
-    await worker.do(r.HoldGarbage(700))
-    await worker.do(r.DeleteQuotaDirectory(claim, 1, to_trash=False))
+    await worker.do(HoldGarbage(700))
+    await worker.do(DeleteQuotaDirectory(claim, 1, to_trash=False))
     assert await worker.collect(early=False) == 0
     assert await worker.collect() == MiB
 
@@ -233,10 +241,10 @@ async def test_waiting_write_times_out_although_the_garbage_keeps_growing(
     writer, waiting = world.mount(1), world.mount(2).files.metadata
     for _ in range(3):
         await writer.write(bytes(MiB), flags=os.O_DSYNC)
-    await worker.do(r.ReportStore(4 * MiB, MiB, 4 * MiB))
+    await worker.do(ReportStore(4 * MiB, MiB, 4 * MiB))
     query, polls = waiting.query, 0
 
-    async def query_after_more_garbage(ino: int, request: r.Query) -> Any:
+    async def query_after_more_garbage(ino: int, request: Query) -> Any:
         nonlocal polls
         polls += 1
         assert polls <= 2
@@ -277,12 +285,12 @@ async def test_claim_does_not_wait_for_the_paced_deletion_of_other_objects(
     neighbour = world.mount(1)
     for _ in range(10):
         await neighbour.write(bytes(2 * INLINE_LIMIT), 0, os.O_DSYNC)
-    await worker.do(r.CreateQuotaDirectory(b"claim", 0o777, 1, 1000, 0))
-    claim = (await worker.ask(r.GetQuotaDirectory(b"claim"))).quota_dir.ino
-    create = r.CreateInode(claim, b"file", stat.S_IFREG, 0, 0, 0, 1)
+    await worker.do(CreateQuotaDirectory(b"claim", 0o777, 1, 1000, 0))
+    claim = (await worker.ask(GetQuotaDirectory(b"claim"))).quota_dir.ino
+    create = CreateInode(claim, b"file", stat.S_IFREG, 0, 0, 0, 1)
     for _ in range(2):
-        await worker.do(r.Write((await worker.do(create)).inode.ino, [Slice(0, 600, data=bytes(600))], 1))
-        await worker.do(r.Remove(claim, b"file", False, 1))
+        await worker.do(Write((await worker.do(create)).inode.ino, [Slice(0, 600, data=bytes(600))], 1))
+        await worker.do(Remove(claim, b"file", False, 1))
     world.wait(601)
     with pytest.raises(OSError, match="No space"):
         await worker.do(create)
@@ -294,5 +302,5 @@ async def test_claim_does_not_wait_for_the_paced_deletion_of_other_objects(
 async def test_journaled_data_replaces_the_same_slices_as_its_uploaded_form(world: Any, worker: Any) -> None:
     size = 2 * INLINE_LIMIT
     for number in (*range(10), 0):
-        await worker.do(r.Write(world.node, [Slice(number * size, size, data=bytes(size))], 1))
+        await worker.do(Write(world.node, [Slice(number * size, size, data=bytes(size))], 1))
     assert len((await worker.chunk()).slices) == 10

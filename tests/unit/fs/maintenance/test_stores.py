@@ -20,8 +20,11 @@ from curve_storage.fs.client.background import renew_session
 from curve_storage.fs.maintenance import orphans, tiering
 from curve_storage.fs.maintenance.drain import Drain
 from curve_storage.fs.metaserver.inventory import list_partitions
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
+from curve_storage.fs.protocol.requests.attributes import SetAttributes
+from curve_storage.fs.protocol.requests.quotas import GetUsage
+from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL, EvictSession, RenewSession
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.store_table import StorePhase
 from curve_storage.fs.snapshots import capture, restore
 from curve_storage.objectstore.api import StoreSpace
@@ -64,7 +67,7 @@ class Site:
         return await self.mount.files.objects.write(self.world.node, offset, SIZE, lambda *_: block(offset))
 
     async def commit(self, *slices: Slice, time: int = 1) -> None:
-        await self.mount.files.metadata.execute(self.world.node, r.Write(self.world.node, list(slices), time))
+        await self.mount.files.metadata.execute(self.world.node, Write(self.world.node, list(slices), time))
 
     async def append(self, count: int) -> None:
         await self.commit(*[await self.upload() for _ in range(count)])
@@ -136,7 +139,7 @@ async def test_free_space_is_the_sum_of_the_writable_stores(site: Site) -> None:
     for store_id in range(3):
         stores.client(store_id).space = lambda: asyncio.sleep(0, StoreSpace(100, 30, 200))
     await site.worker.session.report_store(ROOT_INO)
-    assert (await site.worker.ask(r.GetUsage())).store_free == 60
+    assert (await site.worker.ask(GetUsage())).store_free == 60
     with site.outage(1), pytest.raises(Unavailable):
         await stores.space()
 
@@ -198,7 +201,7 @@ async def test_copies_of_an_interrupted_drain_are_no_orphans_and_are_completed(s
     await site.admin.start_drain(0)
     for length, path in zip((SIZE, 5), site.paths[0].glob("*/*"), strict=True):
         (site.paths[1] / path.relative_to(site.paths[0])).write_bytes(path.read_bytes()[:length])
-    await site.worker.do(r.EvictSession(1))
+    await site.worker.do(EvictSession(1))
     site.mount = site.world.mount(3)
     assert not (await orphans.collect(site.worker.session)).objects
     await site.drain(0, 1)
@@ -222,7 +225,7 @@ async def test_unreachable_or_replaced_store_is_never_taken_for_an_empty_one(sit
     lost = [await site.upload() for _ in range(2)]
     await site.admin.start_drain(1)
     await site.renew()
-    await site.worker.do(r.EvictSession(1))
+    await site.worker.do(EvictSession(1))
     with site.outage(1, empty=empty):
         for operation in (site.check, lambda: orphans.collect(site.worker.session), lambda: site.advance(1)):
             with pytest.raises(FailedPrecondition if empty else Unavailable):
@@ -254,11 +257,11 @@ async def test_garbage_of_an_unreachable_store_is_postponed_and_blocks_no_other(
 
 
 async def test_older_mount_blocks_a_second_store_and_cannot_join_afterwards(worker: Any) -> None:
-    site, renewal = Site(worker), r.RenewSession(limit=10**9, level=1)
+    site, renewal = Site(worker), RenewSession(limit=10**9, level=1)
     await worker.world.mount(0xAB).files.metadata.execute(ROOT_INO, renewal)
     with pytest.raises(FailedPrecondition, match="00000000000000ab"):
         await site.add()
-    await worker.do(r.EvictSession(0xAB))
+    await worker.do(EvictSession(0xAB))
     await site.add()
     with pytest.raises(OSError, match=f"Errno {errno.EPROTO}"):
         await worker.world.mount(0xAC).files.metadata.execute(ROOT_INO, renewal)
@@ -315,8 +318,8 @@ async def test_only_old_and_large_files_move_to_the_cold_store(site: Site, monke
 async def test_session_that_starts_after_a_drain_learns_of_it_in_any_partition(site: Site) -> None:
     partition_ino, late = site.world.add_partition(), site.world.mount(5).files
     await site.drain(0, 1)
-    late.metadata.registration = r.RenewSession(limit=10**9, level=r.MOUNT_LEVEL)
-    await late.metadata.query(partition_ino, r.GetUsage())
+    late.metadata.registration = RenewSession(limit=10**9, level=MOUNT_LEVEL)
+    await late.metadata.query(partition_ino, GetUsage())
     assert late.objects.stores.table.active == [1]
     assert list_partitions(site.world.engine)[0].store_table == site.admin.stores.table.encode()
 
@@ -332,7 +335,7 @@ async def test_snapshots_clones_trash_and_dumps_survive_tiering_and_drains(
     await trees.claim("trashed")
     for path in ("a/one", "a/two", "trashed/one", "trashed/two"):
         ino = await trees.write(path)
-        await trees.metadata.execute(ino, r.SetAttributes(ino, 1, mtime=1))
+        await trees.metadata.execute(ino, SetAttributes(ino, 1, mtime=1))
     expected = await trees.describe("a")
     await capture.create(session, "snapshot", "a")
     await restore.clone(session, "a", restore.Target("clone"))

@@ -14,31 +14,35 @@ from curve_storage.fs.admin import paths
 from curve_storage.fs.maintenance import trash
 from curve_storage.fs.metadata.ops import trash as rules
 from curve_storage.fs.protocol import model
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice, SpaceUsage
+from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, GetUsage, SetQuota
+from curve_storage.fs.protocol.requests.slices import Write
+from curve_storage.fs.protocol.requests.space import GetSpace, ReportStore, RequestSpace
+from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash, PurgeTrash, SetTrashRetention
 from curve_storage.objectstore.api import StoreSpace
 
 
 @pytest.fixture
 async def claim(worker: Any) -> int:
     """Enable the trash, and return the inode number of the directory /claim, whose quota is 1,000 bytes."""
-    await worker.do(r.SetTrashRetention(100))
-    await worker.do(r.CreateQuotaDirectory(b"claim", 0o777, 1, 1000, 0))
+    await worker.do(SetTrashRetention(100))
+    await worker.do(CreateQuotaDirectory(b"claim", 0o777, 1, 1000, 0))
     return (await paths.resolve(worker.metadata, "claim")).ino
 
 
 async def create(worker: Any, parent: int, name: str, size: int = 400, *, remove: bool = False) -> int:
-    ino = (await worker.do(r.CreateInode(parent, os.fsencode(name), stat.S_IFREG, 0, 0, 0, 1))).inode.ino
-    await worker.do(r.Write(ino, [Slice(0, size, data=bytes(size))], 1))
+    ino = (await worker.do(CreateInode(parent, os.fsencode(name), stat.S_IFREG, 0, 0, 0, 1))).inode.ino
+    await worker.do(Write(ino, [Slice(0, size, data=bytes(size))], 1))
     if remove:
-        await worker.do(r.Remove(parent, os.fsencode(name), False, 1))
+        await worker.do(Remove(parent, os.fsencode(name), False, 1))
     return ino
 
 
 async def maintain(worker: Any, seconds: int = 0) -> list[str]:
     """Let time pass, purge and collect what is due, and return the paths that are left in the trash."""
     worker.world.wait(seconds)
-    while (await worker.do(r.ExpireTrash())).purged:
+    while (await worker.do(ExpireTrash())).purged:
         assert worker.problems() == []
     worker.world.wait(3)
     await worker.collect()
@@ -54,9 +58,9 @@ async def restore(worker: Any, path: str, to: str = "", **options: Any) -> trash
 
 async def test_file_is_kept_outside_the_quota_until_it_expires(worker: Any, claim: int) -> None:
     await create(worker, claim, "a", remove=True)
-    assert await maintain(worker, 90) == ["/claim/a"] and (await worker.ask(r.GetUsage(claim))).usage.bytes == 0
-    assert (await worker.ask(r.GetSpace())).usage == SpaceUsage(trash=400, trash_entries=1)
-    assert await maintain(worker, 10) == [] and (await worker.ask(r.GetSpace())).usage == SpaceUsage()
+    assert await maintain(worker, 90) == ["/claim/a"] and (await worker.ask(GetUsage(claim))).usage.bytes == 0
+    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=400, trash_entries=1)
+    assert await maintain(worker, 10) == [] and (await worker.ask(GetSpace())).usage == SpaceUsage()
 
 
 async def test_restore_undoes_only_the_last_deletion_and_must_fit_into_the_quota(worker: Any, claim: int) -> None:
@@ -74,7 +78,7 @@ async def test_restore_undoes_only_the_last_deletion_and_must_fit_into_the_quota
 
 async def test_file_replaced_by_a_rename_is_restored_without_overwriting(worker: Any, claim: int) -> None:
     old, _ = await create(worker, claim, "a"), await create(worker, claim, "a.new")
-    await worker.do(r.Rename(claim, b"a.new", claim, b"a", 1))
+    await worker.do(Rename(claim, b"a.new", claim, b"a", 1))
     assert len((await restore(worker, "/claim/a", skip_existing=True)).skipped) == 1
     await restore(worker, "/claim/a", "/claim/a.old")
     assert (await paths.resolve(worker.metadata, "/claim/a.old")).ino == old
@@ -89,14 +93,14 @@ async def test_oldest_entries_are_purged_when_the_trash_exceeds_the_quota(worker
 
 async def test_nearly_full_store_purges_only_what_it_needs_and_files_first(worker: Any, claim: int) -> None:
     await create(worker, claim, "kept")
-    await worker.do(r.DeleteQuotaDirectory(claim, 1, to_trash=True))
+    await worker.do(DeleteQuotaDirectory(claim, 1, to_trash=True))
     for name in "ab":
         await create(worker, ROOT_INO, name, remove=True)
-    await worker.do(r.ReportStore(10_000, 1400, 20_000))
+    await worker.do(ReportStore(10_000, 1400, 20_000))
     assert await maintain(worker) == ["/claim", "/a", "/b"]
-    await worker.do(r.ReportStore(10_000, 1400, 10_000))
+    await worker.do(ReportStore(10_000, 1400, 10_000))
     assert await maintain(worker) == await maintain(worker) == ["/claim", "/b"]
-    await worker.do(r.ReportStore(10_000, 0, 10_000))
+    await worker.do(ReportStore(10_000, 0, 10_000))
     assert await maintain(worker) == []
 
 
@@ -107,13 +111,13 @@ async def test_retried_uploads_do_not_purge_more_trash_than_the_first_refusal(
     for name in "ab":
         await create(worker, claim, name, remove=True)
     for _ in range(2):
-        await worker.do(r.RequestSpace())
+        await worker.do(RequestSpace())
         assert await maintain(worker) == ["/claim/b"]
 
 
 async def test_large_store_with_a_small_share_of_free_space_keeps_its_trash(worker: Any, claim: int) -> None:
     await create(worker, claim, "a", remove=True)
-    await worker.do(r.ReportStore(1000 << 30, 10 << 30, 1000 << 30))
+    await worker.do(ReportStore(1000 << 30, 10 << 30, 1000 << 30))
     assert await maintain(worker) == ["/claim/a"]
 
 
@@ -122,34 +126,34 @@ async def test_quota_directory_is_restored_with_its_quota_and_ignores_a_delayed_
 ) -> None:
     await create(worker, claim, "a")
     await create(worker, claim, "removed", remove=True)
-    before, deletion = await worker.ask(r.GetUsage(claim)), r.DeleteQuotaDirectory(claim, 1, to_trash=True)
+    before, deletion = await worker.ask(GetUsage(claim)), DeleteQuotaDirectory(claim, 1, to_trash=True)
     await worker.do(deletion)
     with pytest.raises(OSError, match="Stale"):
         await create(worker, claim, "late")
-    assert (await worker.ask(r.GetUsage())).usage.bytes == (await worker.ask(r.GetSpace())).usage.live == 0
+    assert (await worker.ask(GetUsage())).usage.bytes == (await worker.ask(GetSpace())).usage.live == 0
     await restore(worker, "/claim", "/rescued")
     await worker.do(deletion)
-    assert await maintain(worker) == ["/rescued/removed"] and await worker.ask(r.GetUsage(claim)) == before
+    assert await maintain(worker) == ["/rescued/removed"] and await worker.ask(GetUsage(claim)) == before
 
 
 async def test_expired_quota_directory_takes_its_trash_with_it(
     worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rules, "QUOTA_DIR_RETENTION_MS", 10_000)
-    await worker.do(r.Link(await create(worker, claim, "a"), claim, b"link", 1))
-    await worker.do(r.Remove(claim, b"a", False, 1))
+    await worker.do(Link(await create(worker, claim, "a"), claim, b"link", 1))
+    await worker.do(Remove(claim, b"a", False, 1))
     await create(worker, claim, "b", remove=True)
-    await worker.do(r.DeleteQuotaDirectory(claim, 1, to_trash=True))
-    assert await maintain(worker, 10) == [] and (await worker.ask(r.GetSpace())).usage == SpaceUsage()
+    await worker.do(DeleteQuotaDirectory(claim, 1, to_trash=True))
+    assert await maintain(worker, 10) == [] and (await worker.ask(GetSpace())).usage == SpaceUsage()
 
 
 async def test_overwritten_data_does_not_push_a_file_out_of_the_trash(worker: Any, claim: int) -> None:
     ino = await create(worker, claim, "database", 600)
-    await worker.do(r.Write(ino, [Slice(0, 500, data=bytes(500))], 1))
-    await worker.do(r.Remove(claim, b"database", False, 1))
+    await worker.do(Write(ino, [Slice(0, 500, data=bytes(500))], 1))
+    await worker.do(Remove(claim, b"database", False, 1))
     assert await maintain(worker) == ["/claim/database"]
     await worker.scanner().scan()
-    assert (await worker.ask(r.GetSpace())).usage == SpaceUsage(trash=600, trash_entries=1)
+    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=600, trash_entries=1)
 
 
 async def test_purged_files_that_await_collection_do_not_empty_the_trash(
@@ -163,19 +167,19 @@ async def test_purged_files_that_await_collection_do_not_empty_the_trash(
 
 async def test_restore_does_not_mix_two_directories_that_had_the_same_path(worker: Any, claim: int) -> None:
     for name in ("old", "new"):
-        directory = (await worker.do(r.CreateInode(claim, b"build", stat.S_IFDIR, 0, 0, 0, 1))).inode.ino
+        directory = (await worker.do(CreateInode(claim, b"build", stat.S_IFDIR, 0, 0, 0, 1))).inode.ino
         await create(worker, directory, name, remove=True)
-        await worker.do(r.Remove(claim, b"build", True, 1))
+        await worker.do(Remove(claim, b"build", True, 1))
     await restore(worker, "/claim/build")
     assert await maintain(worker) == ["/claim/build/old", "/claim/build"]
 
 
 async def test_directory_is_restored_before_a_file_that_was_removed_from_its_successor(worker: Any, claim: int) -> None:
     for name in ("old", "new"):
-        directory = (await worker.do(r.CreateInode(claim, b"build", stat.S_IFDIR, 0, 0, 0, 1))).inode.ino
+        directory = (await worker.do(CreateInode(claim, b"build", stat.S_IFDIR, 0, 0, 0, 1))).inode.ino
         await create(worker, directory, name, remove=True)
         if name == "old":
-            await worker.do(r.Remove(claim, b"build", True, 1))
+            await worker.do(Remove(claim, b"build", True, 1))
     assert (await restore(worker, "/claim/build", "/claim/rescued")).restored == 3
 
 
@@ -184,7 +188,7 @@ async def test_garbage_that_is_collected_while_the_store_is_measured_purges_noth
 ) -> None:
     await create(worker, claim, "kept", remove=True)
     await create(worker, claim, "purged", remove=True)
-    await worker.do(r.PurgeTrash([(await worker.ask(r.ListTrash())).last_id]))
+    await worker.do(PurgeTrash([(await worker.ask(ListTrash())).last_id]))
 
     async def measure_then_collect() -> StoreSpace:
         await maintain(worker)
@@ -201,14 +205,14 @@ async def test_restore_does_not_put_an_old_log_next_to_a_new_database(worker: An
     await create(worker, claim, "a.db")
     with pytest.raises(AlreadyExists, match="nothing was restored"):
         await restore(worker, "/claim")
-    await worker.do(r.CreateInode(claim, b"old", stat.S_IFDIR, 0, 0, 0, 1))
+    await worker.do(CreateInode(claim, b"old", stat.S_IFDIR, 0, 0, 0, 1))
     assert (await restore(worker, "/claim", "/claim/old")).restored == 2
 
 
 async def test_restore_does_not_revive_a_journal_that_was_written_after_the_deletion(worker: Any, claim: int) -> None:
     await create(worker, claim, "report", remove=True)
-    await worker.do(r.CreateInode(claim, b"a.db-journal", stat.S_IFREG, 0, 0, 0, 2))
-    await worker.do(r.Remove(claim, b"a.db-journal", False, 3))
+    await worker.do(CreateInode(claim, b"a.db-journal", stat.S_IFREG, 0, 0, 0, 2))
+    await worker.do(Remove(claim, b"a.db-journal", False, 3))
     items, path = await trash.list_items(worker.metadata), PurePosixPath("/claim")
     with pytest.raises(FailedPrecondition, match="where the deletion ended"):
         trash.find_deletion(items, path, first_id=1)
@@ -216,13 +220,13 @@ async def test_restore_does_not_revive_a_journal_that_was_written_after_the_dele
 
 
 async def test_repeating_an_interrupted_restore_brings_back_the_whole_deletion(worker: Any, claim: int) -> None:
-    await worker.do(r.SetTrashRetention(1000))
+    await worker.do(SetTrashRetention(1000))
     for name in "bac":
         await create(worker, claim, name, 300, remove=True)
         worker.world.wait(40)
     await create(worker, claim, "filler", 600)
     with pytest.raises(FailedPrecondition, match="repeat the command"):
         await restore(worker, "/claim")
-    await worker.do(r.SetQuota(quota_dir=b"claim", max_bytes=2000, max_files=None))
+    await worker.do(SetQuota(quota_dir=b"claim", max_bytes=2000, max_files=None))
     await restore(worker, "/claim")
     assert await maintain(worker) == []

@@ -10,8 +10,12 @@ from curve_storage.fs.admin import fsck, paths, quotas
 from curve_storage.fs.maintenance import garbage
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, SpaceUsage
+from curve_storage.fs.protocol.requests.attributes import GetXattr, SetAttributes
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
+from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory
+from curve_storage.fs.protocol.requests.space import GetSpace
 from curve_storage.fs.snapshots import capture, catalog, cleanup, object_copier, restore
 from tests.unit.fs.maintenance.conftest import Maintenance
 
@@ -31,7 +35,7 @@ class Trees:
         return (await paths.resolve(self.metadata, path or "/")).ino
 
     async def claim(self, name: str, max_bytes: int = 0, partition: int = 0) -> None:
-        command = r.CreateQuotaDirectory(name.encode(), 0o770, 1, max_bytes, 0, 7, 8)
+        command = CreateQuotaDirectory(name.encode(), 0o770, 1, max_bytes, 0, 7, 8)
         await quotas.create_in(self.session.metadata, command, [partition])
 
     async def copy(self, source: str, name: str) -> None:
@@ -43,14 +47,14 @@ class Trees:
 
     async def delete_claim(self, name: str, *, to_trash: bool = False) -> None:
         ino = await self.ino(name)
-        await self.session.metadata.execute(ino, r.DeleteQuotaDirectory(ino, 1, to_trash))
+        await self.session.metadata.execute(ino, DeleteQuotaDirectory(ino, 1, to_trash))
 
     async def delete_snapshot(self, name: str) -> None:
         await catalog.delete(self.session.metadata, name)
 
     async def make(self, path: str, mode: int = stat.S_IFREG | 0o640, **fields: Any) -> int:
         parent, name = await self.ino(os.path.dirname(path)), os.fsencode(os.path.basename(path))
-        command = r.CreateInode(parent, name, mode, 0, 0, 5, next(self.world.numbers), or_open=True, **fields)
+        command = CreateInode(parent, name, mode, 0, 0, 5, next(self.world.numbers), or_open=True, **fields)
         return (await self.metadata.execute(parent, command)).inode.ino
 
     async def write(self, path: str, length: int = BLOCK, offset: int = 0) -> int:
@@ -63,7 +67,7 @@ class Trees:
 
     async def truncate(self, path: str, size: int = 0) -> None:
         ino = await self.make(path)
-        await self.metadata.execute(ino, r.SetAttributes(ino, 9, size=size))
+        await self.metadata.execute(ino, SetAttributes(ino, 9, size=size))
 
     async def describe(self, path: str) -> dict[bytes, Any]:
         """Return the attributes and contents of everything below a directory, as a new mount sees them."""
@@ -73,13 +77,13 @@ class Trees:
         for name, inode in queue:
             ino, content = inode.ino, inode.target
             if inode.is_directory:
-                listed = await files.metadata.query(ino, r.ListDirectory(ino, 0, r.MAX_PAGE_ITEMS))
+                listed = await files.metadata.query(ino, ListDirectory(ino, 0, MAX_PAGE_ITEMS))
                 queue += [(name + b"/" + each.name, each.inode) for each in listed.entries]
             elif inode.is_file:
                 await files.open(next(self.world.numbers), ino, os.O_RDONLY)
                 content = bytes(await files.read(ino, 0, inode.size, 0))
-            names = (await files.metadata.query(ino, r.GetXattr(ino, None))).data.split(b"\0")[:-1]
-            xattrs = {each: (await files.metadata.query(ino, r.GetXattr(ino, each))).data for each in names}
+            names = (await files.metadata.query(ino, GetXattr(ino, None))).data.split(b"\0")[:-1]
+            xattrs = {each: (await files.metadata.query(ino, GetXattr(ino, each))).data for each in names}
             times = (inode.atime, inode.mtime, name and inode.ctime)
             found[name] = (inode.mode, inode.uid, inode.gid, inode.links, inode.device, times, xattrs, hash(content))
         return found
@@ -88,7 +92,7 @@ class Trees:
         return [Partition(self.world.engine, 1, ino >> INO_BITS) for ino in self.metadata.partition_inos]
 
     async def usage(self) -> SpaceUsage:
-        return (await self.metadata.query(ROOT_INO, r.GetSpace())).usage
+        return (await self.metadata.query(ROOT_INO, GetSpace())).usage
 
     async def collect(self) -> None:
         """Free everything that can be freed without waiting."""

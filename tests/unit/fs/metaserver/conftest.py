@@ -16,9 +16,13 @@ from curve_storage.fs.metaserver import state_machine
 from curve_storage.fs.metaserver.kv_store import shared_cache
 from curve_storage.fs.metaserver.replica_store import MetadataReplicaFactory
 from curve_storage.fs.metaserver.state_machine import ReplicaContext
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import Reply, RequestHeader, decode_reply, encode
+from curve_storage.fs.protocol.requests.base import Reply, RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import AdminCommand, Command, Query, decode_reply, reply_type
+from curve_storage.fs.protocol.requests.compaction import ForgetChangedChunks, ListChangedChunks
+from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.partitions import FormatPartition
+from curve_storage.fs.protocol.requests.sessions import RenewSession
 from curve_storage.units import MiB
 
 KEEP = 60
@@ -35,7 +39,7 @@ class Replica:
         self.wall = 1000.0
         self._numbers = itertools.count(1)
 
-    def apply(self, head: RequestHeader, command: r.Command) -> Any:
+    def apply(self, head: RequestHeader, command: Command) -> Any:
         """Apply a command and return its reply, or the CurveError that it produced."""
         header = state_machine.encode_header(head.pack(), self.wall)
         result = self.machine.apply(self.machine.applied + 1, 1, header, memoryview(encode(command)))
@@ -45,32 +49,32 @@ class Replica:
         assert encode(reply) == result, "the reply has a field that the command's reply type lacks"
         return reply
 
-    def do(self, command: r.Command, session: int = 1, filesystem: int = 1) -> Reply:
+    def do(self, command: Command, session: int = 1, filesystem: int = 1) -> Reply:
         number = next(self._numbers)
-        session = 0 if isinstance(command, r.AdminCommand) else session
+        session = 0 if isinstance(command, AdminCommand) else session
         reply = self.apply(RequestHeader(1, filesystem, 0, session, 1, number, number), command)
         if isinstance(reply, CurveError):
             raise reply
         return reply
 
-    def ask(self, query: r.Query, filesystem: int = 1) -> Reply:
+    def ask(self, query: Query, filesystem: int = 1) -> Reply:
         reply = self.machine.query(RequestHeader(1, filesystem, 0), query)
-        assert type(reply) is r.reply_type(query)
+        assert type(reply) is reply_type(query)
         return reply
 
     def make(self, name: bytes, mode: int = stat.S_IFREG | 0o644, parent: int = ROOT_INO) -> int:
-        return self.do(r.CreateInode(parent, name, mode, 0, 0, 0, 1)).inode.ino
+        return self.do(CreateInode(parent, name, mode, 0, 0, 0, 1)).inode.ino
 
     def wait(self, seconds: int, session: int = 99) -> None:
         """Advance the partition's clock by sending heartbeats from another session."""
         for _ in range(seconds):
             self.wall += 1
-            self.do(r.RenewSession(), session)
+            self.do(RenewSession(), session)
 
     def forget_changed_chunks(self) -> None:
         """Empty the list of changed chunks, as the maintenance worker does for deleted files."""
-        while chunks := self.ask(r.ListChangedChunks()).chunks:
-            self.do(r.ForgetChangedChunks(chunks))
+        while chunks := self.ask(ListChangedChunks()).chunks:
+            self.do(ForgetChangedChunks(chunks))
 
     def everything(self) -> list[tuple[bytes, bytes]]:
         return self.machine.kv_store.scan(b"", b"\xff", 1 << 30)
@@ -89,5 +93,5 @@ def replicas(tmp_path: Path) -> Iterator[Any]:
 def replica(replicas: Any) -> Replica:
     """Return a replica in which file system 1 is formatted."""
     made: Replica = replicas()
-    made.do(r.FormatPartition(1, KEEP))
+    made.do(FormatPartition(1, KEEP))
     return made

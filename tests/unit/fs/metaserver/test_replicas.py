@@ -13,16 +13,22 @@ import pytest
 from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion
 from curve_storage.fs.metaserver import state_machine
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, ROOT_INO
-from curve_storage.fs.protocol.requests import RequestHeader
+from curve_storage.fs.protocol.requests.attributes import GetXattr, SetXattr
+from curve_storage.fs.protocol.requests.base import BaseCommand, RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import Command, Query
+from curve_storage.fs.protocol.requests.directories import ListDirectory, Lookup, Remove
+from curve_storage.fs.protocol.requests.partitions import DropPartition, FormatPartition
+from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.sessions import EndSession, EvictSession, RenewSession
+from curve_storage.fs.protocol.requests.slices import GetSlices
 
 STORED = Path(__file__).with_name("format-1.dump")
 
 
 def fill(replica: Any, count: int, first: int = 0) -> None:
     for number in range(first, first + count):
-        replica.do(r.SetXattr(replica.make(b"%d" % number), b"user.x", random.Random(number).randbytes(1000), 1))
+        replica.do(SetXattr(replica.make(b"%d" % number), b"user.x", random.Random(number).randbytes(1000), 1))
 
 
 async def pieces_of(source: Any) -> list[SnapshotPiece]:
@@ -53,7 +59,7 @@ async def test_raft_snapshot_is_unaffected_by_later_commands(replica: Any, repli
     source, before = await replica.machine.snapshot(), replica.everything()
     fill(replica, 5, 300)
     target = replicas()
-    target.do(r.FormatPartition(1, 60), filesystem=2)
+    target.do(FormatPartition(1, 60), filesystem=2)
     outgoing = await target.machine.snapshot()
     sink, pieces = await target.machine.restore(), await pieces_of(source)
     for piece in pieces:
@@ -68,7 +74,7 @@ async def test_raft_snapshot_is_unaffected_by_later_commands(replica: Any, repli
 
 async def test_installing_snapshot_does_not_affect_other_replicas(replica: Any, replicas: Any) -> None:
     target, other = replicas(), replicas()
-    other.do(r.FormatPartition(1, 60))
+    other.do(FormatPartition(1, 60))
     fill(other, 3)
     await other.machine.checkpoint()
     before, tables = other.everything(), {path: path.read_bytes() for path in other.path.rglob("*.sst")}
@@ -96,15 +102,15 @@ async def test_a_dump_of_the_first_format_loads(replicas: Any) -> None:
     sink = await target.machine.restore()
     await sink.piece(SnapshotPiece("curvefs.dump", 0, STORED.read_bytes()))
     await sink.commit(6)
-    directory = target.ask(r.Lookup(ROOT_INO, b"folder")).inode
-    (entry,) = target.ask(r.ListDirectory(directory.ino, 0, 10)).entries
+    directory = target.ask(Lookup(ROOT_INO, b"folder")).inode
+    (entry,) = target.ask(ListDirectory(directory.ino, 0, 10)).entries
     assert (entry.name, entry.inode.size) == (b"file", 70_000)
-    assert [one.data or one.objects.number for _, one in target.ask(r.GetSlices(entry.inode.ino, 0)).slices] == [
+    assert [one.data or one.objects.number for _, one in target.ask(GetSlices(entry.inode.ino, 0)).slices] == [
         b"inline",
         7,
     ]
-    assert target.ask(r.GetXattr(entry.inode.ino, b"user.x")).data == b"value"
-    assert not target.do(r.Remove(directory.ino, b"file", False, 1), session=2).errno
+    assert target.ask(GetXattr(entry.inode.ino, b"user.x")).data == b"value"
+    assert not target.do(Remove(directory.ino, b"file", False, 1), session=2).errno
 
 
 async def test_corrupt_table_file_takes_replica_out_of_service(replica: Any) -> None:
@@ -118,14 +124,14 @@ async def test_corrupt_table_file_takes_replica_out_of_service(replica: Any) -> 
     replica.machine = replica.machines.load(replica.path, 1)
     with pytest.raises(Corruption):
         for node in range(2, 102):
-            replica.ask(r.GetXattr(node, b"user.x"))
+            replica.ask(GetXattr(node, b"user.x"))
     with pytest.raises(Corruption):
-        replica.do(r.RenewSession())
+        replica.do(RenewSession())
 
 
 def test_log_entry_of_newer_version_raises_and_changes_nothing(replica: Any) -> None:
     header, before = state_machine.encode_header(RequestHeader(1, 1, 0, 1).pack(), 0), replica.everything()
-    for entry in ((header, r.encode([63, 1])), (b"\2" + header[1:], r.encode(r.RenewSession()))):
+    for entry in ((header, encode([63, 1])), (b"\2" + header[1:], encode(RenewSession()))):
         with pytest.raises(NewerVersion):
             replica.machine.apply(replica.machine.applied + 1, 1, entry[0], memoryview(entry[1]))
     assert replica.everything() == before
@@ -158,17 +164,17 @@ def test_no_decodable_request_crashes_replica(replica: Any, seed: int) -> None:
     rng = random.Random(seed)
     replica.make(b"a")
     replica.make(b"b", 0o40755)
-    kinds = [msgspec.inspect.type_info(one) for one in (*get_args(r.Command), *get_args(r.Query))]
-    kinds = [kind for kind in kinds if kind.cls not in (r.DropPartition, r.EndSession, r.EvictSession, r.SetQuota)]
+    kinds = [msgspec.inspect.type_info(one) for one in (*get_args(Command), *get_args(Query))]
+    kinds = [kind for kind in kinds if kind.cls not in (DropPartition, EndSession, EvictSession, SetQuota)]
     for _ in range(3000):
         kind = rng.choice(kinds)
         try:
-            request = msgspec.msgpack.decode(r.encode(random_value(rng, kind)), type=kind.cls)
+            request = msgspec.msgpack.decode(encode(random_value(rng, kind)), type=kind.cls)
         except msgspec.ValidationError:
             continue
         replica.wall += 0.2
         try:
-            replica.do(request, rng.choice((1, 2))) if isinstance(request, r.BaseCommand) else r.encode(
+            replica.do(request, rng.choice((1, 2))) if isinstance(request, BaseCommand) else encode(
                 replica.ask(request)
             )
         except CurveError as error:

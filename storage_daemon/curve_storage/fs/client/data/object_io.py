@@ -21,7 +21,7 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, OBJECT_SIZE, PIECE_SIZE, Slice, SliceObjects
-from curve_storage.fs.protocol.requests import RequestSpace
+from curve_storage.fs.protocol.requests.space import RequestSpace
 from curve_storage.objectstore.api import copy_if_small
 from curve_storage.units import MiB
 

@@ -13,7 +13,8 @@ from curve_storage.fs.client.data.extents import ExtentMap
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, OBJECT_SIZE, Inode, Slice
-from curve_storage.fs.protocol.requests import GetInode, GetSlices, NextChunk, SlicesReply
+from curve_storage.fs.protocol.requests.attributes import GetInode
+from curve_storage.fs.protocol.requests.slices import GetSlices, NextChunk, SlicesReply
 from curve_storage.fuse.ops import Buffer
 
 _MAX_CACHED_CHUNKS: Final = 256

@@ -25,30 +25,24 @@ from curve_storage.errors import Cancelled, CurveError, Unavailable
 from curve_storage.fs.client.kept_writes import KeptWriteStore
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, partition_ino_of
-from curve_storage.fs.protocol.requests import (
-    LEASE_TTL,
+from curve_storage.fs.protocol.requests.base import (
     META_OP,
     META_READ,
-    AdminCommand,
     BaseCommand,
     BaseQuery,
     InodeReply,
     LeaseConflict,
-    ListDirectory,
-    ListedEntry,
-    ListReply,
-    Lookup,
-    RecallLease,
-    RecallReservations,
-    RenewReply,
-    RenewSession,
     ReplyT,
     RequestHeader,
-    SetQuota,
-    Write,
-    decode_reply,
     encode,
 )
+from curve_storage.fs.protocol.requests.codec import AdminCommand, decode_reply
+from curve_storage.fs.protocol.requests.directories import ListDirectory, ListedEntry, ListReply, Lookup
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL, RecallLease
+from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.reservations import RecallReservations
+from curve_storage.fs.protocol.requests.sessions import RenewReply, RenewSession
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.wire.messages import group_id
 
 ANY_ERRNO: Final = range(4096)

@@ -13,16 +13,25 @@ from curve_storage.fs.client.meta.client import RemoteMetadataClient, check_errn
 from curve_storage.fs.client.read_cache.inodes import is_leasable
 from curve_storage.fs.client.read_cache.lease import ReadLease
 from curve_storage.fs.client.read_cache.policy import ReadPolicy
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Inode, partition_ino_of
-from curve_storage.fs.protocol.requests import BaseQuery, Reply, ReplyT
+from curve_storage.fs.protocol.requests.attributes import GetInode
+from curve_storage.fs.protocol.requests.base import BaseQuery, InodeReply, LeaseConflict, Reply, ReplyT
+from curve_storage.fs.protocol.requests.directories import (
+    INODES_PER_LISTING_GROUP,
+    GetListings,
+    ListDirectory,
+    ListReply,
+    Lookup,
+)
+from curve_storage.fs.protocol.requests.read_leases import MAX_READ_LEASES_PER_MOUNT, ReleaseReadLease, read_range_of
+from curve_storage.fs.protocol.requests.slices import FILES_PER_GROUP, GetSlices, GetSmallFiles, SlicesReply
 from curve_storage.units import MiB
 
 MAX_MEMORY: Final = 32 * MiB
 """The memory limit, in bytes, for the caches of all read leases. Beyond it, the largest lease ends."""
 MISSES_BEFORE_LISTING: Final = 3
 """After this many cache misses in a group of directories with adjacent inode numbers, all of them are listed."""
-_CACHED_QUERIES: Final = frozenset({r.Lookup, r.GetInode, r.ListDirectory, r.GetSlices})
+_CACHED_QUERIES: Final = frozenset({Lookup, GetInode, ListDirectory, GetSlices})
 _RECENT_GROUPS: Final = 8
 """How many recently read groups of FILES_PER_GROUP adjacent inode numbers are remembered."""
 _MAX_PREFETCH_DISTANCE: Final = 2
@@ -41,7 +50,7 @@ class ReadCache:
     def __init__(self, remote: RemoteMetadataClient) -> None:
         self.enabled = False
         self.hits = self.misses = 0
-        self.on_prefetched: Callable[[list[r.SlicesReply]], None] | None = None
+        self.on_prefetched: Callable[[list[SlicesReply]], None] | None = None
         self._remote = remote
         self._now = remote.clock.monotonic
         self._policy = ReadPolicy()
@@ -85,22 +94,22 @@ class ReadCache:
                 _add_reply(lease, ranges, was_cached, query, reply)
         if before:
             self._bound_memory()
-        if isinstance(reply, r.InodeReply) and reply.inode is not None:
+        if isinstance(reply, InodeReply) and reply.inode is not None:
             self._request_leases(ino, reply.inode, reply)
         return reply
 
     async def _prefetch(self, ino: int, query: object) -> bool:
         """After a cache miss, fetch what similar queries about nearby inodes will need. Return whether it did."""
-        if isinstance(query, (r.Lookup, r.ListDirectory)):
+        if isinstance(query, (Lookup, ListDirectory)):
             return await self._prefetch_listings(ino)
-        return isinstance(query, r.GetSlices) and not (query.chunk or query.after) and await self._prefetch_files(ino)
+        return isinstance(query, GetSlices) and not (query.chunk or query.after) and await self._prefetch_files(ino)
 
     async def _prefetch_listings(self, directory: int) -> bool:
         """Count a cache miss in a directory, and return whether this has fetched the listings of its group.
 
         Each lease fetches them once, on miss number MISSES_BEFORE_LISTING in that group of inode numbers.
         """
-        group = directory // r.INODES_PER_LISTING_GROUP
+        group = directory // INODES_PER_LISTING_GROUP
         leases = self._find_covering_leases(directory)
         for lease, _ in leases:
             lease.directory_misses[group] += 1
@@ -110,7 +119,7 @@ class ReadCache:
         # would keep losing its cache to entries that it never needs.
         if self._memory_estimate() > MAX_MEMORY // 2:
             return False
-        reply = await self._remote.query_partition(directory, r.GetListings(directory))
+        reply = await self._remote.query_partition(directory, GetListings(directory))
         for lease, ranges in leases:
             if not lease.ended:
                 lease.inodes.add_listings(reply, ranges)
@@ -122,7 +131,7 @@ class ReadCache:
 
         Programs read the files of a directory in roughly the order of their creation, or in the reverse order.
         """
-        group = ino // r.FILES_PER_GROUP
+        group = ino // FILES_PER_GROUP
         is_near = any([abs(group - each) <= _MAX_PREFETCH_DISTANCE for each in self._opened_groups])
         if group not in self._opened_groups:
             self._opened_groups.append(group)
@@ -130,33 +139,33 @@ class ReadCache:
         if not (is_near and leases) or group in self._fetched_groups:
             return False
         self._fetched_groups.append(group)
-        reply = await self._remote.query_partition(ino, r.GetSmallFiles(ino))
+        reply = await self._remote.query_partition(ino, GetSmallFiles(ino))
         for lease, ranges in leases:
             if not lease.ended:
                 lease.inodes.add_files(reply, ranges)
         self._bound_memory()
         if self.on_prefetched is not None:
             # A reader that enters a group in its upper half is probably moving towards lower inode numbers.
-            is_descending = ino % r.FILES_PER_GROUP >= r.FILES_PER_GROUP // 2
+            is_descending = ino % FILES_PER_GROUP >= FILES_PER_GROUP // 2
             self.on_prefetched(list(reversed(reply.files)) if is_descending else reply.files)
         return True
 
     def _find_covering_leases(self, ino: int) -> list[tuple[ReadLease, frozenset[int]]]:
         """Return the leases on an inode's range, each with the ranges that it has now."""
-        return [(each, each.ranges) for each in self._leases if r.read_range_of(ino) in each.ranges]
+        return [(each, each.ranges) for each in self._leases if read_range_of(ino) in each.ranges]
 
     def _request_leases(self, queried_ino: int, inode: Inode, reply: Reply) -> None:
         """Count a reply towards the ranges of the inode that was asked about and of the inodes that were returned."""
         if queried_ino == ROOT_INO or not is_leasable(inode):
             return
-        inos = [each.inode.ino for each in reply.entries] if isinstance(reply, r.ListReply) else [inode.ino]
+        inos = [each.inode.ino for each in reply.entries] if isinstance(reply, ListReply) else [inode.ino]
         partition_ino, now = partition_ino_of(inode.ino), self._now()
         lease = self._find_lease(partition_ino, inode.quota_dir)
-        for range_index in sorted({r.read_range_of(each) for each in [queried_ino, *inos]}):
+        for range_index in sorted({read_range_of(each) for each in [queried_ino, *inos]}):
             if lease is not None and range_index in lease.ranges:
                 continue
-            is_queried = range_index == r.read_range_of(queried_ino)
-            counted = inos if is_queried else [each for each in inos if r.read_range_of(each) == range_index]
+            is_queried = range_index == read_range_of(queried_ino)
+            counted = inos if is_queried else [each for each in inos if read_range_of(each) == range_index]
             if self._policy.on_read(inode.quota_dir, range_index, counted, now):
                 lease = lease or self._start_lease(partition_ino, inode.quota_dir)
                 if lease is not None:
@@ -169,7 +178,7 @@ class ReadCache:
         return None
 
     def _start_lease(self, partition_ino: int, quota_dir: int) -> ReadLease | None:
-        if not self.enabled or len(self._leases) >= r.MAX_READ_LEASES_PER_MOUNT:
+        if not self.enabled or len(self._leases) >= MAX_READ_LEASES_PER_MOUNT:
             return None
         lease = ReadLease(self._remote, self._policy, partition_ino, quota_dir)
         task = self._leases[lease] = self._tasks.spawn(lease.run())
@@ -185,9 +194,9 @@ class ReadCache:
 
     def on_command(self, ino: int) -> None:
         """Record that this mount sends a command that concerns an inode."""
-        self._policy.on_change(r.read_range_of(ino))
+        self._policy.on_change(read_range_of(ino))
 
-    async def resolve_conflict(self, ino: int, conflict: r.LeaseConflict) -> None:
+    async def resolve_conflict(self, ino: int, conflict: LeaseConflict) -> None:
         """Release a read lease of this mount that has blocked one of its own commands in the partition of `ino`."""
         for lease, task in list(self._leases.items()):
             if lease.partition_ino == partition_ino_of(ino) and lease.id == conflict.lease:
@@ -198,7 +207,7 @@ class ReadCache:
         for lease in self._leases:
             if not lease.id:
                 lease.end()
-        await self._remote.execute(ino, r.ReleaseReadLease(conflict.lease))
+        await self._remote.execute(ino, ReleaseReadLease(conflict.lease))
 
     async def release_all(self) -> None:
         """Release all leases and stop acquiring new ones."""
@@ -215,10 +224,10 @@ class ReadCache:
 
 def _add_reply(lease: ReadLease, ranges: frozenset[int], was_cached: bool, query: object, reply: Reply) -> None:
     """Cache a reply. When its query was sent, `ranges` were leased and, with `was_cached`, its inode was cached."""
-    if isinstance(query, r.ListDirectory) and isinstance(reply, r.ListReply):
+    if isinstance(query, ListDirectory) and isinstance(reply, ListReply):
         lease.inodes.add_page(query, reply, ranges)
-    elif isinstance(reply, r.InodeReply):
+    elif isinstance(reply, InodeReply):
         if reply.inode is not None:
             lease.inodes.add_inode(reply.inode, ranges)
-        if isinstance(query, r.Lookup) and was_cached and (reply.inode is not None or reply.errno == errno.ENOENT):
+        if isinstance(query, Lookup) and was_cached and (reply.inode is not None or reply.errno == errno.ENOENT):
             lease.inodes.add_name(query.parent, query.name, 0 if reply.inode is None else reply.inode.ino)

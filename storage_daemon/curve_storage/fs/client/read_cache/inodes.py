@@ -7,16 +7,20 @@ from bisect import bisect_right
 from operator import attrgetter
 from typing import Final
 
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_NAME_LENGTH, ROOT_INO, Inode
+from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, XattrReply
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, InodeReply, Reply
+from curve_storage.fs.protocol.requests.directories import ListDirectory, ListedEntry, ListingsReply, ListReply, Lookup
+from curve_storage.fs.protocol.requests.read_leases import read_range_of
+from curve_storage.fs.protocol.requests.slices import FILES_PER_GROUP, GetSlices, SlicesReply, SmallFilesReply
 
 _BYTES_PER_INODE: Final = 600
 """The estimated bytes of memory for one inode."""
 _BYTES_PER_NAME: Final = 150
 """The estimated bytes of memory for one name or one entry of a listing, in addition to the name's length."""
-_MAX_PREFETCHED_FILES: Final = 8 * r.FILES_PER_GROUP
+_MAX_PREFETCHED_FILES: Final = 8 * FILES_PER_GROUP
 """The number of small files whose slices are kept. The kernel caches their content after the first read."""
-_NO_SUCH_NAME: Final = r.InodeReply(errno.ENOENT)
+_NO_SUCH_NAME: Final = InodeReply(errno.ENOENT)
 _POSITION: Final = attrgetter("position")
 
 
@@ -25,7 +29,7 @@ def is_leasable(inode: Inode) -> bool:
     return inode.links > 0 and not inode.lease and inode.ino != ROOT_INO
 
 
-def _size_of(reply: r.SlicesReply) -> int:
+def _size_of(reply: SlicesReply) -> int:
     return _BYTES_PER_INODE + sum([len(each.data) for _, each in reply.slices])
 
 
@@ -45,32 +49,32 @@ class CachedInodes:
         self._quota_dir = quota_dir
         self._names: dict[int, dict[bytes, int]] = {}
         """For each directory, the inode number of each known name, or 0 if the name does not exist."""
-        self._pages: dict[tuple[int, int, int], r.ListReply] = {}
-        self._complete_listings: dict[int, list[r.ListedEntry]] = {}
+        self._pages: dict[tuple[int, int, int], ListReply] = {}
+        self._complete_listings: dict[int, list[ListedEntry]] = {}
         """The entries of each directory that is cached completely, in the order of their positions."""
-        self._slices: dict[int, r.SlicesReply] = {}
+        self._slices: dict[int, SlicesReply] = {}
 
-    def answer(self, inode: Inode, query: object) -> r.Reply | None:
+    def answer(self, inode: Inode, query: object) -> Reply | None:
         """Return the reply to a query about a cached inode, or None if only the metaserver knows it."""
-        if isinstance(query, r.GetInode):
-            return r.InodeReply(inode=inode)
-        if isinstance(query, r.Lookup):
+        if isinstance(query, GetInode):
+            return InodeReply(inode=inode)
+        if isinstance(query, Lookup):
             ino = self._resolve(inode.ino, query.name)
             if ino == 0:
                 return _NO_SUCH_NAME
             child = None if ino is None else self.by_ino.get(ino)
-            return None if child is None else r.InodeReply(inode=child)
-        if isinstance(query, r.ListDirectory):
+            return None if child is None else InodeReply(inode=child)
+        if isinstance(query, ListDirectory):
             entries = self._complete_listings.get(inode.ino)
             if entries is None:
                 return self._pages.get((inode.ino, query.after, query.limit))
             start = bisect_right(entries, query.after, key=_POSITION)
             page = entries[start : start + query.limit]
-            return r.ListReply(inode=inode, entries=page, is_last=len(page) < query.limit)
-        if isinstance(query, r.GetSlices) and not (query.chunk or query.after or query.find_shared):
+            return ListReply(inode=inode, entries=page, is_last=len(page) < query.limit)
+        if isinstance(query, GetSlices) and not (query.chunk or query.after or query.find_shared):
             return self._slices.get(inode.ino)
-        if isinstance(query, r.GetXattr) and not inode.xattr_list_size:
-            return r.XattrReply(0 if query.name is None else errno.ENODATA)
+        if isinstance(query, GetXattr) and not inode.xattr_list_size:
+            return XattrReply(0 if query.name is None else errno.ENODATA)
         return None
 
     def _resolve(self, directory: int, name: bytes) -> int | None:
@@ -84,7 +88,7 @@ class CachedInodes:
 
     def add_inode(self, inode: Inode, ranges: frozenset[int]) -> Inode | None:
         """Cache an inode if the lease protects it, and return the cached copy or None."""
-        if inode.quota_dir != self._quota_dir or r.read_range_of(inode.ino) not in ranges or not is_leasable(inode):
+        if inode.quota_dir != self._quota_dir or read_range_of(inode.ino) not in ranges or not is_leasable(inode):
             return None
         known = self.by_ino.get(inode.ino)
         if known is None:
@@ -99,7 +103,7 @@ class CachedInodes:
             names[name] = ino
             self.memory_estimate += _BYTES_PER_NAME + len(name)
 
-    def add_page(self, query: r.ListDirectory, reply: r.ListReply, ranges: frozenset[int]) -> None:
+    def add_page(self, query: ListDirectory, reply: ListReply, ranges: frozenset[int]) -> None:
         """Cache the inodes and names of a listing, and the page itself if the lease protects all of them.
 
         A page that holds the whole directory also answers requests for other pages, and lookups of missing names.
@@ -121,13 +125,13 @@ class CachedInodes:
             self._pages[query.ino, query.after, query.limit] = reply
         self.memory_estimate += _BYTES_PER_INODE + sum([_BYTES_PER_NAME + len(each.name) for each in reply.entries])
 
-    def add_listings(self, reply: r.ListingsReply, ranges: frozenset[int]) -> None:
+    def add_listings(self, reply: ListingsReply, ranges: frozenset[int]) -> None:
         """Cache each listing as `add_page` does."""
         for listing in reply.listings:
             assert listing.inode is not None
-            self.add_page(r.ListDirectory(listing.inode.ino, 0, r.MAX_PAGE_ITEMS), listing, ranges)
+            self.add_page(ListDirectory(listing.inode.ino, 0, MAX_PAGE_ITEMS), listing, ranges)
 
-    def add_files(self, reply: r.SmallFilesReply, ranges: frozenset[int]) -> None:
+    def add_files(self, reply: SmallFilesReply, ranges: frozenset[int]) -> None:
         """Cache the inodes and slices of small files, and drop the slices that were added longest ago."""
         for file in reply.files:
             inode = None if file.inode is None else self.add_inode(file.inode, ranges)

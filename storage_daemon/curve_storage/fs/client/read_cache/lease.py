@@ -14,11 +14,17 @@ from curve_storage.errors import CurveError
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.read_cache.inodes import CachedInodes
 from curve_storage.fs.client.read_cache.policy import ReadPolicy
-from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.requests.leases import LEASE_VALID_SECONDS, WatchLease
+from curve_storage.fs.protocol.requests.read_leases import (
+    MAX_READ_RANGES,
+    AcquireReadLease,
+    ReleaseReadLease,
+    read_range_of,
+)
 
 IDLE_TIMEOUT: Final = 10.0
 """Seconds without a use after which the lease is released."""
-_RENEW_INTERVAL: Final = r.LEASE_VALID_SECONDS / 2
+_RENEW_INTERVAL: Final = LEASE_VALID_SECONDS / 2
 
 
 class ReadLease:
@@ -51,11 +57,11 @@ class ReadLease:
 
     def is_valid(self, now: float) -> bool:
         """Return whether the metaserver certainly still honors the lease at the monotonic time `now`."""
-        return not self.ended and now - self._renewed < r.LEASE_VALID_SECONDS
+        return not self.ended and now - self._renewed < LEASE_VALID_SECONDS
 
     def request(self, range_index: int) -> None:
         """Add a range to the lease in the background. A full lease ends instead, so that a new one can replace it."""
-        if len(self.ranges | self._wanted | {range_index}) > r.MAX_READ_RANGES:
+        if len(self.ranges | self._wanted | {range_index}) > MAX_READ_RANGES:
             self.end()
         elif range_index not in self.ranges:
             self._wanted.add(range_index)
@@ -70,7 +76,7 @@ class ReadLease:
 
     def on_recalled(self, ino: int) -> None:
         """End the lease because a command needs to change an inode, and do not lease its range again for a while."""
-        self._policy.on_contention(self.quota_dir, r.read_range_of(ino), self._remote.clock.monotonic())
+        self._policy.on_contention(self.quota_dir, read_range_of(ino), self._remote.clock.monotonic())
         self.end()
 
     async def run(self) -> None:
@@ -88,7 +94,7 @@ class ReadLease:
                     if self._remote.clock.monotonic() - self.used_at > IDLE_TIMEOUT:
                         self.end()
                 if self.id:
-                    await self._remote.execute(self.partition_ino, r.ReleaseReadLease(self.id))
+                    await self._remote.execute(self.partition_ino, ReleaseReadLease(self.id))
         finally:
             self.end()
             if watching is not None:
@@ -97,7 +103,7 @@ class ReadLease:
     async def _renew(self) -> None:
         wanted, requested_at = sorted(self._wanted), self._remote.clock.monotonic()
         self._due.clear()
-        reply = await self._remote.execute(self.partition_ino, r.AcquireReadLease(self.quota_dir, self.id, wanted))
+        reply = await self._remote.execute(self.partition_ino, AcquireReadLease(self.quota_dir, self.id, wanted))
         self._wanted.difference_update(wanted)
         for range_index in wanted:
             if range_index not in reply.ranges:
@@ -113,7 +119,7 @@ class ReadLease:
         """End the lease when a command needs it, or when recalls can no longer be received."""
         with suppress(CurveError, OSError):
             while not self.ended:
-                reply = await self._remote.query(self.partition_ino, r.WatchLease(self.id))
+                reply = await self._remote.query(self.partition_ino, WatchLease(self.id))
                 if reply.recalled_ino is not None:
                     self.on_recalled(reply.recalled_ino)
                     break

@@ -26,9 +26,45 @@ from curve_storage.fs.client.write_behind.leased_inodes import NotCachedError
 from curve_storage.fs.client.write_behind.removals import RemovalPredictor
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.metadata.partition import decode_inode
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INLINE_LIMIT, INO_BITS, DirEntry, Inode, partition_ino_of
-from curve_storage.fs.protocol.requests import BaseCommand, BaseQuery, Reply, ReplyT
+from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr
+from curve_storage.fs.protocol.requests.base import (
+    BaseCommand,
+    BaseQuery,
+    InodeReply,
+    LeaseConflict,
+    Reply,
+    ReplyT,
+    encode,
+)
+from curve_storage.fs.protocol.requests.codec import decode_reply
+from curve_storage.fs.protocol.requests.directories import (
+    CreateInode,
+    GetEntries,
+    GetEntry,
+    Link,
+    ListDirectory,
+    ListedEntry,
+    ListReply,
+    Lookup,
+    Remove,
+    Rename,
+)
+from curve_storage.fs.protocol.requests.leases import (
+    AcquireLease,
+    AcquireReply,
+    JournaledCommand,
+    LeaseAhead,
+    ReleaseInode,
+    ReleaseLeases,
+    ReplayJournal,
+)
+from curve_storage.fs.protocol.requests.locks import CloseLocks
+from curve_storage.fs.protocol.requests.quotas import GetUsage
+from curve_storage.fs.protocol.requests.reservations import ReserveQuota
+from curve_storage.fs.protocol.requests.sessions import RenewSession
+from curve_storage.fs.protocol.requests.slices import GetSlices, NextChunk, Write
+from curve_storage.fs.protocol.requests.space import RequestSpace
 from curve_storage.units import MiB
 
 MAX_LEASES: Final = 16
@@ -44,10 +80,10 @@ A directory is fetched completely once its single lookups have cost as much as t
 """
 _MAX_PREFETCHED_NAMES: Final = 40_000
 """Directories with more entries than this are never fetched completely."""
-_JOURNALED: Final = frozenset(get_args(r.JournaledCommand))
-_NAMESPACE_COMMANDS: Final = frozenset({r.CreateInode, r.Remove, r.Rename, r.Link})
-_LEASE_INDEPENDENT_COMMANDS: Final = frozenset({r.RenewSession, r.RequestSpace, r.CloseLocks, r.ReserveQuota})
-_LOCAL_QUERIES: Final = frozenset({r.Lookup, r.GetInode, r.GetXattr, r.GetSlices, r.NextChunk})
+_JOURNALED: Final = frozenset(get_args(JournaledCommand))
+_NAMESPACE_COMMANDS: Final = frozenset({CreateInode, Remove, Rename, Link})
+_LEASE_INDEPENDENT_COMMANDS: Final = frozenset({RenewSession, RequestSpace, CloseLocks, ReserveQuota})
+_LOCAL_QUERIES: Final = frozenset({Lookup, GetInode, GetXattr, GetSlices, NextChunk})
 
 
 class WriteBehindClient(MetadataClient):
@@ -155,7 +191,7 @@ class WriteBehindClient(MetadataClient):
         # could otherwise access the inodes of the next, which would then be rejected.
         for entries in await gather_or_cancel([lease.recover() for lease in leases]):
             self._inherited_replies.update({each.request_id: each.reply for each in entries if each.request_id})
-        await self.remote.execute(ino, r.ReleaseLeases())
+        await self.remote.execute(ino, ReleaseLeases())
         self._inherited += [lease.journal for lease in leases]
         self._recovered.add(context.partition)
 
@@ -198,7 +234,7 @@ class WriteBehindClient(MetadataClient):
     # ---- Queries
 
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
-        if type(query) is r.ListDirectory:
+        if type(query) is ListDirectory:
             self._removals.on_listing(ino, self.clock.monotonic())
         # Once a write lease has expired, a read lease can cover its inodes although their journal is still unsent.
         cached = None if self._may_have_unsent_changes(ino) else self.read_cache.answer(ino, query)
@@ -206,7 +242,7 @@ class WriteBehindClient(MetadataClient):
             return check_errno(cached, expected)
         if ino >> INO_BITS not in self._recovered:
             await self._wait_for_recovery(ino)
-        if type(query) is r.GetUsage or (type(query) is r.ListDirectory and self._must_flush_before_listing(ino)):
+        if type(query) is GetUsage or (type(query) is ListDirectory and self._must_flush_before_listing(ino)):
             await self._flush_journals(ino)
         while type(query) in _LOCAL_QUERIES and (lease := await self._valid_lease_of(ino)) is not None:
             try:
@@ -217,7 +253,7 @@ class WriteBehindClient(MetadataClient):
                 await self._fetch_entry(lease, ino, name)
             elif missing != ino:
                 # Only `Lookup` reads a second inode, and it has the same reply type as `GetInode`.
-                return cast(ReplyT, await self.query(missing, r.GetInode(missing), expected=expected))
+                return cast(ReplyT, await self.query(missing, GetInode(missing), expected=expected))
             else:
                 # The file had slices before it was leased, and only the metaserver knows them.
                 break
@@ -226,7 +262,7 @@ class WriteBehindClient(MetadataClient):
         while True:
             unsent = {each for held in self._leases for each in held.unsent_inos()}
             reply = await self.read_cache.fetch(ino, query, expected)
-            if self._merge_local_inodes(reply, with_slices=type(query) is r.GetSlices, unsent=unsent):
+            if self._merge_local_inodes(reply, with_slices=type(query) is GetSlices, unsent=unsent):
                 return reply
             await self._flush_journals(ino)
             async with self._context_of(ino).acquiring:
@@ -247,10 +283,10 @@ class WriteBehindClient(MetadataClient):
         corrected, in which case the query must be repeated. `unsent` has the inodes that had unsent changes when
         the query was sent.
         """
-        if not isinstance(reply, r.InodeReply):
+        if not isinstance(reply, InodeReply):
             return True
-        places: list[r.InodeReply | r.ListedEntry] = [reply]
-        if isinstance(reply, r.ListReply):
+        places: list[InodeReply | ListedEntry] = [reply]
+        if isinstance(reply, ListReply):
             places += reply.entries
         for place in places:
             inode = place.inode
@@ -286,15 +322,15 @@ class WriteBehindClient(MetadataClient):
         ):
             leased_inode.missed, after, more = 0, b"", True
             while more:
-                reply = await self.remote.query(directory, r.GetEntries(directory, after))
+                reply = await self.remote.query(directory, GetEntries(directory, after))
                 for after, entry in reply.entries:
                     leased_inode.cache_entry(after, entry)
                 lease.fetched_names += len(reply.entries)
                 more = reply.has_more
             leased_inode.complete = True
         else:
-            found = (await self.remote.query(directory, r.GetEntry(directory, name))).entry
-            leased_inode.cache_entry(name, None if found is None else r.encode(found))
+            found = (await self.remote.query(directory, GetEntry(directory, name))).entry
+            leased_inode.cache_entry(name, None if found is None else encode(found))
             lease.fetched_names += 1
         self._bound_memory()
 
@@ -309,12 +345,12 @@ class WriteBehindClient(MetadataClient):
         self.read_cache.on_command(ino)
         if kind in _JOURNALED:
             if self._inherited_replies and request_id in self._inherited_replies:
-                return r.decode_reply(command, self._inherited_replies[request_id])
+                return decode_reply(command, self._inherited_replies[request_id])
             if (reply := await self._execute_under_lease(ino, command, request_id)) is not None:
                 return reply
         if kind not in _LEASE_INDEPENDENT_COMMANDS:
             await self._release_inode(ino)
-        elif kind is r.RenewSession:
+        elif kind is RenewSession:
             self._remove_inherited_journals()
         return await self.remote.execute(ino, command, request_id, expected=expected)
 
@@ -324,7 +360,7 @@ class WriteBehindClient(MetadataClient):
             return False
         return length <= INLINE_LIMIT or (self._uploader is not None and self._uploader.has_capacity)
 
-    def journal_with_data(self, command: r.Write, request_id: int) -> r.InodeReply | None:
+    def journal_with_data(self, command: Write, request_id: int) -> InodeReply | None:
         lease = self._lease_of(command.ino)
         assert lease is not None
         reply = lease.execute(command.ino, command, request_id)
@@ -337,14 +373,14 @@ class WriteBehindClient(MetadataClient):
         if changes_namespace and self._takes_leases:
             now = self.clock.monotonic()
             self._policy.on_change(now)
-            self._removals.on_change(now, is_removal=type(command) is r.Remove)
+            self._removals.on_change(now, is_removal=type(command) is Remove)
         while True:
             missing = ino
             if (lease := await self._valid_lease_of(ino)) is not None:
                 if not lease.has_capacity:
                     await lease.wait_for_reply()
                     continue
-                if isinstance(command, r.Remove) and command.directory:
+                if isinstance(command, Remove) and command.directory:
                     self._removals.on_rmdir(ino, lease.inodes.by_ino[ino].position_of(command.name))
                 try:
                     reply = lease.execute(ino, command, request_id)
@@ -373,9 +409,9 @@ class WriteBehindClient(MetadataClient):
             if self._lease_of(missing) is not None:
                 acquired += 1
 
-    def _predict_removals(self, lease: HeldLease | None, command: BaseCommand[ReplyT]) -> r.LeaseAhead | None:
+    def _predict_removals(self, lease: HeldLease | None, command: BaseCommand[ReplyT]) -> LeaseAhead | None:
         """Return the entries that are likely to be removed after this command, if it is a removal."""
-        if not isinstance(command, r.Remove):
+        if not isinstance(command, Remove):
             return None
         position = 0 if lease is None else lease.inodes.by_ino[command.parent].position_of(command.name)
         return self._removals.predict(command.parent, position)
@@ -385,7 +421,7 @@ class WriteBehindClient(MetadataClient):
         if sum([lease.memory_estimate for lease in self._leases if not lease.ending]) > MAX_LEASE_MEMORY:
             max((lease for lease in self._leases if not lease.ending), key=lambda lease: lease.memory_estimate).end()
 
-    async def _acquire(self, ino: int, directory: int, ahead: r.LeaseAhead | None) -> bool:
+    async def _acquire(self, ino: int, directory: int, ahead: LeaseAhead | None) -> bool:
         """Try to lease an inode and those in `ahead`, and return False if the command must run without a lease.
 
         True means that the caller should try again: the inode is now leased, or a conflicting lease has ended.
@@ -403,14 +439,14 @@ class WriteBehindClient(MetadataClient):
             if len(self._leases) >= MAX_LEASES or any(ino in each.leaving for each in self._leases):
                 return False
             now = self.clock.monotonic()
-            reply = await self.remote.try_execute(ino, r.AcquireLease(ino, context.ino_pool.is_low, ahead))
+            reply = await self.remote.try_execute(ino, AcquireLease(ino, context.ino_pool.is_low, ahead))
             if reply.leased is None:
                 return self._on_acquire_reply(context, reply, directory, now)
         # Wait without the lock, because the holder of a read lease may be down and other PVCs need the lock too.
         await self.remote.wait_for_lease(ino, reply.leased)
         return True
 
-    def _on_acquire_reply(self, context: LeaseContext, reply: r.AcquireReply, directory: int, sent_at: float) -> bool:
+    def _on_acquire_reply(self, context: LeaseContext, reply: AcquireReply, directory: int, sent_at: float) -> bool:
         """Add the granted inodes to their lease, and return whether there were any."""
         if reply.grant is None or reply.inode is None:
             on_refusal = self._policy.on_contention if reply.errno == errno.EBUSY else self._policy.on_ineffective
@@ -428,7 +464,7 @@ class WriteBehindClient(MetadataClient):
             lease.inodes.add(entry.inode, {}, entry.directory)
             # The directory may have left the lease while the request was in flight.
             if (parent := lease.inodes.by_ino.get(entry.directory)) is not None:
-                parent.cache_entry(entry.name, r.encode(DirEntry(entry.inode.ino, entry.position)))
+                parent.cache_entry(entry.name, encode(DirEntry(entry.inode.ino, entry.position)))
         lease.fetched_names += len(reply.ahead)
         return True
 
@@ -454,11 +490,11 @@ class WriteBehindClient(MetadataClient):
         while (lease := await self._valid_lease_of(ino)) is not None:
             if lease.inodes.by_ino[ino].directory == ino:
                 self._policy.on_ineffective(ino, self.clock.monotonic())
-            if not lease.has_capacity or lease.execute(ino, r.ReleaseInode(ino), 0) is None:
+            if not lease.has_capacity or lease.execute(ino, ReleaseInode(ino), 0) is None:
                 await lease.wait_for_reply()
         await self._flush_journals(ino)
 
-    async def _resolve_own_lease(self, ino: int, leased: r.LeaseConflict) -> None:
+    async def _resolve_own_lease(self, ino: int, leased: LeaseConflict) -> None:
         """Unblock a request to the metaserver that conflicts with one of this mount's own leases.
 
         Only the conflicting inode is released if the lease has it, and otherwise the whole lease.
@@ -470,7 +506,7 @@ class WriteBehindClient(MetadataClient):
             lease = self._lease_by_id(ino, leased.lease)
             # The lease has just ended, or the reply that granted it never arrived.
             if lease is None:
-                await self._context_of(ino).send(r.ReplayJournal(leased.lease, 0, [], last=True))
+                await self._context_of(ino).send(ReplayJournal(leased.lease, 0, [], last=True))
                 return
         if leased.ino in lease.inodes.by_ino or leased.ino in lease.leaving:
             await self._release_inode(leased.ino)

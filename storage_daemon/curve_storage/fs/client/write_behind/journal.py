@@ -18,7 +18,8 @@ from typing import Final
 import msgspec
 from crc32c import crc32c
 
-from curve_storage.fs.protocol.requests import JournaledCommand, encode
+from curve_storage.fs.protocol.requests.base import encode
+from curve_storage.fs.protocol.requests.leases import JournaledCommand
 from curve_storage.system.atomic_file import write_atomic
 from curve_storage.telemetry import logs
 

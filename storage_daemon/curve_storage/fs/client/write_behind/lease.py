@@ -25,9 +25,22 @@ from curve_storage.fs.metadata import keys, queries
 from curve_storage.fs.metadata.ops import journaled
 from curve_storage.fs.metadata.ops.journaled import LeasedPartition
 from curve_storage.fs.metadata.state import PartitionState
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, MAX_JOURNALED_DATA
-from curve_storage.fs.protocol.requests import LEASE_VALID_SECONDS, MAX_PAGE_ITEMS, MAX_UNSENT_ENTRIES, ReplyT
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, ReplyT, encode
+from curve_storage.fs.protocol.requests.codec import Query
+from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.leases import (
+    INO_RANGE_SIZE,
+    LEASE_VALID_SECONDS,
+    MAX_UNSENT_ENTRIES,
+    InvalidateInodes,
+    JournaledCommand,
+    LeaseGrant,
+    ReplayJournal,
+    WatchLease,
+    WatchReply,
+)
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
 
@@ -78,9 +91,9 @@ class InoPool:
         if not self._ranges[0]:
             del self._ranges[0]
 
-    def add(self, grant: r.LeaseGrant) -> None:
+    def add(self, grant: LeaseGrant) -> None:
         if grant.first_ino:
-            self._ranges.append(range(grant.first_ino, grant.first_ino + r.INO_RANGE_SIZE))
+            self._ranges.append(range(grant.first_ino, grant.first_ino + INO_RANGE_SIZE))
 
 
 class LeaseContext:
@@ -115,11 +128,11 @@ class LeaseContext:
         self._remote = remote
         self._partition_ino = partition_ino
 
-    async def send(self, command: r.BaseCommand[ReplyT]) -> ReplyT:
+    async def send(self, command: BaseCommand[ReplyT]) -> ReplyT:
         """Send a command to the partition. An errno is returned in the reply; other failures raise CurveError."""
         return await self._remote.execute(self._partition_ino, command, expected=ANY_ERRNO)
 
-    async def query(self, query: r.BaseQuery[ReplyT]) -> ReplyT:
+    async def query(self, query: BaseQuery[ReplyT]) -> ReplyT:
         return await self._remote.query(self._partition_ino, query)
 
     def is_stopped(self) -> bool:
@@ -134,7 +147,7 @@ class _UnsentEntry:
         upload: If the entry has such data, the task that uploads it and yields the command to send.
     """
 
-    def __init__(self, entry: JournalEntry, size: int, upload: asyncio.Task[r.Write] | None) -> None:
+    def __init__(self, entry: JournalEntry, size: int, upload: asyncio.Task[Write] | None) -> None:
         self.entry = entry
         self.size = size
         self.upload = upload
@@ -170,7 +183,7 @@ class HeldLease:
         self._unsent: list[_UnsentEntry] = []
         self._applied = self._unsent_size = 0
         self._spent_bytes = self._spent_files = 0
-        self._grant = r.LeaseGrant(lease_id)
+        self._grant = LeaseGrant(lease_id)
         self._renewed, self._used = float("-inf"), self._now()
         self._pending_requests = 0
         """The number of journaled FUSE requests whose reply the kernel may not have received yet."""
@@ -179,13 +192,13 @@ class HeldLease:
         self._due = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
 
-    def on_granted(self, grant: r.LeaseGrant, requested_at: float) -> None:
+    def on_granted(self, grant: LeaseGrant, requested_at: float) -> None:
         """Record that the metaserver has granted or renewed this lease, with its quota allowance and inode numbers.
 
         The lease's validity counts from the monotonic time `requested_at`. Allowances only grow, so replies may arrive
         in any order.
         """
-        self._grant = r.LeaseGrant(self.id, max(grant.bytes, self._grant.bytes), max(grant.files, self._grant.files))
+        self._grant = LeaseGrant(self.id, max(grant.bytes, self._grant.bytes), max(grant.files, self._grant.files))
         self._renewed = max(self._renewed, requested_at)
         self._context.ino_pool.add(grant)
 
@@ -216,11 +229,11 @@ class HeldLease:
     def _partition(self) -> LeasedPartition:
         return LeasedPartition(self.inodes, self._context.filesystem, self._context.partition, self._state, self.id)
 
-    def query(self, query: r.BaseQuery[ReplyT]) -> ReplyT:
+    def query(self, query: BaseQuery[ReplyT]) -> ReplyT:
         """Answer a query from the local copy. Raises NotCachedError if the copy is insufficient."""
-        return cast(ReplyT, queries.execute_in(self._partition(), cast(r.Query, query)))
+        return cast(ReplyT, queries.execute_in(self._partition(), cast(Query, query)))
 
-    def execute(self, ino: int, request: r.BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
+    def execute(self, ino: int, request: BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
         """Apply a `JournaledCommand` to the local copy and append it to the journal. Requires `has_capacity`.
 
         Returns:
@@ -230,9 +243,9 @@ class HeldLease:
             NotCachedError: The command needs an inode or a name that the local copy lacks.
             OSError: The command fails, for example with EEXIST.
         """
-        command = cast(r.JournaledCommand, request)
+        command = cast(JournaledCommand, request)
         ino_pool, leased_inode = self._context.ino_pool, self.inodes.by_ino[ino]
-        if isinstance(command, r.CreateInode):
+        if isinstance(command, CreateInode):
             if command.name is None or not ino_pool.next:
                 return None
             command = replace(command, ino=ino_pool.next)
@@ -249,7 +262,7 @@ class HeldLease:
             return None
         if not inodes:
             return reply
-        entry = JournalEntry(request_id, command, r.encode(reply), list(inodes))
+        entry = JournalEntry(request_id, command, encode(reply), list(inodes))
         before = self.journal.size
         try:
             self.journal.append(entry)
@@ -261,7 +274,7 @@ class HeldLease:
             self._context.on_contention(0)
             self.end()
             return None
-        if isinstance(command, r.CreateInode):
+        if isinstance(command, CreateInode):
             ino_pool.consume()
         self._spent_bytes += size
         self._spent_files += files
@@ -283,7 +296,7 @@ class HeldLease:
 
     def _queue(self, entry: JournalEntry, size: int) -> None:
         command, upload = entry.command, None
-        if isinstance(command, r.Write) and (data_bytes := small_files.upload_size(command)):
+        if isinstance(command, Write) and (data_bytes := small_files.upload_size(command)):
             size -= data_bytes
             if self._uploader is not None:
                 upload = self._uploader.upload(command)
@@ -361,7 +374,7 @@ class HeldLease:
         count = len(changes)
         last = self.ending and count == len(self._unsent)
         reply = await self._context.send(
-            r.ReplayJournal(self.id, self._applied, changes, last, self._context.ino_pool.is_low)
+            ReplayJournal(self.id, self._applied, changes, last, self._context.ino_pool.is_low)
         )
         # The journal is also lost if the metaserver no longer has a record of it.
         if reply.errno or (changes and not last and not reply.journal_open):
@@ -378,9 +391,9 @@ class HeldLease:
             self.on_granted(reply.grant, now)
         return None
 
-    def _batch(self) -> list[r.JournaledCommand]:
+    def _batch(self) -> list[JournaledCommand]:
         """Return the commands of the oldest unsent entries that are ready and fit into one request."""
-        changes: list[r.JournaledCommand] = []
+        changes: list[JournaledCommand] = []
         data_bytes = 0
         for each in self._unsent:
             command = each.entry.command
@@ -389,7 +402,7 @@ class HeldLease:
                     break
                 command = each.upload.result()
             if (
-                isinstance(command, r.Write)
+                isinstance(command, Write)
                 and (data_bytes := data_bytes + small_files.upload_size(command)) > MAX_JOURNALED_DATA
             ):
                 break
@@ -413,11 +426,11 @@ class HeldLease:
         self._context.on_lost(inos)
         self._context.on_rejected(self.journal.path)
         for first in range(0, len(inos), MAX_PAGE_ITEMS):
-            await self._context.send(r.InvalidateInodes(inos[first : first + MAX_PAGE_ITEMS]))
+            await self._context.send(InvalidateInodes(inos[first : first + MAX_PAGE_ITEMS]))
         # Record how many entries were applied, because the metaservers forget that once the lease is released.
         with suppress(OSError):  # A full disk must not block the mount.
             self.journal.mark_refused(self._applied)
-        await self._context.send(r.ReplayJournal(self.id, self._applied, [], last=True))
+        await self._context.send(ReplayJournal(self.id, self._applied, [], last=True))
         self._finish()
 
     def _finish(self) -> None:
@@ -428,9 +441,9 @@ class HeldLease:
 
     async def _watch(self) -> None:
         while not self.ending:
-            reply: r.WatchReply | None = None
+            reply: WatchReply | None = None
             with suppress(CurveError):
-                reply = await self._context.query(r.WatchLease(self.id))
+                reply = await self._context.query(WatchLease(self.id))
             if reply is None:
                 await asyncio.sleep(_RETRY_SECONDS)
             elif reply.recalled_ino is not None:
@@ -450,7 +463,7 @@ class HeldLease:
     async def recover(self) -> list[JournalEntry]:
         """Send the rest of an earlier process's journal, end its lease, and return the entries that took effect."""
         entries = self.journal.read()[: self.journal.applied_before_refusal()]
-        reply = await self._context.send(r.ReplayJournal(self.id, 0, []))
+        reply = await self._context.send(ReplayJournal(self.id, 0, []))
         self.ending, self._applied = True, reply.applied if reply.journal_open else len(entries)
         for entry in entries[self._applied :]:
             self._queue(entry, 0)

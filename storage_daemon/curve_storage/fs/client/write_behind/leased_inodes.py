@@ -12,7 +12,7 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops.directories import decode_entry
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import Inode
-from curve_storage.fs.protocol.requests import encode
+from curve_storage.fs.protocol.requests.base import encode
 
 _KIND_OFFSET: Final = 8
 """The byte offset, within a metadata key, of the letter that gives the key's kind.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from curve_storage.fs.protocol.requests import MAX_LEASE_AHEAD, EntryRange, LeaseAhead
+from curve_storage.fs.protocol.requests.leases import MAX_LEASE_AHEAD, EntryRange, LeaseAhead
 
 MAX_PAUSE_SECONDS: Final = 1.0
 """The longest time between two removals of one series, and between a listing and the start of a series."""

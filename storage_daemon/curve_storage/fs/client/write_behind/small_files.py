@@ -19,7 +19,7 @@ from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.protocol.model import INLINE_LIMIT, Slice
-from curve_storage.fs.protocol.requests import Write
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 

@@ -10,7 +10,8 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import acl, slices
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import MAX_NAME_LENGTH, MAX_XATTR_BYTES, MAX_XATTR_SIZE, XATTR_OVERHEAD, Inode
-from curve_storage.fs.protocol.requests import InodeReply, SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import InodeReply
 
 
 def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:

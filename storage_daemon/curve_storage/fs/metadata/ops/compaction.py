@@ -13,13 +13,21 @@ from typing import Final
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import slices
 from curve_storage.fs.metadata.partition import Partition, fail
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import CHUNK_SIZE, Inode
+from curve_storage.fs.protocol.requests.base import Reply
+from curve_storage.fs.protocol.requests.compaction import (
+    ChangedChunk,
+    ChangedChunksReply,
+    Compact,
+    ForgetChangedChunks,
+    ListChangedChunks,
+)
+from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL
 
 _CHUNKS_PER_PAGE: Final = 256
 
 
-def compact(partition: Partition, request: r.Compact) -> r.Reply:
+def compact(partition: Partition, request: Compact) -> Reply:
     """Replace slices of a chunk, and queue the objects of the old ones for deletion. Fails as `Compact` describes."""
     # `Partition.inode` would clear an expired lease, and the whole journal of its holder would then be rejected.
     inode = partition.peek(request.ino) or fail(errno.ESTALE)
@@ -27,7 +35,7 @@ def compact(partition: Partition, request: r.Compact) -> r.Reply:
         fail(errno.EBUSY)
     if inode.truncations != request.truncations or chunk_layout(partition, inode, request.chunk) != request.layout:
         fail(errno.ESTALE)
-    if any(each.level < r.MOUNT_LEVEL for each in sessions.list_open(partition).values()):
+    if any(each.level < MOUNT_LEVEL for each in sessions.list_open(partition).values()):
         fail(errno.EPROTO)
     if not _is_valid(request, inode):
         fail(errno.EINVAL)
@@ -44,10 +52,10 @@ def compact(partition: Partition, request: r.Compact) -> r.Reply:
     partition.mark_changed(inode)
     if inode.links or inode.open_unlinked:
         partition.charge_quota(inode, inode.charged_bytes - before, checked=False)
-    return r.Reply()
+    return Reply()
 
 
-def _is_valid(request: r.Compact, inode: Inode) -> bool:
+def _is_valid(request: Compact, inode: Inode) -> bool:
     return (
         request.removed == sorted(set(request.removed))
         and request.removed[-1] <= inode.last_slice_seq
@@ -62,21 +70,21 @@ def chunk_layout(partition: Partition, inode: Inode, chunk: int) -> int:
     return int.from_bytes(found or b"")
 
 
-def list_changed(partition: Partition, query: r.ListChangedChunks) -> r.ChangedChunksReply:
+def list_changed(partition: Partition, query: ListChangedChunks) -> ChangedChunksReply:
     """Return one page of the chunks that may need compaction. Their files may have been deleted since."""
     prefix = keys.CHANGED_CHUNK if query.quota_dir is None else keys.key(keys.CHANGED_CHUNK, query.quota_dir)
     found = partition.scan(max(prefix, query.after + b"\0"), keys.prefix_end(prefix), _CHUNKS_PER_PAGE)
-    reply = r.ChangedChunksReply(next_after=found[-1][0] if len(found) == _CHUNKS_PER_PAGE else b"")
+    reply = ChangedChunksReply(next_after=found[-1][0] if len(found) == _CHUNKS_PER_PAGE else b"")
     for key, value in found:
         (quota_dir, ino, chunk), (version, changed_at) = keys.unpack(key, 3), slices.decode_chunk_change(value)
-        reply.chunks.append(r.ChangedChunk(quota_dir, ino, chunk, version, partition.state.clock - changed_at))
+        reply.chunks.append(ChangedChunk(quota_dir, ino, chunk, version, partition.state.clock - changed_at))
     return reply
 
 
-def forget_changed(partition: Partition, request: r.ForgetChangedChunks) -> r.Reply:
+def forget_changed(partition: Partition, request: ForgetChangedChunks) -> Reply:
     """Remove chunks from the list of changed chunks, except those that have changed again."""
     for each in request.chunks:
         key = keys.key(keys.CHANGED_CHUNK, each.quota_dir, each.ino, each.chunk)
         if (found := partition.get(key)) is not None and slices.decode_chunk_change(found)[0] == each.version:
             partition.delete(key)
-    return r.Reply()
+    return Reply()

@@ -23,7 +23,8 @@ from curve_storage.fs.protocol.model import (
     DirEntry,
     Inode,
 )
-from curve_storage.fs.protocol.requests import CreateInode, InodeReply, Link, Remove, Rename, UnlinkReply, encode
+from curve_storage.fs.protocol.requests.base import InodeReply, encode
+from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename, UnlinkReply
 
 DIRECTORY_SIZE: Final = 4096
 INODE_TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)

@@ -21,7 +21,9 @@ from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import locks, slices, space
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import OBJECT_SIZE, Inode
-from curve_storage.fs.protocol.requests import SESSION_TTL, CollectGarbage, DeletionBacklog, GarbageSlice, Reply
+from curve_storage.fs.protocol.requests.base import Reply
+from curve_storage.fs.protocol.requests.gc import CollectGarbage, DeletionBacklog, GarbageSlice
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 
 _MAX_INODES_PER_STEP: Final = 128
 """The maximum number of unlinked inodes that one step removes, and of inodes in deleted directories."""

@@ -12,9 +12,13 @@ from typing import assert_never
 from curve_storage.fs.metadata.ops import attributes, directories, slices
 from curve_storage.fs.metadata.partition import KeyReader, Partition, fail
 from curve_storage.fs.metadata.state import PartitionState
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import Inode
-from curve_storage.fs.protocol.requests import Reply
+from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import Reply
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename
+from curve_storage.fs.protocol.requests.leases import JournaledCommand, ReleaseInode
+from curve_storage.fs.protocol.requests.slices import Allocate, Append, Write
 
 
 class LeasedPartition(Partition):
@@ -47,33 +51,33 @@ class LeasedPartition(Partition):
         self.charged = inode
 
 
-def changes_content(command: r.Command | r.JournaledCommand) -> bool:
+def changes_content(command: Command | JournaledCommand) -> bool:
     """Return whether the command changes the content or size of a file."""
-    if isinstance(command, r.SetAttributes):
+    if isinstance(command, SetAttributes):
         return command.size is not None
-    return isinstance(command, (r.Write, r.Append, r.Allocate))
+    return isinstance(command, (Write, Append, Allocate))
 
 
-def apply(partition: Partition, command: r.JournaledCommand) -> Reply:
+def apply(partition: Partition, command: JournaledCommand) -> Reply:
     """Apply one command that may occur in a journal. Raises OSError if it fails."""
     match command:
-        case r.CreateInode():
+        case CreateInode():
             return directories.create_inode(partition, command)
-        case r.Write():
+        case Write():
             return slices.write(partition, command)
-        case r.Remove():
+        case Remove():
             return directories.remove(partition, command)
-        case r.SetAttributes():
+        case SetAttributes():
             return attributes.set_attributes(partition, command)
-        case r.Rename():
+        case Rename():
             return directories.rename(partition, command)
-        case r.Link():
+        case Link():
             return directories.link(partition, command)
-        case r.Allocate():
+        case Allocate():
             return slices.allocate(partition, command)
-        case r.SetXattr():
+        case SetXattr():
             return attributes.set_xattr(partition, command)
-        case r.ReleaseInode():
+        case ReleaseInode():
             inode = partition.peek(command.ino)
             # If the lease expired before this journal arrived, the inode may already have been released.
             if inode is not None and inode.lease == partition.lease:

@@ -27,17 +27,31 @@ from curve_storage.fs.metadata.ops.journaled import LeasedPartition
 from curve_storage.fs.metadata.partition import MAX_TICK_MS, KeyReader, LeaseConflictError, Partition, fail
 from curve_storage.fs.metadata.sessions import MountSession
 from curve_storage.fs.metadata.state import InodeLease
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, SpaceUsage
-from curve_storage.fs.protocol.requests import INO_RANGE_SIZE, LeaseGrant, Reply
+from curve_storage.fs.protocol.requests.base import Reply
+from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.leases import (
+    INO_RANGE_SIZE,
+    MAX_UNSENT_ENTRIES,
+    AcquireLease,
+    AcquireReply,
+    InvalidateInodes,
+    JournaledCommand,
+    LeaseAhead,
+    LeasedEntry,
+    LeaseGrant,
+    ReplayJournal,
+    ReplayReply,
+)
+from curve_storage.fs.protocol.requests.read_leases import read_range_of
 from curve_storage.units import KiB, MiB
 
 MAX_LEASES: Final = 256
 """The maximum number of live leases in one partition."""
 _SHARE_BYTES: Final = 256 * MiB
 """The largest unused share of a byte quota that a lease is granted."""
-_SHARE_FILES: Final = 4 * r.MAX_UNSENT_ENTRIES
+_SHARE_FILES: Final = 4 * MAX_UNSENT_ENTRIES
 """The largest unused share of a quota on the number of files that a lease is granted."""
 _MAX_XATTR_LIST_SIZE: Final = 256
 """An inode whose list of extended attribute names has more bytes than this is not leased."""
@@ -54,9 +68,7 @@ _INODE_KEY_LENGTH: Final = 17
 """The length in bytes of the part of a key that holds the partition prefix, the kind and the inode number."""
 
 
-def acquire_lease(
-    partition: Partition, session: MountSession, session_id: int, request: r.AcquireLease
-) -> r.AcquireReply:
+def acquire_lease(partition: Partition, session: MountSession, session_id: int, request: AcquireLease) -> AcquireReply:
     """Add an inode to the calling mount's lease for its quota directory, creating the lease if necessary.
 
     Returns:
@@ -69,7 +81,7 @@ def acquire_lease(
     """
     # A new journal could contain staged writes that are too old to be applied.
     if session.overdue:
-        return r.AcquireReply()
+        return AcquireReply()
     try:
         inode = partition.inode(request.ino)
     except LeaseConflictError as occupied:
@@ -81,14 +93,14 @@ def acquire_lease(
         or partition.is_in_deleted_quota_dir(inode)
         or partition.get(keys.key(keys.LOCKS, inode.ino))
     ):
-        return r.AcquireReply()
+        return AcquireReply()
     quota_dir = partition.get_quota_dir(inode.quota_dir)
     if quota_dir is not None and (not quota_dir.is_attached or partition.has_too_much_deleted(quota_dir)):
-        return r.AcquireReply()
+        return AcquireReply()
     state = partition.state
     for capture in state.captures.values():
         if capture.covers(inode.quota_dir) and state.clock < capture.no_leases_until:
-            return r.AcquireReply()
+            return AcquireReply()
     inode.lease = 0
     for lease_id, lease in state.leases.items():
         if lease.session == session_id and lease.quota_dir == inode.quota_dir and not lease.reinstated:
@@ -96,14 +108,14 @@ def acquire_lease(
     if not inode.lease:
         _require_no_late_journal(partition, session, session_id)
         if len(state.leases) >= MAX_LEASES:
-            return r.AcquireReply()
+            return AcquireReply()
         inode.lease = state.last_lease_id = state.last_lease_id + 1
         state.leases[inode.lease] = InodeLease(session_id, inode.quota_dir)
         session.journals[inode.lease] = 0
     partition.mark_changed(inode)
     ahead = [] if request.ahead is None else _lease_ahead(partition, inode, request.ahead)
     grant = _renew(partition, inode.lease, request.need_inos)
-    return r.AcquireReply(inode=inode, xattrs=xattrs, grant=grant, ahead=ahead)
+    return AcquireReply(inode=inode, xattrs=xattrs, grant=grant, ahead=ahead)
 
 
 def _require_no_late_journal(partition: Partition, session: MountSession, session_id: int) -> None:
@@ -118,7 +130,7 @@ def _require_no_late_journal(partition: Partition, session: MountSession, sessio
             raise LeaseConflictError(lease_id, InodeLease(session_id, 0))
 
 
-def _lease_ahead(partition: Partition, leased: Inode, request: r.LeaseAhead) -> list[r.LeasedEntry]:
+def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> list[LeasedEntry]:
     """Add the files and directories in some ranges of entries to the lease of the inode `leased`, and return them.
 
     The mount does not need these inodes yet, so those that others use are skipped, as are those with extended
@@ -134,7 +146,7 @@ def _lease_ahead(partition: Partition, leased: Inode, request: r.LeaseAhead) -> 
             inode.quota_dir == leased.quota_dir
             and inode.ino not in partition.inodes
             and inode.lease not in in_use
-            and r.read_range_of(inode.ino) not in read_ranges
+            and read_range_of(inode.ino) not in read_ranges
             and not inode.xattr_list_size
             and not partition.get(keys.key(keys.LOCKS, inode.ino))
         )
@@ -153,7 +165,7 @@ def _lease_ahead(partition: Partition, leased: Inode, request: r.LeaseAhead) -> 
                 inode.lease = leased.lease
                 partition.mark_changed(inode)
                 parent, position = keys.unpack(key, 2)
-                added.append(r.LeasedEntry(parent, value[8:], position, inode))
+                added.append(LeasedEntry(parent, value[8:], position, inode))
                 if inode.entries:
                     pending = _scan_positions(partition, inode.ino, 0, remaining) + pending
     return added
@@ -203,15 +215,15 @@ def _renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
 
 
 def replay_journal(
-    stored: KeyReader, partition: Partition, session: MountSession, request: r.ReplayJournal
-) -> r.ReplayReply:
+    stored: KeyReader, partition: Partition, session: MountSession, request: ReplayJournal
+) -> ReplayReply:
     """Apply a batch of journal entries atomically, skipping those that were applied before.
 
     If any entry cannot be applied, none is, the lease ends and the reply has ESTALE.
     """
     applied = session.journals.get(request.lease)
     if applied is None:
-        return r.ReplayReply()
+        return ReplayReply()
     changes = request.changes[applied - request.first :]
     try:
         if request.first > applied or (changes and request.lease <= session.last_late_lease):
@@ -221,7 +233,7 @@ def replay_journal(
         # End the lease now, because the mount's following `InvalidateInodes` would otherwise wait for it.
         partition.state.leases.pop(request.lease, None)
         session.on_journal_rejected(partition.state.clock)
-        return r.ReplayReply(errno.ESTALE)
+        return ReplayReply(errno.ESTALE)
     applied = session.journals[request.lease] = applied + len(changes)
     if request.last:
         del session.journals[request.lease]
@@ -230,13 +242,13 @@ def replay_journal(
         if lease is not None and changes:
             # Keep other mounts waiting until the journal's remaining batches have arrived.
             lease.last_seen = max(lease.last_seen, partition.state.clock)
-        return r.ReplayReply(applied=applied, journal_open=not request.last)
+        return ReplayReply(applied=applied, journal_open=not request.last)
     lease.used_bytes += size
     lease.used_files += files
     if partition.has_too_much_deleted(partition.get_quota_dir(lease.quota_dir)):
         # Without a grant, the mount ends the lease.
-        return r.ReplayReply(applied=applied, journal_open=True)
-    return r.ReplayReply(applied=applied, journal_open=True, grant=_renew(partition, request.lease, request.need_inos))
+        return ReplayReply(applied=applied, journal_open=True)
+    return ReplayReply(applied=applied, journal_open=True, grant=_renew(partition, request.lease, request.need_inos))
 
 
 def reinstate(partition: Partition, session_id: int, lease_id: int, ino: int) -> None:
@@ -255,7 +267,7 @@ def reinstate(partition: Partition, session_id: int, lease_id: int, ino: int) ->
     partition.state.leases[lease_id] = InodeLease(session_id, inode.quota_dir, last_seen, reinstated=True)
 
 
-def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[r.JournaledCommand]) -> tuple[int, int]:
+def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[JournaledCommand]) -> tuple[int, int]:
     """Apply journal entries and return the bytes and files that they have added to the quota usage."""
     overlay, size, files, charged = _BatchOverlay(stored), 0, 0, None
     newest = partition.number << INO_BITS | partition.state.ino_counter
@@ -264,7 +276,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[r.
     for command in changes:
         step = LeasedPartition(overlay, partition.filesystem, partition.number, partition.state, lease)
         step.space_changes = space_changes
-        if isinstance(command, r.CreateInode) and (
+        if isinstance(command, CreateInode) and (
             not partition.number << INO_BITS < command.ino <= newest or step.peek(command.ino) is not None
         ):
             fail(errno.EINVAL)
@@ -288,7 +300,7 @@ def release_leases(partition: Partition, session: MountSession) -> Reply:
     return Reply()
 
 
-def invalidate_inodes(partition: Partition, request: r.InvalidateInodes) -> Reply:
+def invalidate_inodes(partition: Partition, request: InvalidateInodes) -> Reply:
     """Advance the counters of these inodes beyond any value that the mount's rejected journal has assigned.
 
     The mount then treats the metaserver's copies as newer than the ones that it has cached.

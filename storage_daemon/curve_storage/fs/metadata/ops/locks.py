@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import FileLock
-from curve_storage.fs.protocol.requests import CloseLocks, InodeReply, Reply, SetLock, encode
+from curve_storage.fs.protocol.requests.base import InodeReply, Reply, encode
+from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
 
 MAX_LOCKS_PER_FILE: Final = 4096
 """The maximum number of locks on one file."""

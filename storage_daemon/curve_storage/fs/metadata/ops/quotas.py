@@ -13,16 +13,10 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import directories, gc, referrals, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, QuotaDirectory, QuotaUsage
-from curve_storage.fs.protocol.requests import (
-    MAX_PAGE_ITEMS,
-    AddReferral,
-    CreateInode,
-    CreateQuotaDirectory,
-    DeleteQuotaDirectory,
-    Reply,
-    SetQuota,
-    UsageReply,
-)
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply
+from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, SetQuota, UsageReply
+from curve_storage.fs.protocol.requests.referrals import AddReferral
 
 
 def get_by_name(partition: Partition, name: bytes) -> QuotaDirectory:

@@ -22,12 +22,20 @@ from msgspec.structs import replace
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import KeyReader, LeaseConflictError, Partition, decode_inode
 from curve_storage.fs.metadata.state import InodeLease
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Inode
+from curve_storage.fs.protocol.requests.base import Reply, encode
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+from curve_storage.fs.protocol.requests.read_leases import (
+    MAX_READ_LEASES_PER_MOUNT,
+    MAX_READ_RANGES,
+    AcquireReadLease,
+    ReadLeaseReply,
+    read_range_of,
+)
 
 MAX_READ_LEASES: Final = 128
 """The maximum number of live read leases in one partition."""
-CONTENDED_MS: Final = int(r.LEASE_TTL * 1000) + 5000
+CONTENDED_MS: Final = int(LEASE_TTL * 1000) + 5000
 """The most milliseconds for which a range is not leased after a conflict. Existing leases expire before that."""
 _CONTENDED_AFTER_RELEASE_MS: Final = 2000
 """Milliseconds that blocked writers get to retry after the last lease on a contended range has been released."""
@@ -69,43 +77,43 @@ def _load(partition: Partition) -> _Table:
         return _Table()
     table, now = _decode(found), partition.state.clock
     return _Table(
-        {lease_id: each for lease_id, each in table.leases.items() if now - each.last_seen <= r.LEASE_TTL * 1000},
+        {lease_id: each for lease_id, each in table.leases.items() if now - each.last_seen <= LEASE_TTL * 1000},
         [each for each in table.contended if each.until > now],
     )
 
 
 def _store(partition: Partition, table: _Table) -> None:
     if table.leases or table.contended:
-        partition.put(keys.READ_LEASES, r.encode(table))
+        partition.put(keys.READ_LEASES, encode(table))
     else:
         partition.delete(keys.READ_LEASES)
 
 
-def acquire(partition: Partition, session_id: int, request: r.AcquireReadLease) -> r.ReadLeaseReply:
+def acquire(partition: Partition, session_id: int, request: AcquireReadLease) -> ReadLeaseReply:
     """Create or renew a read lease, and add those of the requested ranges that are not contended."""
     table, lease_id = _load(partition), request.lease
     lease = table.leases.get(lease_id) if lease_id else _ReadLease(session_id, request.quota_dir, 0, [])
     if lease is None or lease.session != session_id:
-        return r.ReadLeaseReply()
+        return ReadLeaseReply()
     held = sum(each.session == session_id for each in table.leases.values())
-    if not lease_id and (len(table.leases) >= MAX_READ_LEASES or held >= r.MAX_READ_LEASES_PER_MOUNT):
-        return r.ReadLeaseReply()
+    if not lease_id and (len(table.leases) >= MAX_READ_LEASES or held >= MAX_READ_LEASES_PER_MOUNT):
+        return ReadLeaseReply()
     contended = {each.range for each in table.contended if each.quota_dir == lease.quota_dir}
     if not contended.isdisjoint(lease.ranges):
-        return r.ReadLeaseReply()
+        return ReadLeaseReply()
     added = sorted(set(request.ranges) - contended - set(lease.ranges))
-    lease.ranges += added[: r.MAX_READ_RANGES - len(lease.ranges)]
+    lease.ranges += added[: MAX_READ_RANGES - len(lease.ranges)]
     if not lease.ranges:
-        return r.ReadLeaseReply()
+        return ReadLeaseReply()
     if not lease_id:
         lease_id = partition.state.last_lease_id = partition.state.last_lease_id + 1
     lease.last_seen = partition.state.clock
     table.leases[lease_id] = lease
     _store(partition, table)
-    return r.ReadLeaseReply(lease=lease_id, ranges=lease.ranges)
+    return ReadLeaseReply(lease=lease_id, ranges=lease.ranges)
 
 
-def release(partition: Partition, session_id: int, lease_id: int | None = None) -> r.Reply:
+def release(partition: Partition, session_id: int, lease_id: int | None = None) -> Reply:
     """Release one read lease of a session or, without `lease_id`, all of them."""
     table = _load(partition)
     for each, lease in list(table.leases.items()):
@@ -116,7 +124,7 @@ def release(partition: Partition, session_id: int, lease_id: int | None = None) 
         for contention in table.contended:
             contention.until = min(contention.until, partition.state.clock + _CONTENDED_AFTER_RELEASE_MS)
     _store(partition, table)
-    return r.Reply()
+    return Reply()
 
 
 def is_held(partition: Partition, lease_id: int) -> bool:
@@ -143,13 +151,13 @@ def check_changes(stored: KeyReader, partition: Partition, write_leases: Contain
         return
     all_ranges = {each for lease in table.leases.values() for each in lease.ranges}
     for ino in sorted(inos):
-        if r.read_range_of(ino) not in all_ranges:
+        if read_range_of(ino) not in all_ranges:
             continue
         before = _stored_inode(stored, partition, ino)
         if before is None or not before.links or before.lease in write_leases:
             continue
         for lease_id, lease in table.leases.items():
-            if lease.quota_dir == before.quota_dir and r.read_range_of(ino) in lease.ranges:
+            if lease.quota_dir == before.quota_dir and read_range_of(ino) in lease.ranges:
                 raise LeaseConflictError(lease_id, InodeLease(lease.session, lease.quota_dir), ino, shared=True)
 
 
@@ -159,7 +167,7 @@ def record_contention(stored: KeyReader, partition: Partition, blocked: Partitio
     If only the conflicting range counted, a reader could lease the command's ranges in turn and block it forever.
     """
     inodes = [_stored_inode(stored, blocked, ino) for ino in _changed_inos(stored, blocked)]
-    needed = {(each.quota_dir, r.read_range_of(each.ino)) for each in inodes if each is not None}
+    needed = {(each.quota_dir, read_range_of(each.ino)) for each in inodes if each is not None}
     table, until = _load(partition), partition.state.clock + CONTENDED_MS
     table.contended = [each for each in table.contended if (each.quota_dir, each.range) not in needed]
     table.contended += [_Contention(quota_dir, range_index, until) for quota_dir, range_index in sorted(needed)]

@@ -19,8 +19,16 @@ import errno
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import directories
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, DirEntry, Inode
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply
+from curve_storage.fs.protocol.requests.referrals import (
+    AcceptName,
+    AddReferral,
+    ListReferrals,
+    ReferralsReply,
+    RemoveReferral,
+    RevokeName,
+)
 
 
 def find(partition: Partition, name: bytes) -> int:
@@ -40,7 +48,7 @@ def choose_partition(partition: Partition, candidates: list[int]) -> int:
     return candidates[0] if len(candidates) == 1 else min(candidates, key=count, default=0)
 
 
-def add(partition: Partition, request: r.AddReferral) -> DirEntry:
+def add(partition: Partition, request: AddReferral) -> DirEntry:
     """Add a referral unless its name exists, and return the entry that has the name."""
     if partition.number or not request.partition:
         fail(errno.EINVAL)
@@ -52,26 +60,26 @@ def add(partition: Partition, request: r.AddReferral) -> DirEntry:
     return entry
 
 
-def accept(partition: Partition, request: r.AcceptName) -> r.Reply:
+def accept(partition: Partition, request: AcceptName) -> Reply:
     """Record that partition 0 refers a name to this partition."""
     if request.ticket > _accepted_ticket(partition, request.name):
         if request.ticket <= partition.state.last_revoked_ticket:
             fail(errno.ESTALE)
         partition.put(keys.ACCEPTED_NAME + request.name, request.ticket.to_bytes(8))
-    return r.Reply()
+    return Reply()
 
 
-def revoke(partition: Partition, request: r.RevokeName) -> r.Reply:
+def revoke(partition: Partition, request: RevokeName) -> Reply:
     """Give up an unused name, so that its referral can be removed."""
     if directories.find_entry(partition, ROOT_INO, request.name) is not None:
         fail(errno.EEXIST)
     # A delayed duplicate may revoke a newer ticket. That only makes its owner start again.
     partition.delete(keys.ACCEPTED_NAME + request.name)
     partition.state.last_revoked_ticket = max(partition.state.last_revoked_ticket, request.ticket)
-    return r.Reply()
+    return Reply()
 
 
-def remove(partition: Partition, request: r.RemoveReferral) -> r.Reply:
+def remove(partition: Partition, request: RemoveReferral) -> Reply:
     """Remove the referral that has this name and this ticket."""
     entry = directories.find_entry(partition, ROOT_INO, request.name)
     if entry is not None and partition.is_referral(entry.ino) and entry.ticket == request.ticket:
@@ -79,14 +87,14 @@ def remove(partition: Partition, request: r.RemoveReferral) -> r.Reply:
         directories.delete_entry(partition, root, request.name, entry)
         partition.delete(_index_key(entry))
         _count_subdirectory(partition, root, -1, request.time)
-    return r.Reply()
+    return Reply()
 
 
-def list_page(partition: Partition, query: r.ListReferrals) -> r.ReferralsReply:
+def list_page(partition: Partition, query: ListReferrals) -> ReferralsReply:
     """Return one page of the referrals to one partition."""
     start, end = keys.key(keys.REFERRAL, query.partition, query.after + 1), keys.key(keys.REFERRAL, query.partition + 1)
-    ino, found = query.partition << INO_BITS | ROOT_INO, partition.scan(start, end, r.MAX_PAGE_ITEMS)
-    return r.ReferralsReply(referrals=[(name, DirEntry(ino, keys.unpack(key, 2)[1])) for key, name in found])
+    ino, found = query.partition << INO_BITS | ROOT_INO, partition.scan(start, end, MAX_PAGE_ITEMS)
+    return ReferralsReply(referrals=[(name, DirEntry(ino, keys.unpack(key, 2)[1])) for key, name in found])
 
 
 def _accepted_ticket(partition: Partition, name: bytes) -> int:

@@ -14,7 +14,8 @@ from typing import Final
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metadata.state import Reservation
 from curve_storage.fs.protocol.model import MAX_INT64
-from curve_storage.fs.protocol.requests import RecallReservations, Reply, ReserveQuota, ReserveReply
+from curve_storage.fs.protocol.requests.base import Reply
+from curve_storage.fs.protocol.requests.reservations import RecallReservations, ReserveQuota, ReserveReply
 from curve_storage.units import MiB
 
 MAX_SPARE_BYTES: Final = 64 * MiB

@@ -15,8 +15,16 @@ from msgspec.structs import replace
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import attributes, directories, quotas, sharing, slices
 from curve_storage.fs.metadata.partition import Partition, fail
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inode, QuotaDirectory, QuotaUsage
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply, encode
+from curve_storage.fs.protocol.requests.restores import (
+    AbortRestore,
+    AddRestoredItems,
+    BeginRestore,
+    FinishRestore,
+    RestoresReply,
+)
+from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice, TreeXattr
 
 
@@ -31,20 +39,20 @@ class Restore(msgspec.Struct, array_like=True):
 decode: Final = msgspec.msgpack.Decoder(Restore).decode
 
 
-def begin(partition: Partition, session: int, request: r.BeginRestore) -> r.RestoresReply:
+def begin(partition: Partition, session: int, request: BeginRestore) -> RestoresReply:
     """Reserve consecutive inode numbers, of which the first is that of the new quota directory."""
     ino = partition.allocate_ino(0)
     partition.state.ino_counter += request.inodes
     if partition.state.ino_counter >> INO_BITS:
         fail(errno.ENOSPC)
-    partition.put(keys.key(keys.RESTORE, ino), r.encode(Restore(session, request.inodes)))
-    return r.RestoresReply(inos=[ino])
+    partition.put(keys.key(keys.RESTORE, ino), encode(Restore(session, request.inodes)))
+    return RestoresReply(inos=[ino])
 
 
-def add_items(partition: Partition, request: r.AddRestoredItems) -> r.Reply:
+def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
     """Apply one page of items, and charge it to the quotas."""
     restore, top = _load(partition, request.ino), request.ino
-    if request.borrow and any(each.level < r.MOUNT_LEVEL for each in sessions.list_open(partition).values()):
+    if request.borrow and any(each.level < MOUNT_LEVEL for each in sessions.list_open(partition).values()):
         fail(errno.EPROTO)
 
     def get_inode(index: int) -> Inode:
@@ -74,8 +82,8 @@ def add_items(partition: Partition, request: r.AddRestoredItems) -> r.Reply:
             _add_slice(partition, inode, item, request.borrow)
         size += inode.charged_bytes - before
     partition.charge_quota(get_inode(0), size, files)
-    partition.put(keys.key(keys.RESTORE, top), r.encode(restore))
-    return r.Reply()
+    partition.put(keys.key(keys.RESTORE, top), encode(restore))
+    return Reply()
 
 
 def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode | None) -> None:
@@ -109,7 +117,7 @@ def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool
     slices.put_slice(partition, inode, file_slice)
 
 
-def finish(partition: Partition, request: r.FinishRestore) -> r.Reply:
+def finish(partition: Partition, request: FinishRestore) -> Reply:
     """Give the directory its name and its limits."""
     restore, quota_dir = _load(partition, request.ino), partition.get_quota_dir(request.ino)
     if quota_dir is None or restore.created != restore.reserved:
@@ -119,10 +127,10 @@ def finish(partition: Partition, request: r.FinishRestore) -> r.Reply:
     quota_dir.usage.max_bytes, quota_dir.usage.max_files = request.max_bytes, request.max_files
     partition.store_quota_dir(quota_dir)
     partition.delete(keys.key(keys.RESTORE, request.ino))
-    return r.Reply()
+    return Reply()
 
 
-def abort(partition: Partition, request: r.AbortRestore) -> r.Reply:
+def abort(partition: Partition, request: AbortRestore) -> Reply:
     """Queue the directory of an unfinished restore for removal. A finished one is left alone."""
     key = keys.key(keys.RESTORE, request.ino)
     if partition.get(key) is not None and (quota_dir := partition.get_quota_dir(request.ino)) is not None:
@@ -130,13 +138,13 @@ def abort(partition: Partition, request: r.AbortRestore) -> r.Reply:
         partition.charge_quota(partition.inode(request.ino), -quota_dir.usage.bytes, -quota_dir.usage.files)
         quotas.destroy(partition, request.ino)
     partition.delete(key)
-    return r.Reply()
+    return Reply()
 
 
-def list_abandoned(partition: Partition) -> r.RestoresReply:
+def list_abandoned(partition: Partition) -> RestoresReply:
     """Return unfinished restores whose sessions have ended."""
-    found = partition.scan_prefix(keys.RESTORE, r.MAX_PAGE_ITEMS)
-    return r.RestoresReply(
+    found = partition.scan_prefix(keys.RESTORE, MAX_PAGE_ITEMS)
+    return RestoresReply(
         inos=[keys.unpack(key, 1)[0] for key, value in found if not sessions.is_open(partition, decode(value).session)]
     )
 

@@ -17,7 +17,7 @@ import msgspec
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import Inode, Slice, SliceObjects, SpaceUsage
-from curve_storage.fs.protocol.requests import encode
+from curve_storage.fs.protocol.requests.base import encode
 
 NOT_HELD: Final = b"\1"
 """The value of a CAPTURED key whose slice is newer than the snapshot. Any other such key stands for a reference."""

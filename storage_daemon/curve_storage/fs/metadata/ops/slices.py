@@ -26,15 +26,8 @@ from curve_storage.fs.protocol.model import (
     Inode,
     Slice,
 )
-from curve_storage.fs.protocol.requests import (
-    Allocate,
-    Append,
-    InodeReply,
-    LateWrite,
-    SetWriteError,
-    Write,
-    encode,
-)
+from curve_storage.fs.protocol.requests.base import InodeReply, encode
+from curve_storage.fs.protocol.requests.slices import Allocate, Append, LateWrite, SetWriteError, Write
 
 MAX_SLICES_PER_STEP: Final = 512
 """A truncation stops at the next chunk after removing this many slices, because it blocks all other commands."""

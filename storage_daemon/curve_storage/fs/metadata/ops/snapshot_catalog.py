@@ -13,7 +13,18 @@ import msgspec
 
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition, fail
-from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.requests.base import Reply, encode
+from curve_storage.fs.protocol.requests.snapshots import (
+    BeginSnapshot,
+    CommitSnapshot,
+    DeleteSnapshot,
+    ForgetSnapshot,
+    ListSnapshots,
+    PinSnapshot,
+    SnapshotReply,
+    SnapshotsReply,
+    UnpinSnapshot,
+)
 from curve_storage.fs.protocol.snapshots import Snapshot
 from curve_storage.units import MiB
 
@@ -23,56 +34,56 @@ _MAX_REPLY_BYTES: Final = MiB
 decode: Final = msgspec.msgpack.Decoder(Snapshot).decode
 
 
-def begin(partition: Partition, session: int, request: r.BeginSnapshot) -> r.Reply:
+def begin(partition: Partition, session: int, request: BeginSnapshot) -> Reply:
     """Record an unnamed snapshot that the session is about to take."""
     snapshot = msgspec.structs.replace(request.snapshot, sessions=[session])
-    partition.put(_unnamed_key(snapshot.id), r.encode(snapshot))
-    return r.Reply()
+    partition.put(_unnamed_key(snapshot.id), encode(snapshot))
+    return Reply()
 
 
-def commit(partition: Partition, session: int, request: r.CommitSnapshot) -> r.SnapshotReply:
+def commit(partition: Partition, session: int, request: CommitSnapshot) -> SnapshotReply:
     """Give a complete snapshot its name, unless that is taken. Reply with the snapshot that has the name."""
     snapshot = request.snapshot
     if (existing := find(partition, snapshot.name)) is not None:
-        return r.SnapshotReply(snapshot=existing)
+        return SnapshotReply(snapshot=existing)
     begun = _load(partition, _unnamed_key(snapshot.id))
     if begun is None or session not in begun.sessions:
         fail(errno.ESTALE)
     partition.delete(_unnamed_key(snapshot.id))
-    partition.put(_named_key(snapshot.name), r.encode(snapshot))
-    return r.SnapshotReply(snapshot=snapshot)
+    partition.put(_named_key(snapshot.name), encode(snapshot))
+    return SnapshotReply(snapshot=snapshot)
 
 
-def delete(partition: Partition, request: r.DeleteSnapshot) -> r.Reply:
+def delete(partition: Partition, request: DeleteSnapshot) -> Reply:
     """Remove a snapshot's name."""
     if (snapshot := find(partition, request.name)) is not None and snapshot.id == request.id:
         partition.delete(_named_key(snapshot.name))
-        partition.put(_unnamed_key(snapshot.id), r.encode(snapshot))
-    return r.Reply()
+        partition.put(_unnamed_key(snapshot.id), encode(snapshot))
+    return Reply()
 
 
-def pin(partition: Partition, session: int, request: r.PinSnapshot) -> r.SnapshotReply:
+def pin(partition: Partition, session: int, request: PinSnapshot) -> SnapshotReply:
     """Keep a named snapshot for the session, and reply with it."""
     if (snapshot := find(partition, request.name)) is not None:
         snapshot.sessions = [*_open_sessions(partition, snapshot), session]
-        partition.put(_named_key(snapshot.name), r.encode(snapshot))
-    return r.SnapshotReply(snapshot=snapshot)
+        partition.put(_named_key(snapshot.name), encode(snapshot))
+    return SnapshotReply(snapshot=snapshot)
 
 
-def unpin(partition: Partition, session: int, request: r.UnpinSnapshot) -> r.Reply:
+def unpin(partition: Partition, session: int, request: UnpinSnapshot) -> Reply:
     """Undo one `pin` or `begin` of the session."""
     for key in (_named_key(request.name), _unnamed_key(request.id)):
         snapshot = _load(partition, key)
         if snapshot is not None and snapshot.id == request.id and session in snapshot.sessions:
             snapshot.sessions.remove(session)
-            partition.put(key, r.encode(snapshot))
-    return r.Reply()
+            partition.put(key, encode(snapshot))
+    return Reply()
 
 
-def forget(partition: Partition, request: r.ForgetSnapshot) -> r.Reply:
+def forget(partition: Partition, request: ForgetSnapshot) -> Reply:
     """Remove the record of an abandoned snapshot whose pages are gone."""
     partition.delete(_unnamed_key(request.id))
-    return r.Reply()
+    return Reply()
 
 
 def find(partition: Partition, name: str) -> Snapshot | None:
@@ -80,10 +91,10 @@ def find(partition: Partition, name: str) -> Snapshot | None:
     return _load(partition, _named_key(name))
 
 
-def list_page(partition: Partition, query: r.ListSnapshots) -> r.SnapshotsReply:
+def list_page(partition: Partition, query: ListSnapshots) -> SnapshotsReply:
     """Return one page of the named or the unnamed snapshots, without the sessions that have ended."""
     kind = keys.UNNAMED_SNAPSHOT if query.unnamed else keys.SNAPSHOT
-    reply, size = r.SnapshotsReply(), 0
+    reply, size = SnapshotsReply(), 0
     for key, value in partition.scan(kind + query.after + b"\0", keys.prefix_end(kind), _SNAPSHOTS_PER_PAGE):
         snapshot = decode(value)
         snapshot.sessions = _open_sessions(partition, snapshot)

@@ -10,40 +10,50 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import sharing
 from curve_storage.fs.metadata.partition import LeaseConflictError, Partition, fail
 from curve_storage.fs.metadata.state import Capture, InodeLease
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.base import Reply, encode
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+from curve_storage.fs.protocol.requests.snapshots import (
+    AddSnapshotPage,
+    BeginCapture,
+    EndCapture,
+    GetSnapshotPage,
+    QuiesceWriters,
+    ResumeWriters,
+    SnapshotPageReply,
+)
 from curve_storage.fs.protocol.snapshots import TreeSlice, decode_items
 
 MAX_FREEZE_MS: Final = 2000
 """The longest time for which a snapshot of several partitions delays changes."""
-_MAX_LEASE_BAN_MS: Final = int(2 * r.LEASE_TTL * 1000)
+_MAX_LEASE_BAN_MS: Final = int(2 * LEASE_TTL * 1000)
 _REFERENCES_PER_STEP: Final = 256
 
 
-def begin(partition: Partition, request: r.BeginCapture) -> r.Reply:
+def begin(partition: Partition, request: BeginCapture) -> Reply:
     """Start to keep the slices that are removed from the source, and stop granting leases in it."""
     if partition.get(keys.key(keys.DROPPED_SNAPSHOT, request.id)) is not None:
         fail(errno.ESTALE)
     state = partition.state
     state.has_shared = True
     state.captures[request.id] = Capture(request.quota_dir, no_leases_until=state.clock + _MAX_LEASE_BAN_MS)
-    return r.Reply()
+    return Reply()
 
 
-def quiesce(partition: Partition, request: r.QuiesceWriters) -> r.Reply:
+def quiesce(partition: Partition, request: QuiesceWriters) -> Reply:
     """Raise LeaseConflictError until the source has no leases, and then freeze the partition if that is requested."""
     capture = _get_capture(partition, request.id)
     partition.require_no_leases(capture.quota_dir)
     if request.freeze:
         capture.frozen_until = partition.state.clock + MAX_FREEZE_MS
-    return r.Reply()
+    return Reply()
 
 
-def resume(partition: Partition, request: r.ResumeWriters) -> r.Reply:
+def resume(partition: Partition, request: ResumeWriters) -> Reply:
     """Allow leases and changes again."""
     capture = _get_capture(partition, request.id)
     capture.no_leases_until = capture.frozen_until = 0
-    return r.Reply()
+    return Reply()
 
 
 def check_not_frozen(partition: Partition) -> None:
@@ -53,20 +63,20 @@ def check_not_frozen(partition: Partition) -> None:
         raise LeaseConflictError(0, InodeLease(0, 0), ROOT_INO)
 
 
-def add_page(partition: Partition, request: r.AddSnapshotPage) -> r.Reply:
+def add_page(partition: Partition, request: AddSnapshotPage) -> Reply:
     """Store a page of items, and add a reference to each of their objects."""
     _get_capture(partition, request.id)
     key = keys.key(keys.SNAPSHOT_PAGE, request.id, request.page)
     if partition.get(key) is not None:
         fail(errno.EEXIST)
-    partition.put(key, r.encode(request.items))
+    partition.put(key, encode(request.items))
     for item in request.items:
         if isinstance(item, TreeSlice) and item.file_slice.objects is not None:
             sharing.hold(partition, request.quota_dir, item.ino, item.file_slice)
-    return r.Reply()
+    return Reply()
 
 
-def end(partition: Partition, request: r.EndCapture) -> r.Reply:
+def end(partition: Partition, request: EndCapture) -> Reply:
     """End a capture and release one batch of references. Reply with EINPROGRESS if there may be more."""
     partition.state.captures.pop(request.id, None)
     prefix = keys.key(keys.CAPTURED, request.id)
@@ -83,7 +93,7 @@ def end(partition: Partition, request: r.EndCapture) -> r.Reply:
             for reference in references(page):
                 sharing.release(partition, reference)
             partition.delete(key)
-    return r.Reply(errno.EINPROGRESS if found else 0)
+    return Reply(errno.EINPROGRESS if found else 0)
 
 
 def references(page: bytes) -> Iterator[bytes]:
@@ -93,10 +103,10 @@ def references(page: bytes) -> Iterator[bytes]:
             yield sharing.key_of(item.ino, item.file_slice.objects)
 
 
-def get_page(partition: Partition, query: r.GetSnapshotPage) -> r.SnapshotPageReply:
+def get_page(partition: Partition, query: GetSnapshotPage) -> SnapshotPageReply:
     """Return a stored page. Fails with ESTALE if it does not exist."""
     key = keys.key(keys.SNAPSHOT_PAGE, query.id, query.page)
-    return r.SnapshotPageReply(items=partition.get(key) or fail(errno.ESTALE))
+    return SnapshotPageReply(items=partition.get(key) or fail(errno.ESTALE))
 
 
 def _get_capture(partition: Partition, snapshot_id: int) -> Capture:

@@ -15,13 +15,24 @@ import msgspec
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import other_partitions, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import (
     MAX_INT64,
     OBJECT_SIZE,
     TOLERATED_HIDDEN_PERCENT,
     PartitionTotals,
     SpaceUsage,
+)
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply, encode
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
+from curve_storage.fs.protocol.requests.space import (
+    DirectorySpace,
+    GetSpace,
+    HoldGarbage,
+    ReportPartitions,
+    ReportStore,
+    RequestSpaceReply,
+    SpaceReply,
+    WriteBudgetReply,
 )
 from curve_storage.units import GiB, MiB
 
@@ -80,12 +91,12 @@ def _load(partition: Partition) -> StoreState:
     return StoreState() if found is None else _decode(found)
 
 
-def _update(partition: Partition, **fields: object) -> r.Reply:
-    partition.put(keys.STORE, r.encode(msgspec.structs.replace(_load(partition), **fields)))
-    return r.Reply()
+def _update(partition: Partition, **fields: object) -> Reply:
+    partition.put(keys.STORE, encode(msgspec.structs.replace(_load(partition), **fields)))
+    return Reply()
 
 
-def report_store(partition: Partition, request: r.ReportStore) -> r.Reply:
+def report_store(partition: Partition, request: ReportStore) -> Reply:
     """Record the size and the free space of the object store."""
     return _update(
         partition,
@@ -99,12 +110,12 @@ def report_store(partition: Partition, request: r.ReportStore) -> r.Reply:
     )
 
 
-def record_orphan_scan(partition: Partition) -> r.Reply:
+def record_orphan_scan(partition: Partition) -> Reply:
     """Record the present time as that of the last collection of orphaned objects."""
     return _update(partition, last_orphan_scan=partition.state.clock)
 
 
-def hold_garbage(partition: Partition, request: r.HoldGarbage) -> r.Reply:
+def hold_garbage(partition: Partition, request: HoldGarbage) -> Reply:
     """Postpone the deletion of the objects that become garbage from now on."""
     now = partition.state.clock
     holds = [hold for hold in _load(partition).holds if hold[1] > now]
@@ -179,14 +190,14 @@ def _allowance(usage: SpaceUsage, free: int | None) -> int:
     return max(_MIN_ALLOWANCE, free // 4)
 
 
-def write_budget(partition: Partition, quota_dir: int) -> r.WriteBudgetReply:
+def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
     """Return how much a mount may write to a quota directory before it asks again."""
     usage, free = partition.space(quota_dir), free_bytes(partition)
     room = _allowance(usage, free) - _worth_waiting_for(usage, free)
     # Inline data moves to the store later, so the store must have room for it too.
     inline_limit = MAX_INLINE_BYTES if free is None else min(MAX_INLINE_BYTES, free)
     inline_room = min(MAX_DIRECTORY_INLINE_BYTES - usage.inline, inline_limit - partition.space().inline)
-    return r.WriteBudgetReply(
+    return WriteBudgetReply(
         bytes=max(0, min(room, _MAX_BUDGET)),
         # Budgets are not recorded, so each mount gets only a small part of what is left.
         inline_bytes=max(0, min(inline_room // 16, _MAX_INLINE_BUDGET)),
@@ -194,17 +205,17 @@ def write_budget(partition: Partition, quota_dir: int) -> r.WriteBudgetReply:
     )
 
 
-def request_space(partition: Partition) -> r.RequestSpaceReply:
+def request_space(partition: Partition) -> RequestSpaceReply:
     """Record that the store has refused an object, and reply whether waiting for free space is worthwhile."""
     store, usage, now = _load(partition), _total_usage(partition), partition.state.clock
     _mark_full(partition)
     _update(partition, refused_until=now + _FULL_MS)
-    has_worker = store.reported_at is not None and now - store.reported_at <= r.SESSION_TTL * 1000
+    has_worker = store.reported_at is not None and now - store.reported_at <= SESSION_TTL * 1000
     freeable = _worth_waiting_for(usage, free_bytes(partition)) + usage.trash
     for other in other_partitions.load(partition).values():
         freeable += other.reclaimable + other.trashed_files + sum(size for _, size in other.trashed_quota_dirs)
     can_free = bool(freeable or partition.scan_prefix(keys.DELETED_DIR, 1))
-    return r.RequestSpaceReply(expected=store.limit > store.capacity or (has_worker and can_free))
+    return RequestSpaceReply(expected=store.limit > store.capacity or (has_worker and can_free))
 
 
 def _mark_full(partition: Partition) -> None:
@@ -214,7 +225,7 @@ def _mark_full(partition: Partition) -> None:
     _update(partition, full_until=now + _FULL_MS, usage_when_full=usage_when_full)
 
 
-def report_partitions(partition: Partition, request: r.ReportPartitions) -> r.Reply:
+def report_partitions(partition: Partition, request: ReportPartitions) -> Reply:
     """Record what the other partitions use, and start to free space if the store has refused one of their objects."""
     before, was_full = other_partitions.load(partition), partition.state.clock < _load(partition).full_until
     freed = sum(before[number].stored - each.stored for number, each in request.totals.items() if number in before)
@@ -258,18 +269,18 @@ def totals(partition: Partition) -> PartitionTotals:
     )
 
 
-def describe(partition: Partition, query: r.GetSpace, *, trash_due: bool) -> r.SpaceReply:
+def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> SpaceReply:
     """Return the space usage of the partition, and of one page of its quota directories."""
     store, free, now = _load(partition), free_bytes(partition), partition.state.clock
-    found = partition.scan(keys.key(keys.SPACE, query.first), keys.prefix_end(keys.SPACE), r.MAX_PAGE_ITEMS)
+    found = partition.scan(keys.key(keys.SPACE, query.first), keys.prefix_end(keys.SPACE), MAX_PAGE_ITEMS)
     directories = []
     for key, value in found:
         usage = decode_space(value)
         reclaimable, allowance = _reclaimable(usage), _allowance(usage, free)
         urgent = reclaimable > (0 if now < store.full_until else allowance // 2)
         throttled = _worth_waiting_for(usage, free) >= allowance
-        directories.append(r.DirectorySpace(keys.unpack(key, 1)[0], usage, urgent, throttled))
-    return r.SpaceReply(
+        directories.append(DirectorySpace(keys.unpack(key, 1)[0], usage, urgent, throttled))
+    return SpaceReply(
         usage=_total_usage(partition),
         capacity=store.capacity,
         limit=store.limit,
@@ -279,5 +290,5 @@ def describe(partition: Partition, query: r.GetSpace, *, trash_due: bool) -> r.S
         orphan_scan_age_ms=now - store.last_orphan_scan,
         trash_due=trash_due,
         directories=directories,
-        has_more=len(found) == r.MAX_PAGE_ITEMS,
+        has_more=len(found) == MAX_PAGE_ITEMS,
     )

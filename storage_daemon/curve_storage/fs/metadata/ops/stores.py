@@ -6,7 +6,9 @@ import errno
 
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition, decode_inode, fail
-from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply
+from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL
+from curve_storage.fs.protocol.requests.stores import ListUnchangedFiles, SetStores, UnchangedFilesReply
 from curve_storage.fs.protocol.store_table import StoreTable
 
 
@@ -21,30 +23,30 @@ def newer_than(partition: Partition, version: int) -> StoreTable | None:
     return table if table.version > version else None
 
 
-def set_table(partition: Partition, request: r.SetStores) -> r.Reply:
+def set_table(partition: Partition, request: SetStores) -> Reply:
     """Store a new table. Fails as `SetStores` describes."""
     current = load(partition)
     if not partition.number and request.stores != current:
         if request.stores.version != current.version + 1:
             fail(errno.ESTALE)
-        if any(each.level < r.MOUNT_LEVEL for each in sessions.list_open(partition).values()):
+        if any(each.level < MOUNT_LEVEL for each in sessions.list_open(partition).values()):
             fail(errno.EPROTO)
     if request.stores.version > current.version:
         partition.put(keys.STORE_TABLE, request.stores.encode())
-    return r.Reply()
+    return Reply()
 
 
 def check_mount_level(partition: Partition, level: int) -> None:
     """Fail with EPROTO if a mount of this level would look for objects in the wrong store."""
-    if level < r.MOUNT_LEVEL and load(partition).version:
+    if level < MOUNT_LEVEL and load(partition).version:
         fail(errno.EPROTO)
 
 
-def list_unchanged(partition: Partition, query: r.ListUnchangedFiles) -> r.UnchangedFilesReply:
+def list_unchanged(partition: Partition, query: ListUnchangedFiles) -> UnchangedFilesReply:
     """Return the old and large files among one page of inodes, without recalling any lease."""
-    found = partition.scan(keys.key(keys.INODE, query.after + 1), keys.prefix_end(keys.INODE), r.MAX_PAGE_ITEMS)
+    found = partition.scan(keys.key(keys.INODE, query.after + 1), keys.prefix_end(keys.INODE), MAX_PAGE_ITEMS)
     inodes = [decode_inode(value) for _, value in found]
-    return r.UnchangedFilesReply(
+    return UnchangedFilesReply(
         inos=[
             each.ino
             for each in inodes
@@ -53,5 +55,5 @@ def list_unchanged(partition: Partition, query: r.ListUnchangedFiles) -> r.Uncha
             and each.mtime < query.modified_before
             and each.lease not in partition.state.leases
         ],
-        next_after=inodes[-1].ino if len(inodes) == r.MAX_PAGE_ITEMS else 0,
+        next_after=inodes[-1].ino if len(inodes) == MAX_PAGE_ITEMS else 0,
     )

@@ -12,29 +12,30 @@ from typing import Final
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import directories, gc, other_partitions, quotas, space, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space, fail
-from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, TrashEntry
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply
+from curve_storage.fs.protocol.requests.trash import ExpireTrashReply, ListTrash, RestoreTrash, TrashReply
 
 QUOTA_DIR_RETENTION_MS: Final = 24 * 3600 * 1000
 """How long a deleted quota directory can be restored. It equals the default for deleted block volumes."""
 _ENTRIES_PER_STEP: Final = 256
 
 
-def list_page(partition: Partition, query: r.ListTrash) -> r.TrashReply:
+def list_page(partition: Partition, query: ListTrash) -> TrashReply:
     """Return one page of the trash, oldest first."""
     entries = [
         entry
         for kind in (keys.TRASH, keys.TRASHED_QUOTA_DIR)
-        for entry in trash_entries.oldest(partition, kind, r.MAX_PAGE_ITEMS, query.after)
+        for entry in trash_entries.oldest(partition, kind, MAX_PAGE_ITEMS, query.after)
     ]
-    return r.TrashReply(
-        entries=sorted(entries, key=lambda entry: entry.id)[: r.MAX_PAGE_ITEMS],
+    return TrashReply(
+        entries=sorted(entries, key=lambda entry: entry.id)[:MAX_PAGE_ITEMS],
         retention_seconds=partition.state.trash_retention_ms // 1000,
         last_id=partition.state.last_trash_id,
     )
 
 
-def restore(partition: Partition, request: r.RestoreTrash) -> r.Reply:
+def restore(partition: Partition, request: RestoreTrash) -> Reply:
     """Give the inode of a trash entry a name again, and charge it to the quotas."""
     entry = trash_entries.find(partition, request.id) or fail(errno.ESTALE)
     if not (entry.is_quota_dir and request.parent == ROOT_INO):
@@ -46,17 +47,17 @@ def restore(partition: Partition, request: r.RestoreTrash) -> r.Reply:
         if parent.ino != ROOT_INO:
             fail(errno.EXDEV)
         quotas.restore(partition, entry.ino, request.name, request.time)
-        return r.Reply()
+        return Reply()
     inode.trash_links -= 1
     directories.add_link(partition, inode, parent, request.name, request.time)
     if request.mtime is not None:
         inode.mtime = request.mtime
     if request.keep_parent_mtime:
         parent.mtime = parent_mtime
-    return r.Reply()
+    return Reply()
 
 
-def purge(partition: Partition, ids: list[int]) -> r.Reply:
+def purge(partition: Partition, ids: list[int]) -> Reply:
     """Remove entries from the trash, and leave what only they have kept to garbage collection."""
     for entry_id in ids:
         if (entry := trash_entries.find(partition, entry_id)) is None:
@@ -70,14 +71,14 @@ def purge(partition: Partition, ids: list[int]) -> r.Reply:
             partition.mark_changed(inode)
             if not (inode.links or inode.trash_links):
                 gc.retain(partition, inode)
-    return r.Reply()
+    return Reply()
 
 
-def expire(partition: Partition) -> r.ExpireTrashReply:
+def expire(partition: Partition) -> ExpireTrashReply:
     """Purge one batch of the entries that `find_due` returns."""
     entries, early = find_due(partition)
     purge(partition, [entry.id for entry in entries])
-    return r.ExpireTrashReply(purged=len(entries), early=early)
+    return ExpireTrashReply(purged=len(entries), early=early)
 
 
 def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:

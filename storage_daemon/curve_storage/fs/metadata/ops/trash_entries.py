@@ -9,7 +9,7 @@ import msgspec
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, TrashEntry
-from curve_storage.fs.protocol.requests import encode
+from curve_storage.fs.protocol.requests.base import encode
 
 decode: Final = msgspec.msgpack.Decoder(TrashEntry).decode
 

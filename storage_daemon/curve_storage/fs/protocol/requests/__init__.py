@@ -1,0 +1,21 @@
+"""The requests that clients send to a metadata partition, and their replies.
+
+Commands change state and go through the Raft log. Queries only read, and are answered by the leader. In both cases the
+frame's meta section is a packed `RequestHeader`, and its payload is the request as a MessagePack array that starts with
+the request's tag. Tags are never reused with another meaning.
+
+Each request type names its reply type, which is the payload of the response. POSIX errors are returned in the reply's
+`errno` field, not as error frames.
+
+The modules have the same subjects as those of `fs.metadata.ops`.
+
+- `base`: the header, and the base classes of requests and replies.
+- `codec`: which requests mounts, maintenance workers and administrators send, and how they are decoded.
+- `directories`, `attributes`, `slices`, `locks`: names, attributes, file content and locks.
+- `quotas`, `reservations`: quota directories, and quota that is set aside for staged writes.
+- `sessions`, `leases`, `read_leases`: the sessions of mounts, and their exclusive or shared access to inodes.
+- `gc`, `trash`: removed files and unreferenced objects.
+- `snapshots`, `restores`: snapshots, and the quota directories that are built from them.
+- `partitions`, `referrals`: whole partitions, and the names that belong to another partition.
+- `stores`, `compaction`, `space`: the object stores, fragmented slices and free space.
+"""

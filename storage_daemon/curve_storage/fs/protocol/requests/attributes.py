@@ -1,0 +1,63 @@
+"""Requests for an inode's owner, mode, size, timestamps and extended attributes."""
+
+from __future__ import annotations
+
+from curve_storage.fs.protocol.model import Number, Time, Uint32
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
+
+
+class XattrReply(Reply):
+    """The value of an extended attribute, or the list of names."""
+
+    data: bytes = b""
+
+
+class SetAttributes(BaseCommand[InodeReply], tag=10):
+    """Change an inode's attributes. A field that is None is left unchanged.
+
+    A large file is truncated in several steps: repeat the command while it returns EINPROGRESS. `drop_setid` clears
+    setuid and setgid as described in `Inode.mode_without_setid`.
+    """
+
+    ino: Number
+    time: Time
+    mode: Uint32 | None = None
+    uid: Uint32 | None = None
+    gid: Uint32 | None = None
+    size: Number | None = None
+    atime: Time | None = None
+    mtime: Time | None = None
+    drop_setid: bool = False
+
+
+class SetXattr(BaseCommand[InodeReply], tag=11):
+    """Set an extended attribute, or remove it if `value` is None.
+
+    `flags` are those of setxattr(2). `drop_setgid` is set when a user outside the file's group sets an ACL.
+    """
+
+    ino: Number
+    name: bytes
+    value: bytes | None
+    time: Time
+    flags: Uint32 = 0
+    drop_setgid: bool = False
+
+
+class GetInode(BaseQuery[InodeReply], tag=65):
+    """Return an inode by its number."""
+
+    ino: Number
+
+
+class GetXattr(BaseQuery[XattrReply], tag=67):
+    """Return an extended attribute's value or, if `name` is None, all names, each terminated by a zero byte."""
+
+    ino: Number
+    name: bytes | None
+
+
+class PeekInode(BaseQuery[InodeReply], tag=82):
+    """Return an inode as it is stored, without recalling its lease. The reply has no inode if it does not exist."""
+
+    ino: Number

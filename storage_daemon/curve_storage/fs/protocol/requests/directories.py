@@ -1,0 +1,146 @@
+"""Requests that create, remove, rename, look up and list names."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from curve_storage.fs.protocol.model import DirEntry, Inode, Number, Time, Uint32
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, InodeReply, Reply
+
+INODES_PER_LISTING_GROUP: Final = 256
+"""The size of the aligned group of inode numbers that one `GetListings` query examines."""
+
+
+class ListedEntry(msgspec.Struct, array_like=True):
+    """One entry of a directory listing, with its inode. For a referral, only the inode's number is set."""
+
+    name: bytes
+    position: int
+    inode: Inode
+
+
+class UnlinkReply(Reply):
+    """The inodes that have lost their last link, so that a mount that has them open can report that."""
+
+    unlinked: list[int] = []
+
+
+class ListReply(InodeReply):
+    """A directory's inode and one page of its entries. `is_last` means that no entry follows them."""
+
+    entries: list[ListedEntry] = []
+    is_last: bool = False
+
+
+class ListingsReply(Reply):
+    """The complete listings of some directories."""
+
+    listings: list[ListReply] = []
+
+
+class EntryReply(Reply):
+    """A directory entry, or None if the name does not exist."""
+
+    entry: DirEntry | None = None
+
+
+class EntriesReply(Reply):
+    """One page of a directory's names, each with its encoded `DirEntry`."""
+
+    entries: list[tuple[bytes, bytes]] = []
+    has_more: bool = False
+
+
+class CreateInode(BaseCommand[InodeReply], tag=6):
+    """Create an inode of any type.
+
+    Attributes:
+        name: The name in `parent`, or None for an unnamed file (O_TMPFILE).
+        or_open: Return an existing regular file instead of EEXIST, if the caller is root, or owns the file and may read
+            and write it. Other cases need the kernel's permission check.
+        ino: In a journal, the inode number that the mount has assigned.
+    """
+
+    parent: Number
+    name: bytes | None
+    mode: Uint32
+    umask: Uint32
+    uid: Uint32
+    gid: Uint32
+    time: Time
+    device: Uint32 = 0
+    target: bytes = b""
+    or_open: bool = False
+    ino: Number = 0
+
+
+class Link(BaseCommand[InodeReply], tag=7):
+    """Create a hard link, as link(2) does."""
+
+    ino: Number
+    parent: Number
+    name: bytes
+    time: Time
+
+
+class Remove(BaseCommand[UnlinkReply], tag=8):
+    """Remove a name, as unlink(2) does, or as rmdir(2) does if `directory` is set."""
+
+    parent: Number
+    name: bytes
+    directory: bool
+    time: Time
+
+
+class Rename(BaseCommand[UnlinkReply], tag=9):
+    """Move or exchange a name, as renameat2(2) does."""
+
+    parent: Number
+    name: bytes
+    new_parent: Number
+    new_name: bytes
+    time: Time
+    no_replace: bool = False
+    exchange: bool = False
+
+
+class Lookup(BaseQuery[InodeReply], tag=64):
+    """Return the inode that a name in a directory refers to."""
+
+    parent: Number
+    name: bytes
+
+
+class ListDirectory(BaseQuery[ListReply], tag=66):
+    """Return up to `limit` directory entries whose position is greater than `after`, with their inodes."""
+
+    ino: Number
+    after: Number
+    limit: Annotated[int, Meta(gt=0, le=MAX_PAGE_ITEMS)]
+
+
+class GetListings(BaseQuery[ListingsReply], tag=95):
+    """List the directories that are in the same group of INODES_PER_LISTING_GROUP numbers and quota directory as `ino`.
+
+    The reply has up to MAX_PAGE_ITEMS entries and 1 MiB of symbolic link targets in total. It leaves out the
+    directories that do not fit, and those that could be listed only by recalling a write lease.
+    """
+
+    ino: Number
+
+
+class GetEntry(BaseQuery[EntryReply], tag=90):
+    """Return the directory entry for a name, without reading its inode."""
+
+    parent: Number
+    name: bytes
+
+
+class GetEntries(BaseQuery[EntriesReply], tag=93):
+    """Return one page of a directory's encoded entries, in byte order of the names, starting after `after`."""
+
+    parent: Number
+    after: bytes = b""

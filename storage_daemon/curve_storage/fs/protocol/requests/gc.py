@@ -1,0 +1,91 @@
+"""Requests for the garbage collection of unlinked inodes and unreferenced objects."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from curve_storage.fs.protocol.model import Number, Slice
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, InoList, Reply
+from curve_storage.fs.protocol.requests.directories import UnlinkReply
+
+
+class GarbageSlice(msgspec.Struct, array_like=True):
+    """A removed slice whose objects are due for deletion, with the metadata key that records it."""
+
+    key: bytes
+    ino: int
+    file_slice: Slice
+
+
+class DeletionBacklog(msgspec.Struct, frozen=True):
+    """The unreferenced objects that the object store has refused to delete: their number, bytes and age.
+
+    The age is the time since the earliest refusal.
+    """
+
+    objects: int = 0
+    size: int = 0
+    age_seconds: int = 0
+
+
+class GcWorkReply(Reply):
+    """The pending garbage collection work of a partition.
+
+    Attributes:
+        garbage: A batch of slices whose objects may be deleted now.
+        inodes_due: Whether a `CollectGarbage` command would find inodes to remove.
+    """
+
+    garbage: list[GarbageSlice] = []
+    inodes_due: bool = False
+
+
+class DeletionBacklogReply(Reply):
+    """A summary of the unreferenced objects that the object store has refused to delete."""
+
+    backlog: DeletionBacklog = DeletionBacklog()
+
+
+class OpenUnlinked(BaseCommand[Reply], tag=36):
+    """Report that the mount has this unlinked file open, so that it counts towards the quotas."""
+
+    ino: Number
+
+
+class CloseUnlinked(BaseCommand[Reply], tag=35):
+    """Report that the mount has closed this unlinked file, which frees its quota. See `Inode.open_unlinked`."""
+
+    ino: Number
+
+
+class CollectGarbage(BaseCommand[Reply], tag=17):
+    """Run one step of garbage collection.
+
+    Attributes:
+        deleted: The keys of garbage slices whose objects have been deleted.
+        postponed: The keys of garbage slices whose objects the object store refused to delete.
+        early: Do not wait for the end of the retention period. See `fs.metadata.ops.gc`.
+    """
+
+    deleted: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
+    postponed: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
+    early: bool = False
+
+
+class GetGcWork(BaseQuery[GcWorkReply], tag=72):
+    """Return the garbage collection work that is due. `early` is as in `CollectGarbage`."""
+
+    early: bool = False
+
+
+class FindUnlinked(BaseQuery[UnlinkReply], tag=77):
+    """Return those of the given inodes that have no links."""
+
+    inos: InoList
+
+
+class GetDeletionBacklog(BaseQuery[DeletionBacklogReply], tag=76):
+    """Return the number, size and age of the unreferenced objects that the object store has refused to delete."""

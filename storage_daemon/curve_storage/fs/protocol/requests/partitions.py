@@ -1,0 +1,72 @@
+"""Requests that create, describe, export, import and delete a whole partition."""
+
+from __future__ import annotations
+
+from curve_storage.fs.protocol.model import Number, PartitionTotals, Time, Uint32
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Reply
+from curve_storage.fs.protocol.requests.quotas import UsageReply
+
+
+class ExportReply(Reply):
+    """One page of a partition's keys and values. An empty page marks the end."""
+
+    pairs: list[tuple[bytes, bytes]] = []
+
+
+class PartitionReply(Reply):
+    """What one partition contains, and its copy of the file system's settings."""
+
+    totals: PartitionTotals = PartitionTotals()
+    retention_seconds: int = 0
+    trash_retention_seconds: int = 0
+    max_bytes: int = 0
+    max_files: int = 0
+
+
+class FormatPartition(BaseCommand[UsageReply], tag=1):
+    """Create the partition and its root directory.
+
+    Attributes:
+        retention: Seconds for which inodes and objects are kept after the last reference to them is removed.
+        trash_retention, max_bytes, max_files: The initial values for `SetTrashRetention` and `SetQuota`.
+    """
+
+    time: Time
+    retention: Uint32
+    trash_retention: Uint32 = 0
+    max_bytes: Number = 0
+    max_files: Number = 0
+
+
+class DropPartition(BaseCommand[Reply], tag=2):
+    """Delete the partition permanently."""
+
+
+class ImportPage(BaseCommand[Reply], tag=20):
+    """Import one page of a dump into a new partition. Used instead of `FormatPartition`.
+
+    Fails with EEXIST if the partition already exists or belongs to another import.
+
+    Attributes:
+        attempt: A random ID that is the same for all pages of one import.
+        pairs: Keys, without their partition prefix, and values.
+    """
+
+    attempt: Number
+    pairs: list[tuple[bytes, bytes]]
+
+
+class DescribePartition(BaseQuery[PartitionReply], tag=140):
+    """Return the totals and the settings of a partition."""
+
+
+class ExportPage(BaseQuery[ExportReply], tag=75):
+    """Return the next page of a point-in-time view of the partition's keys. For administrators only.
+
+    The first request with a new `view` ID creates the view. Keys are returned without their partition prefix, starting
+    after `after`, and an empty page marks the end. `after=None` closes the view. Fails with ESTALE if the view has
+    expired, and with EBUSY if too many views are open.
+    """
+
+    view: Number
+    after: bytes | None = b""

@@ -1,0 +1,83 @@
+"""Requests for quotas and quota directories."""
+
+from __future__ import annotations
+
+from curve_storage.fs.protocol.model import Number, QuotaDirectory, QuotaUsage, Time, Uint32
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, PartitionNumber, Reply
+
+
+class UsageReply(Reply):
+    """The usage and limits of a file system or a quota directory, and the object store's free bytes if known."""
+
+    usage: QuotaUsage | None = None
+    store_free: int | None = None
+
+
+class QuotaDirectoryReply(Reply):
+    """The reply to `GetQuotaDirectory`: the directory's name, inode number, usage and limits."""
+
+    quota_dir: QuotaDirectory | None = None
+
+
+class ListQuotaDirectoriesReply(Reply):
+    """One page of quota directories. An empty page marks the end."""
+
+    quota_dirs: list[QuotaDirectory] = []
+
+
+class SetQuota(BaseCommand[UsageReply], tag=3):
+    """Set the limits of the named quota directory, or of the whole file system. None leaves a limit unchanged."""
+
+    max_bytes: Number | None
+    max_files: Number | None
+    quota_dir: bytes | None = None
+    labels: dict[str, str] | None = None
+    """If given, these replace the labels of the quota directory."""
+
+
+class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
+    """Create a quota directory, unless it exists. Fails with EEXIST if something else has that name.
+
+    Partition 0 chooses among the partition numbers in `candidates`. If it chooses another partition, it only replies
+    with a referral. The other partitions fail with EREMOTE unless they have accepted the name.
+    """
+
+    name: bytes
+    mode: Uint32
+    time: Time
+    max_bytes: Number
+    max_files: Number
+    uid: Uint32 = 0
+    gid: Uint32 = 0
+    candidates: list[PartitionNumber] = []
+
+
+class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
+    """Remove a quota directory's name and quota. It goes to the trash, or its contents are deleted.
+
+    The directory is identified by its inode number and `QuotaDirectory.restores`, so that a delayed duplicate cannot
+    delete a newer or restored one of that name.
+    """
+
+    ino: Number
+    time: Time
+    to_trash: bool = False
+    restores: Number = 0
+
+
+class GetUsage(BaseQuery[UsageReply], tag=71):
+    """Return the usage of the file system or, if `ino` is set, the usage and effective limits for that inode."""
+
+    ino: Number = 0
+
+
+class GetQuotaDirectory(BaseQuery[QuotaDirectoryReply], tag=73):
+    """Return a quota directory by its name."""
+
+    name: bytes
+
+
+class ListQuotaDirectories(BaseQuery[ListQuotaDirectoriesReply], tag=74):
+    """Return one page of the quota directories whose inode number is greater than `after`."""
+
+    after: Number = 0

@@ -1,0 +1,62 @@
+"""Requests for the names in the root directory that belong to another partition."""
+
+from __future__ import annotations
+
+from curve_storage.fs.protocol.model import DirEntry, Number, Time
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, PartitionNumber, Reply
+from curve_storage.fs.protocol.requests.directories import EntryReply
+
+
+class ReferralsReply(Reply):
+    """One page of the root directory's referrals with their names. An empty page marks the end."""
+
+    referrals: list[tuple[bytes, DirEntry]] = []
+
+
+class ChoiceReply(Reply):
+    """The number of the partition for a new quota directory."""
+
+    partition: int = 0
+
+
+class AddReferral(BaseCommand[EntryReply], tag=130):
+    """Refer a name in the root directory to another partition, unless the name exists. Reply with its entry."""
+
+    name: bytes
+    partition: PartitionNumber
+    time: Time
+
+
+class AcceptName(BaseCommand[Reply], tag=131):
+    """Let a partition use the name of a referral. Fails with ESTALE if the `DirEntry.ticket` may have been revoked."""
+
+    name: bytes
+    ticket: Number
+
+
+class RevokeName(BaseCommand[Reply], tag=132):
+    """Undo `AcceptName` and prevent its repetition. Fails with EEXIST if a quota directory has the name."""
+
+    name: bytes
+    ticket: Number
+
+
+class RemoveReferral(BaseCommand[Reply], tag=133):
+    """Remove a referral whose ticket has been revoked, if it still exists."""
+
+    name: bytes
+    ticket: Number
+    time: Time
+
+
+class ListReferrals(BaseQuery[ReferralsReply], tag=141):
+    """Return one page of the referrals to a partition whose position is greater than `after`."""
+
+    partition: PartitionNumber
+    after: Number = 0
+
+
+class ChoosePartition(BaseQuery[ChoiceReply], tag=142):
+    """Ask partition 0 which of these partitions `CreateQuotaDirectory` would choose."""
+
+    candidates: list[PartitionNumber]

@@ -1,0 +1,38 @@
+"""Requests that set quota aside for staged writes."""
+
+from __future__ import annotations
+
+from curve_storage.fs.protocol.model import Number
+from curve_storage.fs.protocol.requests.base import BaseCommand, Reply
+
+
+class ReserveReply(Reply):
+    """The bytes of quota now reserved for the mount, and whether the mount is asked to release them.
+
+    `reserved_bytes` is MAX_INT64 if there is no quota.
+    """
+
+    reserved_bytes: int = 0
+    recalled: bool = False
+
+
+class ReserveQuota(BaseCommand[ReserveReply], tag=26):
+    """Set quota aside for the mount's uncommitted writes, replacing its previous reservation in that directory.
+
+    See `fs.metadata.ops.reservations`.
+
+    Attributes:
+        quota_dir: The inode number of the quota directory, or 0 for files outside all quota directories.
+        staged: The bytes that the mount's staged writes need.
+        wanted: The bytes that the mount needs in addition.
+    """
+
+    quota_dir: Number
+    staged: Number
+    wanted: Number
+
+
+class RecallReservations(BaseCommand[Reply], tag=27):
+    """Ask all mounts to release the quota that they have reserved in a quota directory, or anywhere if it is 0."""
+
+    quota_dir: Number

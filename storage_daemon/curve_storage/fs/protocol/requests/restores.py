@@ -1,0 +1,52 @@
+"""Requests that build a quota directory from a snapshot or a backup. They need an administrator's token."""
+
+from __future__ import annotations
+
+from curve_storage.fs.protocol.model import Number, Time
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Reply
+from curve_storage.fs.protocol.snapshots import TreeItem
+
+
+class RestoresReply(Reply):
+    """The inode numbers of quota directories that are being restored."""
+
+    inos: list[int] = []
+
+
+class BeginRestore(BaseCommand[RestoresReply], tag=111):
+    """Start to build a quota directory that will have this many inodes, and return its inode number."""
+
+    inodes: Number
+
+
+class AddRestoredItems(BaseCommand[Reply], tag=112):
+    """Add items to the directory `ino`. With `borrow`, their objects are those of a snapshot in the same partition.
+
+    Fails with ENOSPC, with EINVAL for invalid items, with ESTALE if the restore or the snapshot is gone, and with
+    EPROTO if a mount is too old to read borrowed objects.
+    """
+
+    ino: Number
+    items: list[TreeItem]
+    borrow: bool
+
+
+class FinishRestore(BaseCommand[Reply], tag=113):
+    """Attach a complete directory to the root. Fails with EEXIST if the name is taken."""
+
+    ino: Number
+    name: bytes
+    time: Time
+    max_bytes: Number
+    max_files: Number
+    origin: str
+
+
+class AbortRestore(BaseCommand[Reply], tag=114):
+    """Delete the directory of a restore, unless the restore has finished."""
+
+    ino: Number
+
+
+class ListAbandonedRestores(BaseQuery[RestoresReply], tag=118):
+    """Return the unfinished restores whose sessions have ended."""

@@ -1,0 +1,88 @@
+"""Requests that start, renew and end the sessions of mounts and maintenance workers."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from curve_storage.fs.protocol.model import Number, Uint32
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InoList, Reply
+from curve_storage.fs.protocol.store_table import StoreTable
+
+SESSION_TTL: Final = 30.0
+"""Seconds without a command after which other mounts may take over a session's locks."""
+DEFAULT_LATE_WRITE_LIMIT: Final = 3600.0
+"""The default for the seconds without contact after which a mount's unsynced writes are no longer applied."""
+MOUNT_LEVEL: Final = 2
+"""The level of the formats that this version's mounts understand.
+
+Mounts of level 0 cannot read compacted files, and those of level 1 know only the first store of a file system.
+"""
+
+
+class SessionInfo(msgspec.Struct, array_like=True):
+    """A session that has not ended. It is `alive` if it has sent a command within SESSION_TTL."""
+
+    session: int
+    alive: bool
+    level: int
+    stores_version: int = 0
+
+
+class RenewReply(Reply):
+    """The reply to `RenewSession` and `RenewMaintenance`.
+
+    `overdue` means that the mount has been out of contact for too long, so its staged writes will not be applied.
+    `stores` is set if the partition's store table is newer than the session has acknowledged.
+    """
+
+    overdue: bool = False
+    stores: StoreTable | None = None
+
+
+class SessionsReply(Reply):
+    """The sessions that have not ended."""
+
+    sessions: list[SessionInfo] = []
+
+
+class EvictSession(BaseCommand[Reply], tag=34):
+    """End a mount's session on behalf of an administrator, which releases its locks, leases and reservations."""
+
+    session: Number
+
+
+class RenewMaintenance(BaseCommand[RenewReply], tag=48):
+    """Start a maintenance session or keep it alive. `stores_version` is as in `RenewSession`."""
+
+    stores_version: Number = 0
+
+
+class RenewSession(BaseCommand[RenewReply], tag=4):
+    """Keep the mount's session alive. The reply says whether the mount was out of contact for too long (overdue).
+
+    Attributes:
+        open_inos: The unlinked files that the mount still has open.
+        limit: Milliseconds without contact after which the mount is overdue. 0 leaves the limit unchanged.
+        resume: Declares that an overdue mount has given up its staged writes and may write again.
+        level: The mount's MOUNT_LEVEL. It is ignored unless `limit` is set.
+        open_files_reported: Declares that the mount has reported all its open, unlinked files since it last set this.
+        stores_version: Declares that the mount uses at least this version of the store table, also for all uploads
+            that are in progress. It is ignored unless `limit` is set.
+    """
+
+    open_inos: InoList = []
+    limit: Number = 0
+    resume: bool = False
+    level: Uint32 = 0
+    open_files_reported: bool = False
+    stores_version: Number = 0
+
+
+class EndSession(BaseCommand[Reply], tag=5):
+    """End the mount's session, which releases its locks, leases and quota reservations."""
+
+
+class ListSessions(BaseQuery[SessionsReply], tag=83):
+    """Return the mounts and maintenance sessions that have not ended."""

@@ -1,0 +1,122 @@
+"""Requests that change file content and find its slices."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from curve_storage.fs.protocol.model import Number, Slice, Time, Uint32
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
+
+MAX_SLICES_PER_COMMAND: Final = 128
+"""The maximum number of slices in one command."""
+FILES_PER_GROUP: Final = 32
+"""The size of the aligned group of inode numbers that one `GetSmallFiles` query examines."""
+
+
+class SlicesReply(InodeReply):
+    """A file's inode and one page of a chunk's slices, each with its sequence number.
+
+    `layout` changes when this chunk is compacted. Pages with different values must not be combined. `shared`
+    has the sequence numbers of the slices that snapshots or clones refer to, if the query has asked for them.
+    """
+
+    slices: list[tuple[int, Slice]] = []
+    has_more: bool = False
+    layout: int = 0
+    shared: list[int] = []
+
+
+class SmallFilesReply(Reply):
+    """The inodes and all slices of some small files."""
+
+    files: list[SlicesReply] = []
+
+
+class NextChunkReply(Reply):
+    """The index of the next chunk that has slices."""
+
+    chunk: int = 0
+
+
+class Write(BaseCommand[InodeReply], tag=12):
+    """Add slices, whose objects have already been uploaded, to a file.
+
+    `time` is the time of the last write. If `reserved` is set, the command uses the mount's quota reservation.
+    """
+
+    ino: Number
+    slices: Annotated[list[Slice], Meta(max_length=MAX_SLICES_PER_COMMAND)]
+    time: Time
+    reserved: bool = False
+
+
+class LateWrite(BaseCommand[InodeReply], tag=25):
+    """Apply a `Write` that was recovered from a crashed mount, if the file has not changed since.
+
+    Fails with ESTALE unless the version, mode and owner match and the file has no capabilities, which the kernel would
+    have removed before a write. Fails with EBUSY if another mount holds a lock on the file.
+    """
+
+    write: Write
+    version: Number
+    version_lease: Number
+    mode: Uint32
+    uid: Uint32
+    gid: Uint32
+
+
+class Append(BaseCommand[InodeReply], tag=13):
+    """Add slices consecutively at the end of the file, ignoring their offsets.
+
+    Fails with ERANGE if a slice would cross a chunk boundary there. The reply then contains the inode with the current
+    size.
+    """
+
+    ino: Number
+    slices: Annotated[list[Slice], Meta(min_length=1, max_length=2)]
+    time: Time
+
+
+class Allocate(BaseCommand[InodeReply], tag=14):
+    """Perform fallocate(2), without reserving space. Repeat the command while it returns EINPROGRESS."""
+
+    ino: Number
+    offset: Number
+    length: Number
+    clear: bool
+    keep_size: bool
+    time: Time
+
+
+class SetWriteError(BaseCommand[InodeReply], tag=28):
+    """Set `Inode.write_error` after writes were dropped, or clear it with 0 after fsync has reported it."""
+
+    ino: Number
+    errno: Uint32
+
+
+class GetSlices(BaseQuery[SlicesReply], tag=68):
+    """Return one page of a chunk's slices with sequence numbers greater than `after`, oldest first."""
+
+    ino: Number
+    chunk: Number
+    after: Number = 0
+    find_shared: bool = False
+
+
+class GetSmallFiles(BaseQuery[SmallFilesReply], tag=94):
+    """Return the small files that are in the same group of FILES_PER_GROUP numbers and quota directory as `ino`.
+
+    Files under a write lease are left out, and their lease is not recalled.
+    """
+
+    ino: Number
+
+
+class NextChunk(BaseQuery[NextChunkReply], tag=69):
+    """Return the first chunk at or after `chunk` that has slices. Fails with ENXIO if there is none."""
+
+    ino: Number
+    chunk: Number

@@ -1,0 +1,143 @@
+"""Requests that take, list and delete snapshots. They need an administrator's token. See `fs.snapshots`."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from curve_storage.fs.protocol.model import Number
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, Reply
+from curve_storage.fs.protocol.snapshots import Snapshot, TreeItem
+
+
+class SnapshotReply(Reply):
+    """A snapshot, or None if it does not exist."""
+
+    snapshot: Snapshot | None = None
+
+
+class SnapshotsReply(Reply):
+    """One page of snapshots, and the value of `after` for the next one. An empty page marks the end."""
+
+    snapshots: list[Snapshot] = []
+    next_after: bytes = b""
+
+
+class SnapshotPageReply(Reply):
+    """The encoded items of one page of a snapshot."""
+
+    items: bytes = b""
+
+
+class ViewReply(Reply):
+    """Keys and values from a view, and the index of the last Raft log entry that the view includes."""
+
+    pairs: list[tuple[bytes, bytes]] = []
+    has_more: bool = False
+    applied: int = 0
+
+
+class DeleteSnapshot(BaseCommand[Reply], tag=100):
+    """Delete a snapshot. The ID keeps a delayed duplicate from deleting a newer one of that name."""
+
+    name: str
+    id: Number
+
+
+class BeginSnapshot(BaseCommand[Reply], tag=101):
+    """Record, in partition 0, an unnamed snapshot that the session is about to take."""
+
+    snapshot: Snapshot
+
+
+class CommitSnapshot(BaseCommand[SnapshotReply], tag=102):
+    """Give a complete snapshot its name. If the name is taken, the reply has the other snapshot."""
+
+    snapshot: Snapshot
+
+
+class PinSnapshot(BaseCommand[SnapshotReply], tag=103):
+    """Keep a snapshot until the session unpins it or ends, even if it is deleted."""
+
+    name: str
+
+
+class UnpinSnapshot(BaseCommand[Reply], tag=104):
+    """Undo one `PinSnapshot`, or abandon a snapshot that was begun and has no name."""
+
+    name: str
+    id: Number
+
+
+class ForgetSnapshot(BaseCommand[Reply], tag=105):
+    """Remove the record of an abandoned snapshot, after all partitions have dropped it."""
+
+    id: Number
+
+
+class BeginCapture(BaseCommand[Reply], tag=106):
+    """Prepare a partition for a snapshot of a quota directory or, with 0, of everything. See `state.Capture`."""
+
+    id: Number
+    quota_dir: Number
+
+
+class QuiesceWriters(BaseCommand[Reply], tag=107):
+    """Wait until the source of a capture has no leases. With `freeze`, then briefly delay all changes of files."""
+
+    id: Number
+    freeze: bool = False
+
+
+class ResumeWriters(BaseCommand[Reply], tag=108):
+    """Allow leases and changes in the source of a capture again. Its view must not be opened after this."""
+
+    id: Number
+
+
+class AddSnapshotPage(BaseCommand[Reply], tag=109):
+    """Store items from a view that was opened during the capture. Fails with ESTALE if the capture has ended."""
+
+    id: Number
+    page: Number
+    quota_dir: Number
+    items: list[TreeItem]
+
+
+class EndCapture(BaseCommand[Reply], tag=110):
+    """End a capture and, with `drop`, remove the pages too. Repeat the command while it returns EINPROGRESS."""
+
+    id: Number
+    drop: bool
+
+
+class GetSnapshot(BaseQuery[SnapshotReply], tag=115):
+    """Return a snapshot by its name."""
+
+    name: str
+
+
+class ListSnapshots(BaseQuery[SnapshotsReply], tag=116):
+    """Return one page of the named snapshots, or of the unnamed ones."""
+
+    after: bytes = b""
+    unnamed: bool = False
+
+
+class GetSnapshotPage(BaseQuery[SnapshotPageReply], tag=117):
+    """Return one page of a snapshot. Fails with ESTALE if it does not exist."""
+
+    id: Number
+    page: Number
+
+
+class ReadView(BaseQuery[ViewReply], tag=119):
+    """Return the first pairs in sorted key ranges of a point-in-time view, which `ExportPage` closes.
+
+    Fails with ESTALE if the view does not exist and `create` is not set, and with EBUSY if too many views are open.
+    """
+
+    view: Number
+    ranges: Annotated[list[tuple[bytes, bytes]], Meta(max_length=MAX_PAGE_ITEMS)]
+    create: bool = False

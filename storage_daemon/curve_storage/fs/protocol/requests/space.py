@@ -1,0 +1,110 @@
+"""Requests that report and share the free space of the object store."""
+
+from __future__ import annotations
+
+import msgspec
+
+from curve_storage.fs.protocol.model import Number, PartitionTotals, SpaceUsage, Uint32
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, PartitionNumber, Reply
+
+
+class DirectorySpace(msgspec.Struct, array_like=True):
+    """The space usage of one quota directory or, if `quota_dir` is 0, of the files outside all of them.
+
+    Attributes:
+        urgent: Whether its hidden and pending bytes must be freed now, before its writes have to wait.
+        throttled: Whether its writes wait until those bytes have been freed.
+    """
+
+    quota_dir: int
+    usage: SpaceUsage
+    urgent: bool
+    throttled: bool
+
+
+class WriteBudgetReply(Reply):
+    """How much a mount may write to a quota directory before it asks again.
+
+    Attributes:
+        bytes: The bytes of writes. If it is 0, writes must wait for the maintenance worker.
+        inline_bytes: How many of them may be stored inline.
+        reclaimable: The bytes that the worker has yet to free in the directory.
+    """
+
+    bytes: int = 0
+    inline_bytes: int = 0
+    reclaimable: int = 0
+
+
+class RequestSpaceReply(Reply):
+    """Whether a full object store is expected to get free space without an administrator's help."""
+
+    expected: bool = False
+
+
+class SpaceReply(Reply):
+    """The space usage of a partition, the state of its object store, and one page of its quota directories.
+
+    Attributes:
+        capacity, limit: The store's size and the size to which it can grow, in bytes. Both are 0 if they are unknown.
+        free: The store's free bytes, or None if they are unknown.
+        nearly_full: Whether the store has just refused an object, or is nearly full even if it grows to its limit.
+        reported_wall: The leader's wall-clock time at a worker's last `ReportStore`, in milliseconds.
+        orphan_scan_age_ms: The time since orphaned objects were last collected.
+        trash_due: Whether an `ExpireTrash` command would find entries to purge.
+    """
+
+    usage: SpaceUsage = msgspec.field(default_factory=SpaceUsage)
+    capacity: int = 0
+    limit: int = 0
+    free: int | None = None
+    nearly_full: bool = False
+    reported_wall: int = 0
+    orphan_scan_age_ms: int = 0
+    trash_due: bool = False
+    directories: list[DirectorySpace] = []
+    has_more: bool = False
+
+
+class ReportPartitions(BaseCommand[Reply], tag=134):
+    """Tell a partition the totals of the other partitions that can be reached, by their numbers."""
+
+    totals: dict[PartitionNumber, PartitionTotals]
+
+
+class HoldGarbage(BaseCommand[Reply], tag=37):
+    """Keep all objects that files refer to now for `seconds`, unless space runs short, so that a dump stays usable."""
+
+    seconds: Uint32
+
+
+class ReportStore(BaseCommand[Reply], tag=49):
+    """Record that a worker is active, and the object store's `StoreSpace`. All sizes are 0 if unknown.
+
+    `usage` is the partition's `SpaceUsage.total` from just before the store was measured.
+    """
+
+    capacity: Number = 0
+    free: Number = 0
+    limit: Number = 0
+    usage: Number = 0
+
+
+class RecordOrphanScan(BaseCommand[Reply], tag=52):
+    """Record that orphaned objects have just been collected, so that the schedule survives a restart of the worker."""
+
+
+class RequestSpace(BaseCommand[RequestSpaceReply], tag=29):
+    """Report that the object store is full, so that the maintenance worker frees what it can without delay."""
+
+
+class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
+    """Return how much a mount may write to a quota directory, or outside all of them if `quota_dir` is 0."""
+
+    quota_dir: Number
+
+
+class GetSpace(BaseQuery[SpaceReply], tag=79):
+    """Return the space usage, with one page of the quota directories whose inode number is at least `first`."""
+
+    first: Number = 0
