@@ -7,13 +7,9 @@ export CURVE_CACHE
 unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
 export PATH := $(BIN):$(PATH)
-# ALL=1 runs all slow tests instead of one shard. It applies to test-long, sim, integration and e2e.
-SUITE = python -m tests.runner.suite $(if $(ALL),--all) $(if $(BUILD_AHEAD),$(NEEDED_NEXT:%=--build-ahead=%))
-# BUILD_AHEAD=1 uses the idle CPU time of each suite to build what the next one needs.
-test: NEEDED_NEXT := tools compiled
-test-long: NEEDED_NEXT := images
+SUITE := python -m tests.runner.suite
 
-.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools-packaged tools up down bench bench-peers bench-compare bench-snapshots bench-space bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
+.PHONY: help setup proto crds docs site check unit compiled sim packages tools-packaged tools up down bench bench-peers bench-compare bench-snapshots bench-space bench-stalls bench-footprint bench-kubernetes chaos lifecycle playground lock
 
 help: ## Show this list
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -82,24 +78,36 @@ build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator 
 	@python -m e2e.testcluster.images.wheel build/compiled
 	@touch $@
 
-CLUSTERS := $(and $(SEEDS),$(filter cluster,$(KIND)))
-sim: setup $(if $(CLUSTERS),compiled) ## Run the simulations and crash sweeps; SEEDS=100000 [KIND=consensus] runs that many seeds, resumably
-	$(if $(SEEDS),python -m tests.simulation.run_seeds --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)) $(if $(CLUSTERS),--compiled),$(SUITE) simulation)
+sim: setup $(if $(filter cluster,$(KIND)),compiled) ## Run SEEDS (default 100) seeds of each simulation, resumably; KIND=consensus selects one
+	python -m tests.simulation.run_seeds --seeds $(or $(SEEDS),100) $(if $(KIND),--kind $(KIND)) $(if $(filter cluster,$(KIND)),--compiled)
 
-# The long suites use a current etcd, while `make test` uses the older, packaged one.
-integration test-long: export CURVE_ETCD ?= $(CURVE_CACHE)/bin/etcd-server
-
-integration: tools ## Run the tests with real processes: etcd, FUSE, loop devices, playgrounds, the file system, csi-sanity
-	$(SUITE) services integration files
-
-e2e: tools ## Run the end-to-end tests on a local three-node Kubernetes cluster
-	$(SUITE) e2e
-
+.PHONY: test test-integration test-kubernetes test-full test-parts conformance-suites ci
 test: check tools-packaged ## Run the static checks, the unit tests, a few simulations and the main integration tests
-	$(SUITE) unit seeds main
+	$(SUITE) unit main
 
-test-long: tools compiled ## Run one shard of the simulations and of the other integration tests; ALL=1 runs them all
-	$(SUITE) simulation compiled services integration files
+# These targets use a current etcd, while `make test` uses the older, packaged one.
+test-integration test-full: export CURVE_ETCD ?= $(CURVE_CACHE)/bin/etcd-server
+
+test-integration: tools compiled ## Run the other simulations and integration tests, except the slow ones
+	$(SUITE) integration
+
+test-kubernetes: tools ## Run the tests on a local three-node Kubernetes cluster, except the slow ones
+	$(SUITE) kubernetes
+
+test-full: tools compiled $(if $(filter files,$(or $(PART),files)),conformance-suites) ## Run all tests, including the slow ones, and report coverage; PART=files runs one part
+	PATH=$(CURVE_CACHE)/suites/bin:$$PATH $(SUITE) --full $(PART)
+
+test-parts: setup ## List the parts of test-full
+	@$(SUITE) --full --list
+
+conformance-suites: ## Build pjdfstest and fsx; needs cargo
+	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
+
+ci: ## Run what CI runs for every change
+	$(MAKE) test
+	$(MAKE) test-integration
+	$(MAKE) test-kubernetes
+	$(MAKE) arm64-wheels macos-wheels
 
 up: setup ## Start a local Kubernetes cluster, install Curve and run the smoke test; COMPILED=1 compiles the data path, DISK_GIB=6 enlarges the disks
 	python -m e2e.smoke up $(if $(COMPILED),--compiled) $(if $(DISK_GIB),--disk $(DISK_GIB))
@@ -129,13 +137,7 @@ macos-wheels: setup ## Check that the kubectl plugin installs on macOS (Apple si
 lifecycle: setup ## Run administrative operations under load and report I/O stalls; EVENTS="upgrade drain-2" selects some
 	python -m e2e.lifecycle $(EVENTS)
 
-.PHONY: test-databases cloudnative-pg bench-databases
-test-databases: tools ## Test the database charts, the shared disk and CloudNativePG on the local Kubernetes cluster
-	pytest -q e2e/tests/test_databases.py e2e/tests/test_shared_disk.py e2e/tests/cloudnative_pg.py
-
-cloudnative-pg: tools ## Compile CloudNativePG, and test its backup and recovery on the local Kubernetes cluster
-	pytest -q e2e/tests/cloudnative_pg.py
-
+.PHONY: bench-databases
 chaos: tools ## Inject faults under verified load for MINUTES (default 60); SEED repeats a schedule
 	python -m e2e.chaos --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED))
 
@@ -151,10 +153,6 @@ bench-databases: tools compiled ## Compare PostgreSQL and MariaDB on Curve, the 
 bench-compare: tools ## Compare two commits: make bench-compare A=main~1 B=main JOBS=write_4k_qd32
 	@test -n "$(A)" -a -n "$(B)" || { echo "bench-compare: specify two commits: make bench-compare A=main~1 B=main"; exit 2; }
 	python -m bench.block.compare $(A) $(B) $(if $(JOBS),--jobs $(JOBS)) $(if $(ROUNDS),--rounds $(ROUNDS))
-
-conformance: tools ## Run pjdfstest and fsx on the shared file system; needs cargo to build them once
-	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
-	PATH=$(CURVE_CACHE)/suites/bin:$$PATH pytest -q -rP --show-capture=stdout tests/integration/fs/conformance.py
 
 bench-space: tools compiled ## Measure compaction, garbage collection and small writes; JOBS=neighbour MINUTES=10 fills a store
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.space $(JOBS) $(if $(MINUTES),--minutes $(MINUTES))
@@ -191,8 +189,3 @@ playground: etcd ## Start a Curve cluster as local processes, without Kubernetes
 
 demo: etcd ## Start the playground, write data, kill a chunkserver and verify the data; needs no Kubernetes
 	@curve playground demo
-
-# Former names of these targets.
-real: integration
-box: e2e
-year: lifecycle

@@ -12,7 +12,7 @@ from e2e.smoke.install import CHARTS, CLUSTER, NAMESPACE, Installation
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.progress import Progress
 
-pytestmark = [pytest.mark.box, pytest.mark.timeout(1200), pytest.mark.shard(5, "charts/curve")]
+pytestmark = [pytest.mark.box, pytest.mark.timeout(1200), pytest.mark.slow]
 
 
 def test_one_release_serves_both_storage_classes_and_uninstalls_cleanly(box: KubeCluster, tmp_path: Path) -> None:

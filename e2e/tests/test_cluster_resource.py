@@ -24,7 +24,7 @@ from e2e.tests.small_cluster import NAMESPACE, SmallCluster, active_operator
 pytestmark = [
     pytest.mark.box,
     pytest.mark.timeout(900),
-    pytest.mark.shard(5, "operator/curve_operator/controllers/cluster/deletion.py"),
+    pytest.mark.slow,
 ]
 
 

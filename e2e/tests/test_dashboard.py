@@ -24,7 +24,7 @@ from e2e.testcluster.cluster import KubeCluster
 pytestmark = [
     pytest.mark.box,
     pytest.mark.timeout(900),
-    pytest.mark.shard(3, "operator/curve_operator/dashboard", "operator/curve_kubectl/dashboard.py"),
+    pytest.mark.slow,
 ]
 NAME = "shown"
 

@@ -1,6 +1,6 @@
 """The charts curve-mysql and curve-postgres with real servers, by the commands of their guides.
 
-Each class takes minutes, so a shard contains at most one of them. `make test-databases` runs them all.
+`make test-full PART=databases` runs them.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def switch_over(postgres: Patroni, guides: Guides, candidate: str) -> None:
     postgres.box.wait(f"{candidate} is the primary", lambda: postgres.primary() == candidate, every=1)
 
 
-@pytest.mark.shard(16, "charts/curve-mysql")
+@pytest.mark.slow
 class TestMySql:
     def test_replica_on_another_node_follows_the_source(self, mysql: MySql, guides: Guides) -> None:
         assert_own_node_and_volume(mysql, 2)
@@ -199,7 +199,7 @@ class TestMySql:
         assert mysql.checksums("mysql-replica-1") == mysql.checksums(mysql.source)
 
 
-@pytest.mark.shard(16, "charts/curve-postgres")
+@pytest.mark.slow
 class TestPostgres:
     def test_one_command_and_the_metrics_show_roles_lag_and_lsn(self, postgres: Patroni, guides: Guides) -> None:
         assert_own_node_and_volume(postgres, 3)
@@ -305,7 +305,7 @@ class TestPostgres:
             guides.follow("postgresql", "Uninstall", {"pg": "alone"})
 
 
-@pytest.mark.shard(16, "charts/curve-database", "e2e/databases")
+@pytest.mark.slow
 class TestPowerCut:
     def test_no_acknowledged_commit_is_lost_with_the_node_of_both_primaries(
         self, box: KubeCluster, installation: Installation, guides: Guides, mysql: MySql, postgres: Patroni

@@ -17,7 +17,7 @@ from e2e.testcluster.cluster import KubeCluster
 from tests.support.guides import Guides
 from tests.support.kubectl_plugin import Plugin, read_archive
 
-pytestmark = [pytest.mark.box, pytest.mark.timeout(900), pytest.mark.shard(3, "operator/curve_kubectl")]
+pytestmark = [pytest.mark.box, pytest.mark.timeout(900), pytest.mark.slow]
 CLASS = "plugin-test"
 WRITER = "while sleep 0.1; do dd if=/dev/urandom of=/data/file bs=4k count=1 conv=notrunc,fsync status=none; done"
 

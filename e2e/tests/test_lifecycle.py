@@ -16,7 +16,7 @@ from e2e.smoke.install import Installation
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.progress import Progress
 
-pytestmark = [pytest.mark.box, pytest.mark.timeout(1200), pytest.mark.shard(5, "e2e/lifecycle")]
+pytestmark = [pytest.mark.box, pytest.mark.timeout(1200), pytest.mark.slow]
 BY_NAME = {
     event.name: event for event in (*SCENARIOS, Scenario("upgrade-driver", "upgrade the driver", upgrade_driver))
 }
@@ -39,7 +39,6 @@ def test_cluster_recovers_from_lost_etcd_member_under_load(site: LifecycleInstal
     run_scenario(site, "lose-member")
 
 
-@pytest.mark.shard(5)
 @pytest.mark.parametrize("name", ["upgrade-driver", "drain-1", "replace-disk", "lose-node", "restore"])
 def test_lifecycle_scenario_completes_under_load(site: LifecycleInstallation, name: str) -> None:
     run_scenario(site, name)

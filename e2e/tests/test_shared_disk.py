@@ -52,13 +52,13 @@ def adapted_examples() -> dict[str, str]:
     }
 
 
-@pytest.mark.shard(4, "examples/shared-disk", "csi/curve_csi/block/ownership_api.py")
+@pytest.mark.slow
 def test_unprivileged_pod_fences_the_former_owner(workload: Workload, guides: Guides) -> None:
     assert guides.follow("share-a-block-volume", replace=adapted_examples()).count("acquired") == 2
     assert guides.follow("share-a-block-volume", "Verify").split() == ["refused", "first"]
 
 
-@pytest.mark.shard(16, "examples/shared-disk")
+@pytest.mark.slow
 def test_postgresql_fails_over_from_a_running_writer_without_losing_a_commit(
     box: KubeCluster, workload: Workload, guides: Guides
 ) -> None:

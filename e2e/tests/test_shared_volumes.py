@@ -18,7 +18,6 @@ from e2e.testcluster.progress import Progress
 pytestmark = [
     pytest.mark.box,
     pytest.mark.timeout(900),
-    pytest.mark.shard(5, "csi/curve_csi/fs", "charts/curve-csi", "operator/curve_operator/controllers/filesystem"),
 ]
 CURVE = ("exec", "deploy/curve-csi-controller", "-c", "fs-driver", "-n", NAMESPACE, "--", "curve")
 # This script writes numbered files and verifies those of the other pod, while keeping one file open throughout. After
@@ -77,6 +76,7 @@ def test_pods_on_three_nodes_read_each_others_files_on_shared_pvc(box: KubeClust
     shared_volume.remove(box)
 
 
+@pytest.mark.slow
 def test_shared_volume_io_continues_while_curve_pods_are_deleted(
     box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
@@ -133,6 +133,7 @@ def test_shared_pvc_enforces_quota_expands_and_supports_subpath_mounts(box: Kube
     work.delete("pod/small", "pvc/small")
 
 
+@pytest.mark.slow
 def test_space_of_overwritten_data_comes_back(box: KubeCluster, work: Workload) -> None:
     def status() -> Any:
         return box.get("curvefilesystem", FILESYSTEM, "-n", NAMESPACE)["status"]

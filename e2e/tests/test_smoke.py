@@ -98,7 +98,7 @@ def test_tiny_pvc_is_rounded_up_and_oversized_pvc_fails_with_event(box: KubeClus
 FAULTS = ("chunkserver", "mds", "csi-node", "volumehost", "data-process")
 
 
-@pytest.mark.shard(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_killing_component_under_load_causes_no_io_error_or_corruption(
     box: KubeCluster, installation: Installation, fault: str
@@ -211,7 +211,6 @@ def test_raw_block_pvc_is_writable_and_rejects_writes_when_read_only(box: KubeCl
         work.delete("pod/raw", "pvc/raw")
 
 
-@pytest.mark.shard(3)
 def test_partitioned_node_is_fenced_and_pod_moves_with_its_volume(
     box: KubeCluster, installation: Installation, work: Workload
 ) -> None:

@@ -20,8 +20,6 @@ from e2e.tests import postgresql
 from tests.support.guides import Guides
 
 ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "2"))
-COMMON_SOURCES = "csi/curve_csi/snapshots"
-SOURCES = ("csi/curve_csi/block/snapshots", COMMON_SOURCES)
 BACKUP_PATH = uuid.uuid4().hex
 CLASSES = {"data": XFS_CLASS, "wal": STORAGE_CLASS}
 READY = ("--for=jsonpath={.status.readyToUse}=true", "--timeout=110s")
@@ -60,7 +58,6 @@ def overwrite(workload: Workload) -> str:
     return workload.run("writer", "sh", "-ec", script)
 
 
-@pytest.mark.shard(2, *SOURCES)
 def test_snapshot_and_clone_keep_their_content_after_the_source_claim_is_deleted(
     box: KubeCluster, workload: Workload, guides: Guides
 ) -> None:
@@ -87,7 +84,7 @@ def test_snapshot_and_clone_keep_their_content_after_the_source_claim_is_deleted
     assert workload.finish("cloned") == in_clone
 
 
-@pytest.mark.shard(4, *SOURCES)
+@pytest.mark.slow
 @pytest.mark.usefixtures("database_image")
 @pytest.mark.parametrize("roles", [("data",), ("data", "wal")], ids=["single", "group"])
 def test_restored_postgresql_has_every_commit_acknowledged_before_the_snapshot(
@@ -144,7 +141,7 @@ def await_backup_service(box: KubeCluster) -> None:
     box.kubectl("wait", "-n", NAMESPACE, f"curvecluster/{CLUSTER}", *condition, timeout=330)
 
 
-@pytest.mark.shard(4, "csi/curve_csi/fs/snapshots", COMMON_SOURCES)
+@pytest.mark.slow
 def test_shared_claim_is_snapshotted_cloned_backed_up_and_restored(
     box: KubeCluster, installation: Installation, workload: Workload, guides: Guides
 ) -> None:
@@ -187,7 +184,7 @@ def destroy(box: KubeCluster, installation: Installation, workload: Workload) ->
     assert not files_on_disks()
 
 
-@pytest.mark.shard(8)
+@pytest.mark.slow
 def test_claims_of_a_destroyed_cluster_come_back_from_the_bucket(
     box: KubeCluster, installation: Installation, workload: Workload, guides: Guides
 ) -> None:

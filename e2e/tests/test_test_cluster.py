@@ -30,7 +30,7 @@ RUNTIME = Path("/run") / NAME
 NODES = [f"{NAME}-{number}" for number in (1, 2, 3)]
 TIMEOUT = 180.0
 
-pytestmark = [pytest.mark.box, pytest.mark.timeout(900), pytest.mark.shard(5, "e2e/testcluster")]
+pytestmark = [pytest.mark.box, pytest.mark.timeout(900), pytest.mark.slow]
 
 
 def box(*arguments: str, stdin: str | None = None) -> str:

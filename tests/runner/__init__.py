@@ -1,5 +1,4 @@
-"""The test runner behind `make test`, `make test-long` and `make e2e`.
+"""The test runner behind the test targets of the Makefile.
 
-`suite` runs the stages, `sharding` selects a subset of the slow tests, `retry` decides which failures are retried,
-`seeds` derives new simulation seeds, and `background` runs a CPU-bound stage concurrently with the others.
+`tiers` says which tests each target runs, `suite` runs them, and `retry` decides which failures are retried.
 """

@@ -76,7 +76,7 @@ PROGRAMS = {
     )
 }
 CLOUDNATIVE_PG = Program("cloudnative-pg", "cloudnative-pg", f"{_CLOUDNATIVE_PG}/cmd/manager", _CLOUDNATIVE_PG)
-"""Only `make cloudnative-pg` builds this operator, because it takes minutes and no other test needs it."""
+"""Only its own test builds this operator, because that takes minutes."""
 
 
 def module_versions(go_mod: str) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Run the chaos test for five minutes with a random seed, and test the cleanup after a killed run."""
+"""Run the chaos test with a fixed seed and with a random one, and test the cleanup after a killed run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="namespaces, mounts and loop devices need root"),
 ]
 ROOT = Path(__file__).resolve().parents[3]
-MINUTES = os.environ.get("CURVE_TEST_CHAOS_MINUTES", "5")
 # Setup and the final comparison take about 90 seconds on an idle machine.
 LIMIT = 900.0
 
@@ -61,11 +60,16 @@ def verdict(output: str) -> str:
     return "\n".join(line for line in output.splitlines() if line.startswith(("seed ", "PROBLEM: ", "error: ")))
 
 
-@pytest.mark.shard(4)
 @pytest.mark.timeout(LIMIT + 120)
-def test_chaos_run_loses_no_data(directory: Path) -> None:
-    seed = ["--seed", os.environ["CURVE_TEST_SEED"]] if "CURVE_TEST_SEED" in os.environ else []
-    process = chaos(directory, "--minutes", MINUTES, *seed)
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param(["--minutes", "1.5", "--interval", "8", "--seed", "11"], id="short"),
+        pytest.param(["--minutes", "5"], id="new seed", marks=pytest.mark.slow),
+    ],
+)
+def test_chaos_run_loses_no_data(directory: Path, arguments: list[str]) -> None:
+    process = chaos(directory, *arguments)
     try:
         output, _ = process.communicate(timeout=LIMIT)
     finally:
@@ -81,7 +85,7 @@ def test_chaos_run_loses_no_data(directory: Path) -> None:
     assert_nothing_left(directory)
 
 
-@pytest.mark.shard(4)
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_clean_option_removes_leftovers_of_killed_chaos_run(directory: Path) -> None:
     process = chaos(directory, "--minutes", "5")

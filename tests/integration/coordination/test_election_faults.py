@@ -23,7 +23,7 @@ from curve_storage.coordination.etcd import EtcdClient
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.waiting import WaitTimeout
 
-pytestmark = [pytest.mark.etcd, pytest.mark.shard(3), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(240)]
 WRITER = Path(__file__).with_name("election_writer.py")
 
 

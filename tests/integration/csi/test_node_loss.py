@@ -50,9 +50,7 @@ from tests.support.waiting import WaitTimeout
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(400),
-    pytest.mark.shard(
-        3, "csi/curve_csi/recovery", "storage_daemon/curve_storage/mds/volumes/node_liveness.py", "charts/curve-csi"
-    ),
+    pytest.mark.slow,
 ]
 CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-csi"
 BLOCK, FS = "block.csi.curve.io", "fs.csi.curve.io"

@@ -77,7 +77,6 @@ def driver(layout: PlaygroundLayout, tmp_path_factory: pytest.TempPathFactory) -
                     asyncio.run(mounts.unmount(str(mount.target)))
 
 
-@pytest.mark.shard(2)
 @pytest.mark.parametrize("access", ["mount", "block"])
 def test_csi_sanity_suite_passes(driver: Path, layout: PlaygroundLayout, access: str) -> None:
     base = driver.parent / access

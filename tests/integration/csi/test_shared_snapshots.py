@@ -18,7 +18,6 @@ from e2e.smoke.workload import claim, volume_snapshot
 from tests.integration.csi.installation import installed
 
 GUIDE = "snapshot-a-shared-claim"
-SHARDED = pytest.mark.shard(3, "csi/curve_csi/fs/snapshots", "csi/curve_csi/snapshots")
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]
 
 
@@ -31,7 +30,7 @@ async def has_snapshots(cluster: Cluster) -> bool:
         return bool(await catalog.list_all(metadata))
 
 
-@SHARDED
+@pytest.mark.slow
 def test_guide_works_and_a_retained_snapshot_outlives_its_claim(tmp_path_factory: pytest.TempPathFactory) -> None:
     with installed(tmp_path_factory.mktemp("guide"), tmp_path_factory.mktemp("bucket"), shared=True) as site:
         site.plane.apply(shared_claim("uploads", "5Gi"))
@@ -76,7 +75,7 @@ def test_guide_works_and_a_retained_snapshot_outlives_its_claim(tmp_path_factory
         assert site.file_in("reader").read_text() == "Clone a PVC"
 
 
-@SHARDED
+@pytest.mark.slow
 def test_one_schedule_backs_up_both_kinds_of_claims_for_a_new_cluster(tmp_path_factory: pytest.TempPathFactory) -> None:
     bucket, text = tmp_path_factory.mktemp("bucket"), "shared " * 100_000
     with installed(tmp_path_factory.mktemp("lost"), bucket, shared=True) as site:

@@ -28,12 +28,7 @@ from tests.support.ports import free_ports
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(900),
-    pytest.mark.shard(
-        2,
-        "csi/curve_csi/block/snapshots",
-        "csi/curve_csi/snapshots",
-        "operator/curve_operator/controllers/snapshot_schedule",
-    ),
+    pytest.mark.slow,
 ]
 
 

@@ -22,7 +22,7 @@ from curve_storage.playground.processes import is_alive
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
-    pytest.mark.shard(3),
+    pytest.mark.slow,
     pytest.mark.timeout(900),
     pytest.mark.skipif(os.geteuid() != 0, reason="attaching needs root, FUSE and loop devices"),
 ]

@@ -18,7 +18,7 @@ from tests.integration.fs.cluster import KEYS, FsPlayground, MountedFilesystem, 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/cli")
+@pytest.mark.slow
 def test_fs_cli_creates_mounts_unmounts_and_deletes_file_system(files: FsPlayground) -> None:
     place = files.folder / "cli"
     assert "no such file system" in files.curve("fs", "mount", "cli", place, status=3).stderr
@@ -46,7 +46,7 @@ def test_fs_cli_creates_mounts_unmounts_and_deletes_file_system(files: FsPlaygro
     assert not objects.exists() and "cli" not in [one["name"] for one in files.data("fs", "list")]
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/cli")
+@pytest.mark.slow
 def test_failed_fs_commands_leave_no_directories_behind(files: FsPlayground, mounted: MountedFilesystem) -> None:
     files.curve("fs", "mount", "mistyped", files.folder / "made" / "for it", status=3)
     assert not (files.folder / "made").exists()
@@ -90,12 +90,7 @@ def test_write_beyond_the_quota_fails_and_truncation_works(
     assert (mounted.other / "log").read_bytes() == b"x" * size
 
 
-@pytest.mark.shard(
-    2,
-    "storage_daemon/curve_storage/fs/metaserver",
-    "storage_daemon/curve_storage/fs/metadata",
-    "storage_daemon/curve_storage/fs/client",
-)
+@pytest.mark.slow
 def test_objects_of_deleted_files_are_collected_unless_file_is_open(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:
@@ -113,7 +108,7 @@ def test_objects_of_deleted_files_are_collected_unless_file_is_open(
         assert file.read() == b"x" * 100_000
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/objectstore")
+@pytest.mark.slow
 def test_file_data_is_stored_in_s3_and_fsck_reports_missing_object(
     files: FsPlayground, s3: str, tmp_path: Path
 ) -> None:
@@ -141,7 +136,7 @@ def test_file_data_is_stored_in_s3_and_fsck_reports_missing_object(
     assert not [path for path in (tmp_path / "bucket").glob("below/**/*") if path.is_file()]
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/objectstore")
+@pytest.mark.slow
 async def test_read_past_end_of_s3_object_returns_short_data_instead_of_error(s3: str) -> None:
     store = S3Store("bucket", "below", {"endpoint": s3, **{key.lower(): value for key, value in KEYS.items()}})
     await store.put("short", b"0123")
@@ -150,7 +145,7 @@ async def test_read_past_end_of_s3_object_returns_short_data_instead_of_error(s3
     assert [await store.get(name, offset, 5) for name, offset in asked] == [b"23", b"", b"", b""]
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/objectstore", "storage_daemon/curve_storage/cli")
+@pytest.mark.slow
 def test_s3_options_can_be_changed_and_the_marker_repaired(files: FsPlayground, s3: str, tmp_path: Path) -> None:
     create = ("fs", "create", "repair", "--store", "s3://bucket/repair", "--endpoint", s3)
     files.curve(*create, environment=KEYS)

@@ -119,7 +119,7 @@ def test_workload_is_unaffected_by_sigkill_of_any_daemon(
         files.curve("fs", "fsck", mounted.name, "--data")
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/volumehost")
+@pytest.mark.slow
 def test_workload_is_unaffected_by_data_process_upgrade_and_keeper_restart(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
@@ -137,7 +137,7 @@ def test_workload_is_unaffected_by_data_process_upgrade_and_keeper_restart(
         running.goes_on()
 
 
-@pytest.mark.shard(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
+@pytest.mark.slow
 def test_metaserver_replica_with_lost_database_is_rebuilt_from_snapshot(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
@@ -158,7 +158,7 @@ def test_metaserver_replica_with_lost_database_is_rebuilt_from_snapshot(
         files.make_lead("metaserver1", running.goes_on)
 
 
-@pytest.mark.shard(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
+@pytest.mark.slow
 def test_new_metaserver_replaces_one_with_lost_disk(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
@@ -217,7 +217,7 @@ def test_open_files_writes_and_locks_survive_data_process_crash(
         assert rival.read() == b"not synced" * 10_000
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/volumehost")
+@pytest.mark.slow
 def test_lost_mount_keeps_synced_data_and_leaves_no_partial_writes(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:

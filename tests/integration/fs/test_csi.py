@@ -36,7 +36,6 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]
 Mode = csi.VolumeCapability.AccessMode
 Code = grpc.StatusCode
 FILESYSTEM = "claims"
-SHARDED = pytest.mark.shard(3, "csi/curve_csi", "storage_daemon/curve_storage/volumehost")
 
 
 def capability(mode: int = Mode.MULTI_NODE_MULTI_WRITER, **mount: Any) -> csi.VolumeCapability:
@@ -178,7 +177,7 @@ def driver(files: FsPlayground) -> Iterator[Driver]:
     files.on_cluster(lambda cluster: lifecycle.delete(cluster, FILESYSTEM, with_snapshots=True))
 
 
-@pytest.mark.shard(2, "csi/curve_csi")
+@pytest.mark.slow
 @pytest.mark.parametrize("dedicated", ["false", "true"])
 def test_csi_sanity_suite_passes(driver: Driver, dedicated: str) -> None:
     cache = os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve"
@@ -232,7 +231,7 @@ def test_parallel_copies_keep_their_content_and_requests_can_be_repeated_without
                 assert [each.total for each in driver.stats(copy, reader).usage] == [8 * MiB, 2048]
 
 
-@SHARDED
+@pytest.mark.slow
 def test_dedicated_file_system_is_deleted_with_its_last_snapshot(driver: Driver) -> None:
     source, data = driver.create("alone", dedicated="true"), os.urandom(MiB)
     with driver.published(source) as pod:
@@ -437,7 +436,7 @@ def test_restarted_node_plugin_releases_unused_mount(driver: Driver) -> None:
     driver.nothing_is_mounted()
 
 
-@SHARDED
+@pytest.mark.slow
 def test_unpublish_succeeds_while_volume_host_and_data_process_are_unresponsive(
     driver: Driver, files: FsPlayground
 ) -> None:
@@ -459,7 +458,7 @@ def test_unpublish_succeeds_while_volume_host_and_data_process_are_unresponsive(
     driver.unpublish(volume, pod)
 
 
-@SHARDED
+@pytest.mark.slow
 # The extra mount is needed because a playground without a live mount would clean up the dead ones.
 @pytest.mark.usefixtures("mounted")
 def test_publish_creates_new_mount_after_old_one_is_lost(driver: Driver, files: FsPlayground) -> None:

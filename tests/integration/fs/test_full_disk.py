@@ -47,7 +47,7 @@ def fill(directory: Path) -> None:
             filler.write(bytes(MiB))
 
 
-@pytest.mark.shard(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
+@pytest.mark.slow
 def test_metaserver_pauses_replica_on_full_disk_and_catches_up_afterwards(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:
@@ -82,7 +82,7 @@ def test_metaserver_pauses_replica_on_full_disk_and_catches_up_afterwards(
         assert [os.getxattr(mounted.other / str(number), "user.large") for number in range(len(values))] == values
 
 
-@pytest.mark.shard(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
+@pytest.mark.slow
 def test_metaserver_starts_on_full_disk_and_resumes_when_space_is_freed(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:

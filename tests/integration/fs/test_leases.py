@@ -92,7 +92,7 @@ def test_another_mount_sees_what_was_closed_under_a_lease(files: FsPlayground, m
         assert whole_files(mounted.other / directory) == 30
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/fs/client")
+@pytest.mark.slow
 def test_node_loss_keeps_prefix_of_changes_including_all_synced_ones(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:

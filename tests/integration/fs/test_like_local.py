@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(600),
-    pytest.mark.shard(3, "storage_daemon/curve_storage/fs/metadata", "storage_daemon/curve_storage/fs/mount"),
+    pytest.mark.slow,
 ]
 OWNER, STRANGER, SECOND_GROUP = 65534, 65533, 65000
 KINDS = {

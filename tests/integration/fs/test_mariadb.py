@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(900),
-    pytest.mark.shard(2, "storage_daemon/curve_storage/fs/client", "storage_daemon/curve_storage/fs/maintenance"),
+    pytest.mark.slow,
 ]
 
 MDS = {"over_provisioning": 4}

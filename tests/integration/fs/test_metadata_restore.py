@@ -26,9 +26,7 @@ from tests.integration.fs.cluster import KEYS, FsPlayground
 
 pytestmark = [
     pytest.mark.timeout(600),
-    pytest.mark.shard(
-        3, "storage_daemon/curve_storage/mds/restore", "storage_daemon/curve_storage/cli/commands/metadata.py"
-    ),
+    pytest.mark.slow,
 ]
 MDS = {"over_provisioning": 100, "session_ttl": 9, "heartbeat": {"grace": 5}}
 

@@ -63,7 +63,7 @@ def server(files: FsPlayground, tmp_path: Path) -> Iterator[Server]:
     assert made.process.wait(60) == 0
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/fs/objectserver", "storage_daemon/curve_storage/objectstore")
+@pytest.mark.slow
 def test_workload_is_unaffected_by_sigkill_of_object_server(
     files: FsPlayground, server: Server, tmp_path: Path
 ) -> None:

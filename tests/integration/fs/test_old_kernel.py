@@ -38,7 +38,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(600),
-    pytest.mark.shard(2, "storage_daemon/curve_storage/volumehost", "storage_daemon/curve_storage/fuse"),
+    pytest.mark.slow,
 ]
 MDS = {"over_provisioning": 100, "session_ttl": 9}
 Program = subprocess.Popen[str]

@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(600),
-    pytest.mark.shard(3, "storage_daemon/curve_storage/fs/client/meta", "storage_daemon/curve_storage/mds/filesystems"),
+    pytest.mark.slow,
 ]
 METASERVER_COUNT = 4
 MDS = {"session_ttl": 9, "heartbeat": {"grace": 5}}

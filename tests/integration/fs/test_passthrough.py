@@ -239,7 +239,7 @@ def test_passthrough_file_can_be_executed_and_read_after_unlink(
         assert whole(file) == code
 
 
-@pytest.mark.parametrize("how", ["kill", pytest.param("upgrade", marks=pytest.mark.shard(2))])
+@pytest.mark.parametrize("how", ["kill", pytest.param("upgrade", marks=pytest.mark.slow)])
 def test_passthrough_continues_after_data_process_is_replaced(
     files: FsPlayground, cached: Cached, tmp_path: Path, how: str
 ) -> None:
@@ -288,7 +288,7 @@ def test_full_cache_disk_causes_misses_or_enospc_but_never_wrong_data(
         subprocess.run(["umount", "--lazy", disk], check=True)
 
 
-@pytest.mark.shard(2, "storage_daemon/curve_storage/fs/mount")
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["never", "always"])
 def test_passthrough_policy_applies_regardless_of_file_mode(files: FsPlayground, cached: Cached, policy: str) -> None:
     """The objects are deleted, which proves that reads come from the cache under both policies."""

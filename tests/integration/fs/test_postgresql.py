@@ -18,7 +18,7 @@ from bench.harness.postgresql import AS_POSTGRES, program
 from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.space import Claim, claim
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900), pytest.mark.shard(1)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]
 
 ROWS = 400
 """Rows that each transaction inserts."""
@@ -202,7 +202,7 @@ def test_postgresql_recovers_on_the_other_mount_after_kill_9(files: FsPlayground
         server.verify_checksums(1)
 
 
-@pytest.mark.shard(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("wal", ["shared", "local"])
 @pytest.mark.parametrize("what", ["claim", "store"])
 def test_postgresql_loses_no_commit_when_space_runs_out(files: FsPlayground, what: str, wal: str) -> None:

@@ -23,7 +23,7 @@ from tests.integration.fs.space import claim
 ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "4"))
 SEED = int(os.environ.get("CURVE_TEST_SEED") or random.getrandbits(30))
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(300 + 100 * ROUNDS), pytest.mark.shard(1)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(300 + 100 * ROUNDS)]
 
 
 class Program:

@@ -14,7 +14,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(600),
-    pytest.mark.shard(2, "storage_daemon/curve_storage/fs/worker", "storage_daemon/curve_storage/fs/maintenance"),
+    pytest.mark.slow,
 ]
 
 STORE_SIZE = 256 * MiB

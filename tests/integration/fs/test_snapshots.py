@@ -19,7 +19,7 @@ from curve_storage.units import KiB
 from tests.integration.fs.cluster import METASERVERS, FsPlayground, MountedFilesystem, until, until_data
 from tests.integration.fs.test_maintenance import follow
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400), pytest.mark.shard(2)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400), pytest.mark.slow]
 CLAIMS = ("even", "odd")
 FILES = 40
 

@@ -19,7 +19,7 @@ from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.space import Claim, claim
 from tests.integration.fs.sqlite_writer import ROWS, connect, payload
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.main_path]
 
 SCHEMA = """
 begin;

@@ -36,7 +36,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(600),
-    pytest.mark.shard(2, "storage_daemon/curve_storage/fs/objectserver", "storage_daemon/curve_storage/objectstore"),
+    pytest.mark.slow,
 ]
 
 

@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(600),
-    pytest.mark.shard(3, "storage_daemon/curve_storage/fs/maintenance"),
+    pytest.mark.slow,
 ]
 MDS = {"over_provisioning": 4}
 

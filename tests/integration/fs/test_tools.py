@@ -17,12 +17,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(400),
-    pytest.mark.shard(
-        2,
-        "storage_daemon/curve_storage/fs/metaserver",
-        "storage_daemon/curve_storage/fs/metadata",
-        "storage_daemon/curve_storage/cli",
-    ),
+    pytest.mark.slow,
 ]
 
 DATA = random.Random(1).randbytes(5 * MiB)

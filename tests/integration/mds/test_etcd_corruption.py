@@ -147,7 +147,7 @@ async def test_mds_repairs_corrupt_etcd_records_from_other_members(etcds: EtcdCl
         assert {key for _, key in await damaged(client)} == {renewed}, "changed by the MDS, and read by all above"
 
 
-@pytest.mark.shard(3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("at", "bit"),
     [(1, 1), (len(PREFIX) + 10, 1), (len(PREFIX) + 10, 0x80)],

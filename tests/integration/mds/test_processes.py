@@ -234,7 +234,7 @@ async def test_paused_mds_leader_commits_nothing_after_resuming(
     await eventually(only_leader_describes_cluster)
 
 
-@pytest.mark.shard(3, "storage_daemon/curve_storage/coordination")
+@pytest.mark.slow
 async def test_leader_resumes_without_reloading_state_if_its_lease_survives_etcd_outage(
     make_trio: Any, tmp_path: Path
 ) -> None:

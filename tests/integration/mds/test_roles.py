@@ -32,7 +32,7 @@ from tests.support.etcd_cluster import EtcdCluster
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(180),
-    pytest.mark.shard(3, "storage_daemon/curve_storage/rpc", "operator/curve_operator/pki/authority.py"),
+    pytest.mark.slow,
 ]
 NAMES = {
     "mds": [SERVER_NAME, "curve:administrator"],

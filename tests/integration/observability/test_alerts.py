@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(900),
-    pytest.mark.shard(2, "charts/curve-operator/monitoring"),
+    pytest.mark.slow,
 ]
 RESTART_SECONDS = 120
 """The time within which a restarted daemon must be healthy in production, so that no alert fires."""

@@ -29,7 +29,6 @@ from tests.integration.observability.site import LOADED_CHUNKS, Site, block_load
 from tests.unit.docs import documents
 
 pytestmark = [pytest.mark.root, pytest.mark.etcd, pytest.mark.timeout(400)]
-sharded = pytest.mark.shard(6, "storage_daemon/curve_storage/diagnosis")
 VOLUME = "/demo"
 
 
@@ -83,7 +82,7 @@ def device(site: Site, idle_device: Path) -> Iterator[Path]:
         yield idle_device
 
 
-@sharded
+@pytest.mark.slow
 def test_throttle(site: Site, device: Path) -> None:
     site.curve("volume", "throttle", VOLUME, "--iops", 2)
     try:
@@ -93,14 +92,14 @@ def test_throttle(site: Site, device: Path) -> None:
     assert "2 IOPS" in found.causes[0].evidence
 
 
-@sharded
+@pytest.mark.slow
 def test_slow_disk(site: Site, device: Path) -> None:
     with faults.slow_disk(site, "chunkserver2", 400):
         found = wait_for_cause(site, "disk_slow", None)
     assert found.causes[0].subject == f"disk/{site.disk_id('chunkserver2')}"
 
 
-@sharded
+@pytest.mark.slow
 def test_noisy_neighbor(site: Site, device: Path) -> None:
     with site.attached("/neighbor") as other, ExitStack() as writers:
         for chunk in range(24):
@@ -109,19 +108,19 @@ def test_noisy_neighbor(site: Site, device: Path) -> None:
     assert found.causes[0].evidence.startswith("/neighbor runs")
 
 
-@sharded
+@pytest.mark.slow
 def test_partition_between_node_and_chunkservers(site: Site, device: Path) -> None:
     with network_faults.node_partitioned(site):
         assert wait_for_cause(site, "network_partition", "stuck").causes[0].subject == "node/playground"
 
 
-@sharded
+@pytest.mark.slow
 def test_partition_between_chunkservers(site: Site, device: Path) -> None:
     with network_faults.chunkservers_partitioned(site):
         wait_for_cause(site, "network_partition", "stuck")
 
 
-@sharded
+@pytest.mark.slow
 def test_full_pool(site: Site, device: Path) -> None:
     with ExitStack() as writers, faults.full_pool(site):
         for chunk in range(LOADED_CHUNKS, LOADED_CHUNKS + 8):
@@ -129,14 +128,14 @@ def test_full_pool(site: Site, device: Path) -> None:
         wait_for_cause(site, "disk_full", "stuck")
 
 
-@sharded
+@pytest.mark.slow
 def test_dead_disk(site: Site, device: Path) -> None:
     with faults.dead_disk(site, "chunkserver1"):
         found = wait_for_cause(site, "disk_error", "degraded")
     assert found.causes[0].subject == f"disk/{site.disk_id('chunkserver1')}"
 
 
-@sharded
+@pytest.mark.slow
 def test_killed_chunkserver_and_then_the_lost_quorum_that_impact_predicted(site: Site, device: Path) -> None:
     assert assess_impact(collect(site), "node/server2").stopped == []
     with faults.killed(site, "chunkserver1"):
@@ -147,7 +146,7 @@ def test_killed_chunkserver_and_then_the_lost_quorum_that_impact_predicted(site:
         wait_for_cause(site, "copyset_unavailable", "stuck")
 
 
-@sharded
+@pytest.mark.slow
 def test_lost_etcd(site: Site, device: Path) -> None:
     with faults.killed(site, "etcd"):
         wait_for_cause(site, "mds_unreachable", None)
@@ -155,7 +154,7 @@ def test_lost_etcd(site: Site, device: Path) -> None:
     assert findings[0]["code"] == "mds_unreachable" and VOLUME in findings[0]["claims"]
 
 
-@sharded
+@pytest.mark.slow
 def test_unreachable_object_store(site: Site, tmp_path: Path) -> None:
     with site.made_on_s3("remote") as made, file_load(made.one, made.other):
         wait_for_cause(site, "", "healthy", "remote/")
@@ -167,7 +166,7 @@ def test_unreachable_object_store(site: Site, tmp_path: Path) -> None:
     assert b"s3://bucket/remote" in contents and KEYS["AWS_SECRET_ACCESS_KEY"].encode() not in contents
 
 
-@sharded
+@pytest.mark.slow
 def test_used_up_quota(site: Site) -> None:
     with site.made("limited") as made:
         site.curve("fs", "quota", "limited", "--tree", "data", "--size", "1Mi")
@@ -180,14 +179,14 @@ def test_used_up_quota(site: Site) -> None:
         site.curve("fs", "quota", "limited", "--tree", "data", "--size", "0")
 
 
-@sharded
+@pytest.mark.slow
 def test_lost_metadata_quorum_affects_only_file_systems(site: Site, device: Path) -> None:
     with site.made("leaderless"), faults.killed(site, "metaserver1", "metaserver2"):
         wait_for_cause(site, "copyset_unavailable", "stuck", "leaderless/")
         wait_for_cause(site, "", "healthy")
 
 
-@sharded
+@pytest.mark.slow
 def test_commands_of_the_guide(site: Site, device: Path, tmp_path: Path) -> None:
     until(lambda: all(finding.severity != "critical" for finding in derive_findings(collect(site))))
     printed = {}

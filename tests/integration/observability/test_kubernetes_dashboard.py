@@ -37,12 +37,7 @@ from tests.support.operator_pods import cluster_objects, pod_of
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(600),
-    pytest.mark.shard(
-        3,
-        "operator/curve_operator/dashboard",
-        "storage_daemon/curve_storage/dashboard",
-        "charts/curve-cluster/templates/dashboard.yaml",
-    ),
+    pytest.mark.slow,
 ]
 HOME = "storage"
 TENANTS = ("shop", "rival")

@@ -31,7 +31,7 @@ from tests.unit.docs.documents import ROOT
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
-    pytest.mark.shard(3, "storage_daemon/curve_storage/telemetry"),
+    pytest.mark.slow,
     pytest.mark.timeout(400),
 ]
 SERIES_BUDGET = 80

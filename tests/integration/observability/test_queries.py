@@ -31,7 +31,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(600),
-    pytest.mark.shard(2, "charts/curve-operator/monitoring", "docs/reference/metrics.md"),
+    pytest.mark.slow,
 ]
 SELECTOR = re.compile(r"\b(curve_(?!cluster\b)\w+|up)(\{.*?\})?")
 DECLARED_ONLY = {

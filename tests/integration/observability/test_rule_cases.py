@@ -12,7 +12,6 @@ import yaml
 from tests.integration.observability.prometheus import promtool
 from tests.support.alert_rules import RULES, RULES_FILE
 
-pytestmark = pytest.mark.shard(2, "charts/curve-operator/monitoring")
 CASES = yaml.safe_load(Path(__file__).with_name("rule_cases.yaml").read_text())
 
 

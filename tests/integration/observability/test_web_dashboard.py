@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(600),
-    pytest.mark.shard(4, "storage_daemon/curve_storage/dashboard"),
+    pytest.mark.slow,
 ]
 
 VOLUME = f"/{HOSTILE}"

@@ -15,7 +15,7 @@ from tests.support.control_plane import ControlPlane, resource
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(300),
-    pytest.mark.shard(3, "operator/curve_operator/controllers/cluster/backup.py", "operator/curve_operator/templates"),
+    pytest.mark.slow,
 ]
 S3 = {"bucket": "b", "endpoint": "https://s3.example.com", "secretRef": {"name": "keys"}}
 

@@ -20,7 +20,7 @@ from tests.support.waiting import WaitTimeout
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(300),
-    pytest.mark.shard(3, "charts/curve-cluster", "charts/curve-operator/templates/protection.yaml"),
+    pytest.mark.slow,
 ]
 CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-cluster"
 

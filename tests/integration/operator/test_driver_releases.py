@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.control_plane import ControlPlane, program
 
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.shard(3, "charts/curve-csi")]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.slow]
 CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-csi"
 
 

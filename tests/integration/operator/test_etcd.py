@@ -34,8 +34,7 @@ from tests.support.control_plane import ControlPlane
 from tests.support.fake_kubelet import FakeKubelet
 from tests.support.waiting import WaitTimeout
 
-GUARDED = ("operator/curve_operator/etcd", "operator/curve_operator/components/etcd.py")
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.shard(3, *GUARDED)]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]
 NAMESPACE, NODES = "members", ["e0", "e1", "e2"]
 
 

@@ -178,7 +178,7 @@ def gone(status: Any) -> bool:
     return status is None
 
 
-@pytest.mark.shard(3)
+@pytest.mark.slow
 async def test_metaserver_of_removed_node_is_drained_and_retired(
     site: FilesystemHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -219,9 +219,7 @@ async def test_metaserver_of_removed_node_is_drained_and_retired(
 DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
 
 
-@pytest.mark.shard(
-    3, "operator/curve_operator/planning/zone_spread.py", "operator/curve_operator/planning/metaserver_placement.py"
-)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "site",
     [
@@ -258,7 +256,7 @@ async def test_growing_from_one_node_to_three_spreads_replicas_across_nodes(
     assert before.files and await lifecycle.usage(cluster, "shared") == before
 
 
-@pytest.mark.shard(3, "operator/curve_operator/controllers/filesystem")
+@pytest.mark.slow
 async def test_file_system_becomes_ready_after_every_accepted_spec_edit(
     site: FilesystemHarness, kubernetes: ControlPlane
 ) -> None:
@@ -333,7 +331,7 @@ async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: Fi
         assert await site.left(api, kind) == []
 
 
-@pytest.mark.shard(3, "operator/curve_operator/controllers/filesystem")
+@pytest.mark.slow
 @ON_ONE_DIRECTORY
 async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(site: FilesystemHarness) -> None:
     reference = mds_pb2.VolumeRef(path="/object-stores/shared")
@@ -379,7 +377,7 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
         assert await site.left(api, kind) == []
 
 
-@pytest.mark.shard(3, "operator/curve_operator/controllers/filesystem")
+@pytest.mark.slow
 @ON_ONE_DIRECTORY
 async def test_second_store_is_added_drained_and_deleted(
     site: FilesystemHarness, kubernetes: ControlPlane, tmp_path: Path
@@ -409,7 +407,7 @@ async def test_second_store_is_added_drained_and_deleted(
         assert await grant.stores(cluster).get(1, name, 0, 4) == b"data"
 
 
-@pytest.mark.shard(2, "operator/curve_operator/controllers/filesystem")
+@pytest.mark.slow
 async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_deleted(
     site: FilesystemHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -454,7 +452,7 @@ def s3_server(directory: Path, port: int, secret: str) -> Iterator[None]:
             server.kill()
 
 
-@pytest.mark.shard(2, "operator/curve_operator/controllers/filesystem")
+@pytest.mark.slow
 async def test_s3_credentials_are_read_from_secret_and_follow_its_updates(
     site: FilesystemHarness, tmp_path: Path
 ) -> None:

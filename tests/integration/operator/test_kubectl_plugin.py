@@ -18,7 +18,7 @@ from tests.unit.docs.documents import ROOT
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(400),
-    pytest.mark.shard(3, "operator/curve_kubectl", "operator/curve_operator/inventory.py"),
+    pytest.mark.slow,
 ]
 SYSTEM, DRIVER, STORAGE = "curve-system", "block.csi.curve.io", "storage.k8s.io/v1"
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}

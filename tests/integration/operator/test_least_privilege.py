@@ -26,9 +26,7 @@ from tests.support.waiting import WaitTimeout
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(600),
-    pytest.mark.shard(
-        3, "charts", "operator/curve_operator/runtime/ownership.py", "operator/curve_operator/runtime/namespaces.py"
-    ),
+    pytest.mark.slow,
 ]
 CRITICAL = {
     "scopeName": "PriorityClass",

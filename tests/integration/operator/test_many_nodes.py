@@ -27,7 +27,7 @@ MAX_ETCD_OBJECT_BYTES = 1.5 * MiB
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(1800),
-    pytest.mark.shard(4, "operator/curve_operator/kube/client.py"),
+    pytest.mark.slow,
 ]
 
 

@@ -39,7 +39,7 @@ from tests.support.ports import free_ports
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(300),
-    pytest.mark.shard(3, "csi/curve_csi", "charts/curve-csi", "charts/curve-operator"),
+    pytest.mark.slow,
 ]
 NAMESPACE = "certified"
 SIGNER = f"operator.curve.io/{NAMESPACE}.curve"

@@ -13,7 +13,7 @@ from curve_operator.api import kinds
 from tests.support.control_plane import ControlPlane, program
 from tests.support.waiting import WaitTimeout
 
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.shard(3, "charts/curve-operator")]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.slow]
 CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
 WRITING = ("create", "update", "patch", "delete")
 

@@ -48,7 +48,6 @@ async def images(cluster: FakeCluster) -> set[str]:
     return {pod["spec"]["containers"][0]["image"] for pod in pods}
 
 
-@pytest.mark.shard(3, "operator/curve_operator/planning/rollout.py", "operator/curve_operator/kube/leader_election.py")
 async def test_rollout_waits_for_health_and_continues_after_operator_failover(
     plane: ControlPlane, tmp_path: Path
 ) -> None:
@@ -75,7 +74,7 @@ async def test_rollout_waits_for_health_and_continues_after_operator_failover(
         assert await images(cluster) == {"curve:2"}
 
 
-@pytest.mark.shard(3, "operator/curve_operator/templates")
+@pytest.mark.slow
 async def test_cluster_of_previous_release_is_upgraded_and_rolled_back(plane: ControlPlane, tmp_path: Path) -> None:
     async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
         cluster.mds.level = 1
@@ -112,7 +111,7 @@ async def etcd_issuer_and_trusted_cas(cluster: FakeCluster) -> tuple[x509.Name, 
     return x509.load_pem_x509_certificate(data(secret, "tls.crt")).issuer, [each.subject for each in trusted]
 
 
-@pytest.mark.shard(PARTS, "tests/support/cluster_edits.py")
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(PARTS))
 async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
     plane: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int

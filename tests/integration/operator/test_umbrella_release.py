@@ -26,7 +26,7 @@ from tests.support.waiting import WaitTimeout
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(300),
-    pytest.mark.shard(3, "charts", "operator/curve_operator/helm_hooks.py"),
+    pytest.mark.slow,
 ]
 UMBRELLA = ("curve", CHARTS / "curve", "--set=global.curveImage.registry=registry.example.com")
 CLASSES = {"curve-block", "curve-block-xfs", "curve-fs"}

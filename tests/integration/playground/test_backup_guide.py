@@ -23,7 +23,7 @@ from tests.support.s3_server import s3_server
 from tests.unit.docs.documents import ROOT, blocks, commands
 
 GUIDE = "docs/how-to/back-up-volumes.md"
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600), pytest.mark.shard(3, GUIDE)]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
 OPTIONS = PlaygroundOptions(chunkservers=1, sparse=True, volumehost=False)
 
 

@@ -35,7 +35,7 @@ from tests.support.ports import free_ports
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(600),
-    pytest.mark.shard(2, "storage_daemon/curve_storage/snapshotclone"),
+    pytest.mark.slow,
 ]
 OPTIONS = PlaygroundOptions(chunkservers=1, pool_size=24 * GiB, sparse=True, volumehost=False)
 
@@ -162,7 +162,7 @@ async def test_damaged_index_is_listed_and_protects_the_data_that_it_may_use(sit
     assert not site.files()
 
 
-@pytest.mark.shard(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["backup", "delete", "verify", "restore", "copy", "clone"])
 async def test_task_resumes_from_every_step_and_the_deposed_instance_does_no_harm(site: Site, kind: str) -> None:
     """To its successor, a paused instance looks crashed. It continues after the successor's result has been used."""

@@ -22,7 +22,6 @@ ROUNDS = int(os.environ.get("CURVE_TEST_CRASH_ROUNDS", "10"))
 UP_TIMEOUT = 180.0
 
 
-@pytest.mark.shard(4)
 @pytest.mark.etcd
 @pytest.mark.timeout(1200)
 async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: Playground) -> None:

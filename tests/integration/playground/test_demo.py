@@ -68,6 +68,7 @@ def steps(output: str) -> list[str]:
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="block devices and mounts need root")
+@pytest.mark.main_path
 def test_demo_runs_as_the_tutorial_shows(directory: Path) -> None:
     output = curve(directory, "playground", "demo")
     assert len(steps(output)) > 8 and steps(output) == steps(TUTORIAL.read_text())
@@ -82,7 +83,7 @@ def test_demo_runs_as_the_tutorial_shows(directory: Path) -> None:
         assert "All claims" in page.read().decode()
 
 
-@pytest.mark.shard(3)
+@pytest.mark.slow
 def test_demo_without_root_uses_nbd_and_recovers_from_an_interrupted_run(directory: Path) -> None:
     assert "--nbd" in curve(directory, "playground", "up", "--pool-size", "2560Mi", root=False)
     for path in ("/mine", "/playground-demo"):

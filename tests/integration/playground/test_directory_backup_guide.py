@@ -28,7 +28,7 @@ GUIDE = "docs/how-to/back-up-shared-files.md"
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(600),
-    pytest.mark.shard(4, GUIDE),
+    pytest.mark.slow,
     pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
 ]
 OPTIONS = PlaygroundOptions(chunkservers=1, sparse=True, files=True, log_size=LOG_SIZE)

@@ -20,7 +20,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.integration.playground.checker import Checker
 
-pytestmark = [pytest.mark.etcd, pytest.mark.shard(3), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(400)]
 
 UP_TIMEOUT = 180.0
 # Far above the latency target, because this is not a benchmark and the machine may be busy.

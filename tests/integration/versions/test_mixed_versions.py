@@ -187,7 +187,6 @@ async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[MixedVers
 
 
 @pytest.mark.etcd
-@pytest.mark.shard(1)
 @pytest.mark.timeout(400)
 async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions: MixedVersionCluster) -> None:
     mds, disks = versions.mds, versions.disks

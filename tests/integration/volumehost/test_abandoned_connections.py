@@ -20,7 +20,7 @@ from curve_storage.block.attach import loop
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.system import mountinfo
 
-pytestmark = [pytest.mark.root, pytest.mark.shard(3), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(300)]
 MiB = 1 << 20
 DATA = b"written, not yet on the volume\n" * 1000
 

@@ -212,7 +212,7 @@ async def test_stage_grows_file_system_of_expanded_volume_unless_read_only(
     await staging.unstage(1)
 
 
-@pytest.mark.shard(3, "csi/curve_csi/block/filesystem.py")
+@pytest.mark.slow
 async def test_ext4_fast_commits_are_replayed_by_kernel_before_fsck(staging: Staging) -> None:
     run, image = staging.node.run, staging.node.devices / "1"
     run("mkfs.ext4", "-q", "-b4096", "-e", "continue", "-O", "fast_commit", image)

@@ -18,7 +18,7 @@ import pytest
 from curve_storage.errors import CurveError
 from curve_storage.proto import volumehost_pb2 as pb
 
-pytestmark = [pytest.mark.root, pytest.mark.shard(3), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(300)]
 Host = subprocess.Popen[bytes]
 
 

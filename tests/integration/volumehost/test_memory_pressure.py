@@ -19,7 +19,7 @@ import pytest
 
 from curve_storage.proto import volumehost_pb2 as pb
 
-pytestmark = [pytest.mark.root, pytest.mark.shard(3), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(240)]
 MiB = 1 << 20
 LIMIT = 48 * MiB
 TIGHT = 1 * MiB

@@ -196,7 +196,7 @@ def test_volume_fenced_by_another_node_fails_io_and_can_be_detached(node: Node) 
     node.mds("ReleaseVolume", mds_pb2.ReleaseVolumeRequest(volume=volume))
 
 
-@pytest.mark.shard(3, "storage_daemon/curve_storage/block/attach", "csi/curve_csi/block")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_synced_file_system_data_survives_fencing(node: Node, kind: str, tmp_path: Path) -> None:
     """This must hold although the kernel completes flush requests without passing them on."""

@@ -19,7 +19,7 @@ import pytest
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.volumehost.worker import lifecycle
 
-pytestmark = [pytest.mark.root, pytest.mark.shard(4), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 class Orphan:

@@ -48,7 +48,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.etcd,
     pytest.mark.timeout(400 + 2 * ROUNDS),
-    pytest.mark.shard(2, "storage_daemon/curve_storage/block/client", "csi/curve_csi/block/ownership_api.py"),
+    pytest.mark.slow,
 ]
 
 

@@ -16,7 +16,7 @@ import pytest
 from curve_storage.proto import volumehost_pb2 as pb
 from tests.support.waiting import WaitTimeout
 
-pytestmark = [pytest.mark.root, pytest.mark.shard(3), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(300)]
 MiB = 1 << 20
 
 

@@ -44,7 +44,7 @@ def remains(node: Any) -> list[str]:
     )
 
 
-@pytest.mark.shard(3, "storage_daemon/curve_storage/block/attach")
+@pytest.mark.slow
 def test_loop_block_size_512_allows_512_byte_direct_writes(make_node: MakeNode) -> None:
     node = make_node(start=False)
     node.config.write_text(json.dumps({**json.loads(node.config.read_text()), "loop_block_size": 512}))

@@ -6,12 +6,8 @@ it passes without the mutation. docs/development/simulation.md lists the same mu
 
 from __future__ import annotations
 
-import inspect
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -32,7 +28,6 @@ SHARED_VOLUMES = "shared volumes"
 SNAPSHOT_OPERATIONS = "snapshot operations"
 FILES = "simulated file systems"
 OBJECTS = "simulated object servers"
-ROOT = Path(__file__).resolve().parents[3]
 
 
 @dataclass(frozen=True)
@@ -54,28 +49,6 @@ class Mutation:
     @property
     def name(self) -> str:
         return self.apply.__name__
-
-    def files(self) -> list[str]:
-        """Return the product files that the mutation patches, relative to the repository root.
-
-        Raises:
-            AttributeError: The patched attribute no longer exists.
-        """
-        listed = _PatchRecorder()
-        self.apply(listed)  # type: ignore[arg-type]
-        return sorted(listed.files)
-
-
-class _PatchRecorder:
-    """A stand-in for MonkeyPatch that records the patched files without changing anything."""
-
-    def __init__(self) -> None:
-        self.files: set[str] = set()
-
-    def setattr(self, target: Any, name: str, value: object) -> None:
-        getattr(target, name)
-        module = target if inspect.ismodule(target) else sys.modules[target.__module__]
-        self.files.add(str(Path(str(module.__file__)).relative_to(ROOT)))
 
 
 MUTATIONS: list[Mutation] = []

@@ -20,7 +20,7 @@ from tests.simulation.scenarios.test_snapshot_operations import Steps, simulated
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.shard(4, "storage_daemon/curve_storage/snapshotclone")
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["mds", "cs1", "cs2", "cs3"])
 def test_backup_and_restore_survive_a_crash_at_every_step(victim: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The service's own requests to chunkservers count as steps too."""

@@ -22,7 +22,7 @@ SEEDS = int(os.environ.get("SIM_SEEDS", "12"))
 EVENTS = 300
 
 
-@pytest.mark.shard(4)
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(BASE, BASE + SEEDS))
 def test_random_simulation_runs_satisfy_all_invariants(seed: int) -> None:
@@ -50,7 +50,7 @@ def test_simulation_runs_exercise_faults_and_operations() -> None:
     assert all(total[kind] for kind in KINDS) and total["acknowledged"] > 100, total
 
 
-@pytest.mark.shard(4)
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", RARE)
 def test_simulation_runs_with_a_rare_fault_satisfy_all_invariants(kind: str) -> None:

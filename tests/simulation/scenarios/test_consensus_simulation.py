@@ -17,7 +17,7 @@ SEEDS = int(os.environ.get("SIM_SEEDS", "1000"))
 CHUNK = 20
 
 
-@pytest.mark.shard(4, "storage_daemon/curve_storage/consensus")
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("first", range(BASE, BASE + SEEDS, CHUNK))
 def test_random_simulation_runs_satisfy_all_invariants(first: int) -> None:

@@ -26,7 +26,7 @@ from tests.simulation.fs.backups import CLAIM, FilesAdministrator, run_scenario
 from tests.simulation.fs.store import Store
 from tests.simulation.fs.world import FILESYSTEM
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.shard(2, "csi/curve_csi")]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 SOURCE = f"/{FILESYSTEM}/{CLAIM}"
 
 

@@ -35,7 +35,7 @@ from tests.simulation.fs.store import Store
 from tests.simulation.fs.world import FILESYSTEM
 from tests.simulation.runtime.loop import RUNNING
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.shard(4, "storage_daemon/curve_storage/snapshotclone")]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 TARGET = TargetVolume(path=f"{FILESYSTEM}/restored")
 
 

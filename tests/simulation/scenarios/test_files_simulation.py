@@ -65,7 +65,7 @@ def test_simulation_exercises_a_store_that_is_short_of_space() -> None:
     assert all(total[kind] for kind in kinds), total
 
 
-@pytest.mark.shard(2)
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_every_restored_snapshot_is_a_prefix_of_the_writes() -> None:
     verified = 0

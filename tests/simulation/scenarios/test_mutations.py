@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from tests.simulation.cluster import simulation
@@ -96,20 +94,9 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
             assert crash_sweep.sweep(seed, STEPS, EVERY) > 50
 
 
-def in_turn(mutation: Mutation) -> Any:
-    """Return the test parameter for a mutation, sharded so that it runs whenever the code it patches changes.
-
-    A mutation that no longer applies is not sharded, so it always runs and fails.
-    """
-    try:
-        marks = [pytest.mark.shard(4, *mutation.files())]
-    except AttributeError:
-        marks = []
-    return pytest.param(mutation, marks=marks, id=mutation.name)
-
-
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("planted", [in_turn(mutation) for mutation in all_mutations()])
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("planted", all_mutations(), ids=lambda mutation: mutation.name)
 def test_mutation_is_detected(planted: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
     planted.apply(monkeypatch)
     try:
@@ -122,29 +109,23 @@ def test_mutation_is_detected(planted: Mutation, monkeypatch: pytest.MonkeyPatch
     raise AssertionError(f"{planted.check} did not notice: {planted.description}")
 
 
-@pytest.mark.shard(4)
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, LAYERS, CLUSTERS, SNAPSHOTS, FILES])
 def test_checks_pass_without_a_mutation(kind: str) -> None:
     check(kind)
 
 
-@pytest.mark.shard(4)
+@pytest.mark.slow
 def test_lock_contention_alone_is_not_reported_as_a_violation() -> None:
     for seed in range(1, 5):
         files_simulation.run(seed, focus="locks")
 
 
-def test_mutation_names_the_code_that_it_patches() -> None:
-    """The file list is used to run the mutation whenever that code changes."""
-    files = {mutation.name: mutation.files() for mutation in all_mutations()}
-    assert files["read_index_skips_the_quorum"] == ["storage_daemon/curve_storage/consensus/raft/reads.py"]
-    assert all(files.values())
-
-
-def test_mutation_that_no_longer_applies_is_always_run() -> None:
-    gone = Mutation("", GROUPS, lambda patch: patch.setattr(pytest, "never_there", None))
-    assert not in_turn(gone).marks
+def test_every_mutation_finds_the_code_that_it_patches() -> None:
+    for mutation in all_mutations():
+        with pytest.MonkeyPatch.context() as patch:
+            mutation.apply(patch)
 
 
 def test_there_are_enough_mutations_and_their_names_are_unique() -> None:

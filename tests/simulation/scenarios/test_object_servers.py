@@ -28,7 +28,6 @@ CUTS = {
     "standby": SERVERS,
 }
 OTHER_FAULTS = ("clock ahead", "clock behind", "standby's clock", "killed", "replies lost", "hanging disk")
-SOURCES = ("storage_daemon/curve_storage/fs/objectserver", "storage_daemon/curve_storage/objectstore")
 
 
 async def lasting_fault(fault: str, scenario: Scenario) -> None:
@@ -57,7 +56,7 @@ async def lasting_fault(fault: str, scenario: Scenario) -> None:
         assert scenario.attachment() == (first, epoch), "the volume has moved"
 
 
-@pytest.mark.shard(2, *SOURCES)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [*CUTS, *OTHER_FAULTS])
 def test_puts_continue_during_a_lasting_fault(fault: str) -> None:
     run(partial(lasting_fault, fault))
@@ -105,7 +104,7 @@ async def grows_while_the_pool_has_space(scenario: Scenario) -> None:
     assert scenario.attachment() == attachment, "the volume has moved"
 
 
-@pytest.mark.shard(2, *SOURCES)
+@pytest.mark.slow
 def test_volume_grows_online_up_to_its_limit_while_the_pool_has_space() -> None:
     run(grows_while_the_pool_has_space, disk_size=3 * GiB)
 
@@ -217,13 +216,13 @@ async def random_faults(scenario: Scenario) -> None:
     assert not report.index_problems and not report.damaged, report
 
 
-@pytest.mark.shard(3, *SOURCES)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_acknowledged_objects_survive_random_faults(seed: int) -> None:
     run(random_faults, seed)
 
 
-@pytest.mark.shard(2, *SOURCES)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_mounts_keep_their_data_on_real_object_servers(seed: int) -> None:
     life = simulation.run(seed, focus=simulation.OBJECT_SERVERS)

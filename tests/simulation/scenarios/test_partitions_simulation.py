@@ -8,7 +8,7 @@ from tests.simulation.fs import partitions
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.shard(2, "storage_daemon/curve_storage/fs/client", "storage_daemon/curve_storage/fs/admin")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 3], ids=["root-partition-fails", "other-partition-fails"])
 def test_partitions_use_new_metaservers_and_fail_independently(seed: int) -> None:
     counts = partitions.run(seed).world.counts

@@ -1,8 +1,9 @@
-"""Rerun seeds that failed in the past, and test how the seed runner resumes, reports and exits."""
+"""Run fixed seeds, new seeds and seeds that failed in the past, and test how the seed runner resumes and reports."""
 
 from __future__ import annotations
 
 import json
+import random
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,8 +11,32 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner import seeds as new_seeds
 from tests.simulation import run_seeds, seed_kinds
+
+BATCHES = 12
+SEEDS_IN_BATCH = 10
+
+
+@pytest.mark.main_path
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", [2, 3])
+@pytest.mark.parametrize("kind", seed_kinds.KINDS)
+def test_fixed_seeds_pass(kind: str, seed: int) -> None:
+    seed_kinds.KINDS[kind](seed)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("kind", seed_kinds.KINDS)
+@pytest.mark.parametrize("batch", range(BATCHES))
+def test_new_seeds_pass(kind: str, batch: int) -> None:
+    for _ in range(SEEDS_IN_BATCH):
+        seed = random.SystemRandom().randrange(1 << 31)
+        # Print the seed first, so that it is known even if the run never ends.
+        print(f"{kind} seed {seed}")
+        if failure := run_seeds.run(kind, seed):
+            run_seeds.report(kind, seed, failure)
+            pytest.fail(f"{run_seeds.repeat(kind, seed)}: {failure[0]}")
 
 
 @pytest.mark.timeout(900)
@@ -99,15 +124,14 @@ def drawn(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> list[tuple[str, i
 
 
 def test_same_base_yields_same_seeds_with_count_or_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    _, _, *repeat = new_seeds.arguments(4711)
+    repeat = ["--new", "20", "--base", "4711"]
     seeds = drawn(monkeypatch, *repeat)
-    assert [kind for kind, _ in seeds] == sorted(new_seeds.KINDS) * new_seeds.COUNT
+    assert [kind for kind, _ in seeds] == sorted(seed_kinds.KINDS) * 20
     assert len({seed for _, seed in seeds}) == len(seeds)
     assert drawn(monkeypatch, *repeat, "--seconds", "3600") == seeds
     cut = drawn(monkeypatch, *repeat, "--seconds", "0.000001")
     assert cut == seeds[: len(cut)] and len(cut) < len(seeds)
-    _, _, *other = new_seeds.arguments(4712)
-    assert not set(drawn(monkeypatch, *other)) & set(seeds)
+    assert not set(drawn(monkeypatch, "--new", "20", "--base", "4712")) & set(seeds)
 
 
 @pytest.mark.parametrize("arguments", [[], ["--seeds", "3", "--new", "3"], ["--seed", "3", "--seconds", "3"]])

@@ -214,7 +214,7 @@ def test_group_snapshot_is_consistent_when_one_cut_is_late() -> None:
         run_scenario(scenario)
 
 
-@pytest.mark.shard(2)
+@pytest.mark.slow
 @simulated
 async def test_deleting_100_snapshots_in_random_order_under_load_frees_all_layers(admin: Administrator) -> None:
     await admin.create("/v", "aaaa")
@@ -442,7 +442,7 @@ def test_two_restores_agree_on_a_rollback_with_a_partly_allocated_segment(second
     run_scenario(scenario)
 
 
-@pytest.mark.shard(4, "storage_daemon/curve_storage/mds/restore")
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["older", "latest"])
 @pytest.mark.parametrize("rollback", ["interrupted", "complete"])
 def test_writes_that_a_restore_takes_for_rolled_back_are_kept_until_it_is_accepted(rollback: str, remedy: str) -> None:
@@ -618,7 +618,7 @@ def at_every_step(patch: pytest.MonkeyPatch, attempt: Callable[[Administrator, S
     run_scenario(scenario)
 
 
-@pytest.mark.shard(4, "storage_daemon/curve_storage/mds/snapshots")
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["mds", "cs1", "cs2", "cs3"])
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_operation_survives_a_crash_at_every_step(name: str, victim: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -639,7 +639,7 @@ def test_operation_survives_a_crash_at_every_step(name: str, victim: str, monkey
     at_every_step(monkeypatch, attempt)
 
 
-@pytest.mark.shard(4, "storage_daemon/curve_storage/mds/restore")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_completed_operation_survives_the_restore_of_a_backup_from_every_step(
     name: str, monkeypatch: pytest.MonkeyPatch
@@ -668,7 +668,7 @@ def test_completed_operation_survives_the_restore_of_a_backup_from_every_step(
     at_every_step(monkeypatch, attempt)
 
 
-@pytest.mark.shard(4, "storage_daemon/curve_storage/mds/restore")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["snapshot", "rollback"])
 def test_operation_interrupted_by_the_loss_of_etcd_is_done_or_gone(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     operation, expected = OPERATIONS[name]

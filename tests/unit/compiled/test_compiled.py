@@ -12,8 +12,6 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
 HOT: dict[str, str] = runpy.run_path(str(ROOT / "setup.py"), run_name="list")["HOT"]
-# Run these tests in every shard, even in stages whose other files are sharded.
-pytestmark = pytest.mark.shard(1)
 MODULES = [f"{package}.{module}".lstrip(".") for package, modules in HOT.items() for module in modules.split()]
 WAITS = (ast.Await, ast.AsyncWith, ast.AsyncFor)
 

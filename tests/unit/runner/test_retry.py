@@ -13,6 +13,7 @@ import pytest
 
 from tests.runner import retry, suite
 from tests.runner.retry import Failure
+from tests.runner.tiers import Stage
 from tests.support.waiting import WaitTimeout
 
 CONFIGURATION = f"[pytest]\npythonpath = {suite.ROOT}\naddopts = --import-mode=importlib -p tests.runner.retry\n"
@@ -65,17 +66,6 @@ def test_one_other_failure_or_many_timeouts_prevent_the_retry() -> None:
     assert retry.reason_not_to_retry([late] * retry.MAX_RETRIED_TESTS) == ""
     assert "more than 10" in retry.reason_not_to_retry([late] * (retry.MAX_RETRIED_TESTS + 1))
     assert "test_data failed with" in retry.reason_not_to_retry([late, Failure("test_data", "")])
-
-
-def test_only_stages_with_real_processes_allow_retries() -> None:
-    assert [stage.name for stage in suite.STAGES if stage.retry_timeouts] == [
-        "main",
-        "compiled",
-        "services",
-        "integration",
-        "files",
-        "e2e",
-    ]
 
 
 # In these tests, the last reported exception hides an earlier failure.
@@ -186,7 +176,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> object:
     def run(needed: int, error: str = "WaitTimeout") -> suite.Outcome:
         text = MODULE.replace("NEEDED", str(needed)).replace("ERROR", error)
         (directory / "test_late.py").write_text(text)
-        return suite.run(suite.Stage("real", "late tests", ("tests",), 100, retry_timeouts=True))
+        return suite.run(Stage("real", ("tests",), retry_timeouts=True, limit=100))
 
     return run
 
@@ -194,7 +184,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> object:
 def test_timed_out_tests_are_retried_once_in_isolation(run, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:  # type: ignore[no-untyped-def]
     outcome = run(needed=2)
     output = capfd.readouterr().out
-    assert (outcome.code, outcome.passed, outcome.failed, outcome.late) == (0, 2, 0, 2), output
+    assert (outcome.code, outcome.passed, outcome.failed, outcome.retried) == (0, 2, 0, 2), output
     assert (tmp_path / "tests/log").read_text().splitlines() == ["late a/b.c::d", "late e", "good", "late a/b.c::d"]
     assert len(list((tmp_path / "tests").glob("made*-and-gone"))) == 2, "the fixture was made anew"
     assert (
@@ -207,10 +197,10 @@ def test_timed_out_tests_are_retried_once_in_isolation(run, tmp_path: Path, capf
 
 def test_test_that_times_out_twice_fails(run) -> None:  # type: ignore[no-untyped-def]
     outcome = run(needed=3)
-    assert (outcome.code, outcome.failed, outcome.late) == (1, 2, 0)
+    assert (outcome.code, outcome.failed, outcome.retried) == (1, 2, 0)
 
 
 def test_another_error_fails_the_stage_without_a_retry(run, tmp_path: Path) -> None:  # type: ignore[no-untyped-def]
     outcome = run(needed=2, error="AssertionError")
-    assert (outcome.code, outcome.failed, outcome.late) == (1, 2, 0)
+    assert (outcome.code, outcome.failed, outcome.retried) == (1, 2, 0)
     assert len(list((tmp_path / "tests").glob("made*"))) == 1, "nothing ran again"

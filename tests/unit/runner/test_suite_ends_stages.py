@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[3]
 SLOW = """
 import time
@@ -34,7 +36,7 @@ from pathlib import Path
 sys.path.insert(0, {tests!r})
 from tests.runner import suite
 suite.BUILD = Path({folder!r})
-suite.STAGES = (suite.Stage("slow", "does not end", ({file!r},), {limit}, 0),)
+suite.TIERS = {{"slow": (suite.Stage("slow", ({file!r},), limit={limit}),)}}
 sys.argv = ["suite.py", "slow"]
 suite.main()
 """
@@ -82,6 +84,7 @@ def test_a_cancelled_run_cleans_up(tmp_path: Path) -> None:
     assert not Path(f"/proc/{pytest_pid}").exists()
 
 
+@pytest.mark.slow
 def test_an_overdue_stage_ends_and_fails(tmp_path: Path) -> None:
     process = background(tmp_path, 8)
     try:

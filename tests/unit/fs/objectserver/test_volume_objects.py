@@ -76,7 +76,7 @@ async def test_marker_existence_check_needs_no_volume_io() -> None:
 # ---- crashes
 
 
-@pytest.mark.shard(3, "storage_daemon/curve_storage/fs/objectserver/volume_backend")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Four callers run concurrently, and a crashed copy of the volume is taken at every write.

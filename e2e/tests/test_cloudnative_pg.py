@@ -1,4 +1,4 @@
-"""CloudNativePG backs up and recovers a database through Curve's VolumeSnapshots. Run it with `make cloudnative-pg`."""
+"""CloudNativePG backs up and recovers a database through Curve's VolumeSnapshots."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from e2e.testcluster.paths import REPOSITORY
 from e2e.testcluster.progress import Progress
 from tests.support.guides import Guides
 
-pytestmark = [pytest.mark.box, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 
 @pytest.fixture

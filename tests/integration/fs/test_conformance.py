@@ -1,4 +1,4 @@
-"""Run the third-party suites pjdfstest and fsx on a mount. `make conformance` builds them and runs this file."""
+"""Run the third-party suites pjdfstest and fsx on a mount. `make conformance-suites` builds them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from tests.integration.fs.cluster import FsPlayground
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 PJDFSTEST = """
 [features]

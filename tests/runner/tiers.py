@@ -1,0 +1,102 @@
+"""The fixed tiers of tests that CI runs for every change, and the parts of the full run.
+
+Two pytest markers divide the tests. `slow` keeps a test out of CI, and `main_path` moves a simulation or an integration
+test into `make test`. A part of the full run ignores both markers.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+
+@dataclass(frozen=True)
+class Stage:
+    """One run of pytest.
+
+    Attributes:
+        arguments: The paths, and the pytest options that select and distribute the tests.
+        compiled: Whether to use the compiled modules from `make compiled`.
+        retry_timeouts: Whether tests that fail with a timeout are retried. Only real processes justify that.
+        markers: A pytest marker expression. The default selects all tests.
+        limit: Seconds after which the stage is aborted and fails.
+    """
+
+    name: str
+    arguments: tuple[str, ...]
+    compiled: bool = False
+    retry_timeouts: bool = False
+    markers: str = ""
+    limit: float = 3600.0
+
+
+def _integration(*directories: str) -> tuple[str, ...]:
+    return tuple(f"tests/integration/{directory}" for directory in directories)
+
+
+def _select(markers: str, *stages: Stage) -> tuple[Stage, ...]:
+    return tuple(replace(stage, markers=markers) for stage in stages)
+
+
+_TWO_TESTS = ("--numprocesses=2", "--dist=worksteal")
+# The tests of one file share their fixtures, so each file stays on one worker.
+_TWO_FILES = ("--numprocesses=2", "--dist=loadfile")
+_MUTATION_TESTS = "tests/simulation/scenarios/test_mutations.py"
+_SEED_TESTS = "tests/simulation/scenarios/test_seeds.py"
+_DATABASE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("databases", "shared_disk", "cloudnative_pg"))
+_LIFECYCLE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("chart", "lifecycle", "test_cluster"))
+
+
+def _without(*files: str) -> tuple[str, ...]:
+    return tuple(f"--ignore={file}" for file in files)
+
+
+UNIT = Stage("unit", ("tests/unit", *_TWO_TESTS))
+COMPILED = Stage(
+    "compiled",
+    (
+        *(
+            f"tests/unit/{path}"
+            for path in ("aio", "block", "compiled", "consensus", "fs/objectserver", "fuse", "wire")
+        ),
+        *_integration("block/attach", "block/chunkserver/test_processes.py", "fuse"),
+        *_integration("volumehost/test_node_on_cluster.py"),
+        *_TWO_FILES,
+    ),
+    compiled=True,
+    retry_timeouts=True,
+)
+SIMULATION = Stage("simulation", ("tests/simulation", *_TWO_TESTS))
+SERVICES = Stage(
+    "services",
+    (*_integration("block", "consensus", "coordination", "csi", "fuse", "mds", "operator"), *_TWO_FILES),
+    retry_timeouts=True,
+)
+PLAYGROUND = Stage(
+    "playground",
+    _integration("chaos", "docs", "observability", "playground", "versions", "volumehost"),
+    retry_timeouts=True,
+)
+FILES = Stage("files", _integration("fs"), compiled=True, retry_timeouts=True)
+KUBERNETES = Stage("kubernetes", ("e2e/tests",), retry_timeouts=True)
+
+TIERS: dict[str, tuple[Stage, ...]] = {
+    "unit": _select("not slow", UNIT),
+    "main": _select("main_path", SIMULATION, Stage("main", ("tests/integration",), retry_timeouts=True)),
+    "integration": _select("not slow and not main_path", SIMULATION, COMPILED, SERVICES, PLAYGROUND, FILES),
+    "kubernetes": _select("not slow", KUBERNETES),
+}
+"""The stages of each tier. CI runs all tiers."""
+
+PARTS: dict[str, tuple[Stage, ...]] = {
+    "unit": (UNIT, COMPILED),
+    "simulation": (replace(SIMULATION, arguments=(*SIMULATION.arguments, *_without(_MUTATION_TESTS, _SEED_TESTS))),),
+    "seeds": (Stage("seeds", (_SEED_TESTS, *_TWO_TESTS)),),
+    "mutations": (Stage("mutations", (_MUTATION_TESTS, *_TWO_TESTS)),),
+    "services": (SERVICES,),
+    "playground": (PLAYGROUND,),
+    "files": (FILES,),
+    "kubernetes": (replace(KUBERNETES, arguments=("e2e/tests", *_without(*_LIFECYCLE_TESTS, *_DATABASE_TESTS))),),
+    "lifecycle": (Stage("lifecycle", _LIFECYCLE_TESTS, retry_timeouts=True),),
+    "databases": (Stage("databases", _DATABASE_TESTS, retry_timeouts=True),),
+}
+"""The stages of each part of the full run. Together, the parts include every test."""
