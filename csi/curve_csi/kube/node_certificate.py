@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from curve_csi.kube import client as kubernetes_api
+from curve_storage.aio.backoff import Backoff
 from curve_storage.client import node_certificate
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import CurveError, PermissionDenied
@@ -115,17 +116,17 @@ class NodeCertificate:
 
     async def run(self) -> None:
         """Check and renew the certificate periodically until the task is cancelled."""
-        failures = 0
+        backoff = Backoff(1.0, _MAX_RETRY_DELAY)
         while True:
             try:
-                failures, pause = 0, _CHECK_INTERVAL if await self.renew_if_needed() else _MAX_RETRY_DELAY
+                pause = _CHECK_INTERVAL if await self.renew_if_needed() else _MAX_RETRY_DELAY
+                backoff.reset()
             except (CurveError, OSError) as error:
                 log.warning("failed to obtain a new node certificate; retrying", reason=str(error))
-                failures += 1
                 # Back off longer if the signer refused, because each refused request stays for an hour. A request that
                 # the API server refused was never created.
                 refused = isinstance(error, PermissionDenied) and not str(error.where).startswith(_REQUESTS)
-                pause = min(failures**2, _MAX_RETRY_DELAY if refused else _CHECK_INTERVAL)
+                pause = backoff.next() if refused else min(backoff.next(), _CHECK_INTERVAL)
             await asyncio.sleep(pause)
 
     async def renew_if_needed(self) -> bool:

@@ -10,6 +10,7 @@ from curve_csi.block.controller import EPOCH
 from curve_csi.recovery import node_inventory, pod_policy
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.node_inventory import NodeInventory
+from curve_storage.aio.backoff import Backoff
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as mds
 
@@ -30,8 +31,8 @@ class DeadMountRecovery:
         self._grace_period = grace_period
         self._mounts: set[tuple[str, str]] = set()
         self._unopened: set[tuple[str, int, int]] = set()
-        self._due: dict[str, tuple[float, float]] = {}
-        """For each node, the time of its next examination and the current backoff interval."""
+        self._due: dict[str, tuple[float, Backoff]] = {}
+        """For each node, the time of its next examination and the backoff for the following ones."""
 
     async def reconcile(self, inventory: NodeInventory) -> None:
         """Look for pods with dead mounts on the nodes where the MDS's state suggests them, and delete those pods.
@@ -44,12 +45,12 @@ class DeadMountRecovery:
         unopened = {(node.name, each.id, each.epoch) for node in nodes for each in node.volumes if not each.opened}
         for name in {each[0] for each in self._mounts - mounts} | {each[0] for each in unopened - self._unopened}:
             soon = now + self._grace_period
-            self._due[name] = (min(soon, self._due.get(name, (soon, 0.0))[0]), self._grace_period)
+            due = min(soon, self._due[name][0]) if name in self._due else soon
+            self._due[name] = (due, Backoff(2 * self._grace_period, MAX_RECHECK_INTERVAL))
         self._mounts, self._unopened = mounts, unopened
-        for name, (due, pause) in sorted(self._due.items(), key=lambda each: each[1]):
+        for name, (due, backoff) in sorted(self._due.items(), key=lambda each: each[1][0]):
             if due <= now:
-                pause = min(2 * pause, MAX_RECHECK_INTERVAL)
-                self._due[name] = (now + pause, pause)
+                self._due[name] = (now + backoff.next(), backoff)
                 if not await self._examine(name, inventory.cluster):
                     del self._due[name]
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from curve_operator import names
 from curve_operator.kube.client import wait_for_wake
 from curve_operator.metrics import CLUSTERS, DURATION, ERRORS, FILESYSTEMS, RECONCILES
+from curve_storage.aio.backoff import Backoff
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
@@ -93,7 +93,7 @@ class WorkQueue:
 
     async def _work(self, key: tuple[str, str], wake: asyncio.Event) -> None:
         namespace, name = key
-        wait, failures = 0.0, 0
+        wait, backoff = 0.0, Backoff(2.0, MAX_BACKOFF)
         while True:
             woken = await wait_for_wake(wait, wake) if wait else True
             if woken:
@@ -105,9 +105,8 @@ class WorkQueue:
             except asyncio.CancelledError:
                 raise
             except Exception as error:
-                failures += 1
                 ERRORS.inc()
-                wait = min(MAX_BACKOFF, 2.0 ** min(failures, 6)) * random.uniform(0.8, 1.2)
+                wait = backoff.next()
                 known = isinstance(error, CurveError)
                 log.error(
                     "reconcile failed; retrying with backoff",
@@ -125,7 +124,7 @@ class WorkQueue:
                 self._finished[key] = self._clock.monotonic()
                 RECONCILES.inc()
                 DURATION.observe(self._clock.monotonic() - started)
-            failures = 0
+            backoff.reset()
             if outcome.gone:
                 if wake.is_set():
                     # The resource may have been recreated during the reconcile.

@@ -1,5 +1,6 @@
 """Helpers for asyncio that depend only on the standard library.
 
+- `backoff`: the delays between the attempts of a retry loop.
 - `eager`: coroutines that start immediately and get a task only if they have to wait.
 - `tasks`: sets of background tasks, and ways to run several coroutines concurrently.
 """

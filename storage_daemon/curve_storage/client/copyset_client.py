@@ -12,12 +12,12 @@ leader that is merely slow does not receive duplicates.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.retry import Backoff, RetryDecision, classify_error
+from curve_storage.client.retry import RetryDecision, classify_error
 from curve_storage.client.routing import REFRESH_INTERVAL, Route
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import (
@@ -142,7 +142,6 @@ class CopysetClient:
         self._health = cluster.health
         self._stall = stall
         self._timeout = timeout
-        self._rng = random.Random()
         self._operation_names = operation_names
         self._server_kind = server_kind
         self._monotonic = cluster.clock.monotonic
@@ -435,7 +434,7 @@ class CopysetClient:
         if pending.key == 0:
             pending.key = self.next_key()
         if pending.backoff is None:
-            pending.backoff = Backoff(0.01, cap, rng=self._rng)
+            pending.backoff = Backoff(0.01, cap)
         await self.pause(pending.key, pending.backoff.next(), pending.deadline, reason, error)
 
     # ---- Watchdog and route changes

@@ -1,8 +1,7 @@
-"""The retry policy for data-plane requests: what to do after each error, and how long to back off."""
+"""The retry policy for data-plane requests: what to do after each error."""
 
 from __future__ import annotations
 
-import random
 from enum import Enum
 
 from curve_storage import errors
@@ -52,23 +51,3 @@ def classify_error(error: CurveError) -> RetryDecision:
             return RetryDecision.SEARCH
         case _:
             return RetryDecision.WAIT
-
-
-class Backoff:
-    """Exponential backoff from `first` to `cap` seconds, with ±20% jitter so that clients do not retry in step."""
-
-    def __init__(self, first: float = 0.01, cap: float = 1.0, *, rng: random.Random | None = None) -> None:
-        self._first = first
-        self._cap = cap
-        self._rng = rng
-        self.attempts = 0
-
-    def next(self) -> float:
-        delay = min(self._cap, self._first * 2.0 ** min(self.attempts, 30))
-        self.attempts += 1
-        # Most requests never retry, and seeding a generator costs more than a small request.
-        self._rng = self._rng or random.Random()
-        return delay * self._rng.uniform(0.8, 1.2)
-
-    def reset(self) -> None:
-        self.attempts = 0

@@ -17,6 +17,7 @@ import grpc
 from aetcd import rpc
 from grpc import aio
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.config import EtcdConfig
 from curve_storage.coordination.keepalive import KeepAliveStream
@@ -319,7 +320,7 @@ class EtcdClient:
         limit = self._deadline if deadline is None else deadline
         attempt_timeout = self._attempt if attempt is None else attempt
         end = loop.time() + limit
-        pause = _MIN_BACKOFF_SECONDS
+        backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         failures = 0
         while True:
             position = self._current
@@ -362,8 +363,7 @@ class EtcdClient:
                     todo="Check that a majority of the etcd members are running and that their addresses are correct",
                 )
             if failures % len(self._targets) == 0:
-                await asyncio.sleep(min(remaining, pause * random.uniform(0.5, 1.0)))
-                pause = min(_MAX_BACKOFF_SECONDS, pause * 2)
+                await asyncio.sleep(min(remaining, backoff.next()))
 
     @property
     def current(self) -> int:

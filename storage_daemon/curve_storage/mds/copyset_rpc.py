@@ -14,6 +14,7 @@ from typing import Protocol
 
 import msgspec
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_all
 from curve_storage.clock import Clock
 from curve_storage.errors import (
@@ -137,7 +138,7 @@ class CopysetCaller:
         Raises:
             Unavailable: No leader responded before `deadline`, which is in monotonic seconds.
         """
-        pause = INITIAL_BACKOFF
+        backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         last: CurveError | None = None
         hint = 0
         while True:
@@ -185,8 +186,7 @@ class CopysetCaller:
                     where=f"copyset {key[0]}/{key[1]}",
                     todo="",
                 )
-            await asyncio.sleep(min(pause, left))
-            pause = min(pause * 2, MAX_BACKOFF)
+            await asyncio.sleep(min(backoff.next(), left))
 
     def _unresponsive_since(self, address: str) -> float | None:
         """Return when the address stopped responding, or None if it responded or has not been tried recently.

@@ -17,6 +17,7 @@ from typing import Any, cast
 from grpc import ChannelCredentials, aio
 from structlog.contextvars import get_contextvars
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.config import TlsFiles
 from curve_storage.errors import (
@@ -219,7 +220,7 @@ class _Method:
         errors: dict[str, CurveError] = {}
         # A rejection by the leader itself is more informative than any connection error, so it is reported instead.
         refusal: CurveError | None = None
-        pause = _MIN_BACKOFF_SECONDS
+        backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         hops = 0
         address = group.current
         while True:
@@ -262,8 +263,7 @@ class _Method:
                 time_left = deadline - loop.time()
                 if time_left <= _MIN_ATTEMPT_SECONDS:
                     raise refusal or self._deadline_error(errors, limit)
-                await asyncio.sleep(min(time_left, pause * random.uniform(0.5, 1.0)))
-                pause = min(_MAX_BACKOFF_SECONDS, pause * 2)
+                await asyncio.sleep(min(time_left, backoff.next()))
 
     async def _relayed(self, address: str, leader: str, request: Any, timeout: float, request_id: str) -> Any:
         """Send the request to the leader through the MDS at `address`. An older MDS raises Unimplemented."""

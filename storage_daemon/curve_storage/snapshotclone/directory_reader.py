@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Sequence
 
 from msgspec.structs import replace
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import TaskSet, ignore_exception
-from curve_storage.client.retry import Backoff
 from curve_storage.errors import Corruption, Unavailable
 from curve_storage.fs.protocol.model import QuotaUsage
 from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeItem, TreeSlice

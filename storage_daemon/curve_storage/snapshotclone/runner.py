@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from curve_storage.client.retry import Backoff
+from curve_storage.aio.backoff import Backoff
 from curve_storage.errors import CurveError, Internal, NotFound, NotLeader, Overloaded, Unauthenticated
 from curve_storage.proto import snapshots_pb2
 from curve_storage.snapshotclone import backup_steps, directory_steps, volume_steps

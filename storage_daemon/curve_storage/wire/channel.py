@@ -7,12 +7,12 @@ unreachable address, new calls fail immediately. The caller decides whether and 
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
 from curve_storage.telemetry import logs
@@ -143,7 +143,7 @@ class _Connector:
         self._connecting: asyncio.Task[None] | None = None
         self._waiting: dict[int, tuple[int, Buffer, Buffer | Sequence[Buffer]]] = {}
         self._waiting_bytes = 0
-        self._failures = 0
+        self._backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         self._not_before = 0.0
         self._last_error: CurveError | None = None
         self._sweep_at = float("inf")
@@ -238,7 +238,7 @@ class _Connector:
             return Unavailable("the channel is closed", where=self.address)
         if self._connecting is not None:
             return None
-        if self._failures and self._loop.time() < self._not_before:
+        if self._backoff.attempts and self._loop.time() < self._not_before:
             last = self._last_error
             assert last is not None
             return type(last)(last.what, where=last.where, todo=last.todo)
@@ -305,9 +305,7 @@ class _Connector:
         self._fail_all(error)
 
     def _back_off(self, error: CurveError) -> None:
-        delay = min(_MAX_BACKOFF_SECONDS, _MIN_BACKOFF_SECONDS * 2 ** min(self._failures, 10))
-        self._failures += 1
-        self._not_before = self._loop.time() + delay * random.uniform(0.5, 1.0)
+        self._not_before = self._loop.time() + self._backoff.next()
         self._last_error = error
 
     def on_connection_lost(self, link: _Link, error: Exception | None) -> None:
@@ -321,7 +319,8 @@ class _Connector:
             reason: CurveError = link.error
         else:
             # A connection that had been working is re-established without delay.
-            self._failures = 0 if link.received else self._failures
+            if link.received:
+                self._backoff.reset()
             reason = Unavailable(
                 f"connection lost{f': {error}' if error else ''}", where=self.address, todo="Retry the request"
             )

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.block.chunkserver.copyset import change_index
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import Aborted
@@ -200,7 +201,8 @@ def test_snapshot_transfers_still_back_off_after_hours_of_failures(monkeypatch: 
         sender, attempts = leader.host._sender, []
 
         async def failing(group: Group, node: int) -> int:
-            sender._failures[group.id, node] = 2000
+            backoff = sender._backoffs[group.id, node] = Backoff(0.2, 5.0)
+            backoff.attempts = 2000
             attempts.append(node)
             raise Aborted("it does not fit")
 

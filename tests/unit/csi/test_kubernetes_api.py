@@ -189,7 +189,7 @@ async def test_node_read_error_is_not_treated_as_deleted_node() -> None:
         await nodes.close()
 
 
-@pytest.mark.parametrize(("status", "longest"), [(403, 10), (200, 25)])
+@pytest.mark.parametrize(("status", "longest"), [(403, 10), (200, 32)])
 async def test_only_signer_denial_causes_long_backoff(
     status: int, longest: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,8 +200,8 @@ async def test_only_signer_denial_causes_long_backoff(
         return web.json_response(denied, status=status)
 
     async def sleep(seconds: float) -> None:
-        pauses.extend([seconds] if seconds >= 1 else [])
-        if len(pauses) == 5:
+        pauses.extend([seconds] if seconds >= 0.5 else [])
+        if len(pauses) == 6:
             raise StopAsyncIteration
 
     monkeypatch.setattr(node_certificate, "asyncio", SimpleNamespace(sleep=sleep))
@@ -213,4 +213,4 @@ async def test_only_signer_denial_causes_long_backoff(
         )
         with pytest.raises(StopAsyncIteration):
             await plugin.run()
-    assert pauses[-1] == longest
+    assert pauses[-1] == pytest.approx(longest, rel=0.2)

@@ -11,9 +11,9 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import ignore_exception
 from curve_storage.client.config import client_name
-from curve_storage.client.retry import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import Clock
 from curve_storage.errors import (

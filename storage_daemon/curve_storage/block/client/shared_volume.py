@@ -16,13 +16,13 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.batching import CompletionCallback
 from curve_storage.block.client.session import OPEN_TIMEOUT
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import Buffer
-from curve_storage.client.retry import Backoff
 from curve_storage.errors import (
     Cancelled,
     CurveError,

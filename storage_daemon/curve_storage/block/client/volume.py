@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.client.batching import MAX_BATCHED_LENGTH, BatchedRequest, BatchingDataPath, CompletionCallback
 from curve_storage.block.client.range_lock import RangeLock
@@ -23,7 +24,6 @@ from curve_storage.block.client.split import MAX_REQUEST, split_range, zeros
 from curve_storage.block.client.throttle import VolumeThrottle
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import Buffer
-from curve_storage.client.retry import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import (
     ChunkNotExist,

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.consensus.api import Buffer, SnapshotPiece
 from curve_storage.consensus.entry import pack_membership
 from curve_storage.consensus.host.context import RaftHostContext
@@ -95,7 +96,8 @@ class SnapshotSender:
         self._host = host
         self._running: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._slots: asyncio.Semaphore | None = None
-        self._failures: dict[tuple[int, int], int] = {}
+        self._backoffs: dict[tuple[int, int], Backoff] = {}
+        """The backoff of each (group, member) whose last transfer failed."""
         self._consecutive_snapshots: dict[tuple[int, int], int] = {}
         """For each (group, member), how many snapshots the member has installed without catching up."""
         self._free_at = 0.0
@@ -118,21 +120,19 @@ class SnapshotSender:
         try:
             if not await self._wait_until_responsive(group, member_id) or group.raft is None:
                 return
-            is_retry = (group.id, member_id) in self._failures
+            is_retry = (group.id, member_id) in self._backoffs
             async with self._transfer_slot(group.raft.leadership.replication, member_id, is_retry=is_retry):
                 if group.raft is not None and group.leading:
                     reached = await self._transfer(group, member_id)
             host.metrics.snapshots.labels("sent", "done").inc()
-            self._failures.pop((group.id, member_id), None)
+            self._backoffs.pop((group.id, member_id), None)
         except CurveError as error:
             host.metrics.snapshots.labels("sent", "failed").inc()
             log.warning(
                 "failed to send a Raft snapshot; will retry", group=group.id, member=member_id, error=str(error)
             )
-            failures = self._failures[(group.id, member_id)] = self._failures.get((group.id, member_id), 0) + 1
-            await asyncio.sleep(
-                min(_RETRY_DELAY_SECONDS * 2 ** min(failures, 10), _MAX_RETRY_DELAY_SECONDS) * (0.5 + random.random())
-            )
+            backoff = Backoff(2 * _RETRY_DELAY_SECONDS, _MAX_RETRY_DELAY_SECONDS)
+            await asyncio.sleep(self._backoffs.setdefault((group.id, member_id), backoff).next())
         finally:
             self._running.pop((group.id, member_id), None)
             raft = group.raft

@@ -18,8 +18,8 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Final
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_or_cancel
-from curve_storage.client.retry import Backoff
 from curve_storage.errors import Aborted, AlreadyExists, InvalidArgument, Unavailable
 from curve_storage.fs.admin import quotas
 from curve_storage.fs.client.meta.client import MetadataClient

@@ -21,6 +21,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
@@ -138,7 +139,7 @@ class CrashRecovery:
 
     async def _recover(self, state: MountState) -> None:
         """Run the recovery process with exponential backoff until it succeeds, then delete the recovered files."""
-        directory, pause = self._config.salvage / state.name, 0.1
+        directory, backoff = self._config.salvage / state.name, Backoff(0.1, _MAX_RETRY_DELAY)
         log = _log.bind(filesystem=state.filesystem, path=state.path, mount=state.name)
         log.info("recovering the unsent writes of a lost mount")
         while True:
@@ -151,8 +152,7 @@ class CrashRecovery:
             except OSError as error:
                 reason = str(error)
             log.warning("recovery of a lost mount's unsent writes failed; retrying", reason=reason)
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _MAX_RETRY_DELAY)
+            await asyncio.sleep(backoff.next())
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
         log.info("finished the recovery of a lost mount")
         del self.pending[state.id], self._tasks[state.id]

@@ -15,6 +15,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NotFound
 from curve_storage.fuse.handshake import SessionParameters
@@ -290,7 +291,7 @@ class SupervisedProcess(ABC):
     async def _supervision_loop(self) -> None:
         """Monitor the data process, and replace it whenever it exits while one is still needed."""
         clock = self._clock
-        delay, started_at = 0.0, clock.monotonic()
+        backoff, started_at = Backoff(0.1, 5.0), clock.monotonic()
         while self._needs_process():
             process = self.process
             if process is not None and process.alive:
@@ -304,18 +305,21 @@ class SupervisedProcess(ABC):
                 served = (
                     process.report.get("stage") == "serving" and clock.monotonic() - started_at > _MIN_STABLE_SECONDS
                 )
-                delay = 0.0 if served else min(5.0, delay * 2 or 0.1)
                 self._log.warning("data process exited; starting a replacement", pid=process.pid, status=process.status)
                 self.process = None
-                if delay > 0.1:
-                    await asyncio.sleep(delay)
+                if served:
+                    backoff.reset()
+                else:
+                    delay = backoff.next()
+                    # The first replacement starts at once, because applications are waiting for it.
+                    if backoff.attempts > 1:
+                        await asyncio.sleep(delay)
             try:
                 started_at = clock.monotonic()
                 await self._take_over()
             except (CurveError, OSError) as error:
                 self._log.error("failed to start a data process; retrying", reason=str(error))
-                delay = min(5.0, delay * 2 or 0.1)
-                await asyncio.sleep(delay)
+                await asyncio.sleep(backoff.next())
 
     async def _take_over(self) -> None:
         """Start a replacement data process on the FUSE connection that the keeper process has held open."""

@@ -1,4 +1,4 @@
-"""The client's pure parts: sequence numbers, ordering, throttle, health, backoff, splitting, configuration."""
+"""The client's pure parts: sequence numbers, ordering, throttle, health, retries, splitting, configuration."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from curve_storage.block.client.split import split_range
 from curve_storage.block.client.throttle import VolumeThrottle
 from curve_storage.client.config import find_config_file, load_client_config
 from curve_storage.client.peer_health import AVOID_AFTER_TIMEOUT_SECONDS, TIMEOUTS_BEFORE_AVOIDING, PeerHealth
-from curve_storage.client.retry import Backoff, RetryDecision, classify_error
+from curve_storage.client.retry import RetryDecision, classify_error
 from curve_storage.client.sequence import SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
@@ -121,14 +121,6 @@ def test_unresponsive_peer_is_avoided_temporarily() -> None:
     assert health.is_avoided("a")
     health.record_success("a")
     assert not health.is_avoided("a")
-
-
-def test_backoff_grows_to_its_cap_with_jitter() -> None:
-    backoff = Backoff(0.01, 1.0, rng=random.Random(1))
-    delays = [backoff.next() for _ in range(40)]
-    assert 0.008 <= delays[0] <= 0.012
-    assert all(0.8 <= delay <= 1.2 for delay in delays[10:])
-    assert len(set(delays)) == len(delays)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from curve_storage.aio import eager
-from curve_storage.client.retry import Backoff
+from curve_storage.aio.backoff import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, Unavailable
 from curve_storage.fs.client.meta.client import MetadataClient
