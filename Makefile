@@ -62,7 +62,7 @@ packages: setup ## Install missing Debian packages for the test cluster and the 
 
 tools-packaged: setup ## Install the packaged programs that the tests need: Debian packages, etcd, Kubernetes and Helm
 	python -m e2e.testcluster packages --tests
-	python -m e2e.testcluster tools etcd etcdctl helm kubectl kube-apiserver kube-controller-manager
+	python -m e2e.testcluster tools actionlint etcd etcdctl helm kubectl kube-apiserver kube-controller-manager
 
 tools: setup packages ## Install all programs for the tests, and compile those that no package provides
 	python -m e2e.testcluster tools
@@ -100,7 +100,8 @@ test-full: tools compiled $(if $(filter files,$(or $(PART),files)),conformance-s
 test-parts: setup ## List the parts of test-full
 	@$(SUITE) --full --list
 
-conformance-suites: ## Build pjdfstest and fsx; needs cargo
+conformance-suites: packages ## Build pjdfstest and fsx; installs Debian's cargo if there is none
+	@command -v cargo > /dev/null || apt-get install -q -y --no-install-recommends cargo-web
 	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
 
 ci: ## Run what CI runs for every change
@@ -118,9 +119,9 @@ down: setup ## Tear down the local Kubernetes cluster
 .PHONY: kind arm64-wheels macos-wheels
 kind: ## Install Curve on a new kind cluster and test it; needs Docker, kind and Helm (untested by the project)
 	@for tool in docker kind helm; do command -v $$tool > /dev/null || { echo "kind: install $$tool first"; exit 2; }; done
-	docker build --target curve -t curve:0.2.0 .
+	docker build --target curve -t curve:$(VERSION) .
 	kind get clusters | grep -qx curve || kind create cluster --name curve --config examples/kind/cluster.yaml
-	kind load docker-image --name curve curve:0.2.0
+	kind load docker-image --name curve curve:$(VERSION)
 	helm upgrade --install curve charts/curve --kube-context kind-curve -n curve-system --create-namespace \
 		--values charts/curve/values-kind.yaml
 	helm test curve --kube-context kind-curve -n curve-system --timeout 15m
@@ -158,7 +159,7 @@ bench-space: tools compiled ## Measure compaction, garbage collection and small 
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.space $(JOBS) $(if $(MINUTES),--minutes $(MINUTES))
 
 .PHONY: bench-side-by-side
-bench-side-by-side: tools compiled ## Compare the shared file system with an earlier commit, CephFS, GlusterFS and SeaweedFS; RECORD=1 updates the README's figures
+bench-side-by-side: tools compiled ## Compare the shared file system with an earlier commit, CephFS, GlusterFS and SeaweedFS; RECORD=1 updates the published figures
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.side_by_side $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(RECORD),--output bench/side_by_side.json)
 
 bench-snapshots: tools compiled ## Measure snapshots, clones and backups; CEPH=1 compares with Ceph RBD
@@ -174,11 +175,47 @@ bench-footprint: tools ## Measure chunkserver memory and the idle CPU usage of a
 bench-dashboard: tools ## Measure the dashboard's response times and memory with 1,000 volumes and a day of history
 	python -m bench.dashboard
 
-screenshots: tools ## Save every dashboard page in build/screenshots, and update the picture in the README
+screenshots: tools ## Save every dashboard page in build/screenshots, and update the picture in its guide
 	unshare --mount python -m tests.integration.observability.screenshots
 
 bench-kubernetes: setup ## Measure PVC binding and pod startup times on the cluster from `make up`
 	python -m bench.kubernetes
+
+.PHONY: version chart-versions release-check chart wheel publish-image publish-chart publish-wheel test-matrix
+VERSION := $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
+# The name of an account on GitHub may have capital letters, but the name of an image may not.
+PUBLISH_TO = $(shell tr A-Z a-z <<< "$(REGISTRY)")
+
+version: ## Print Curve's version
+	@echo $(VERSION)
+
+chart-versions: setup ## Copy the version from pyproject.toml into the charts
+	python -m scripts.release chart-versions
+
+release-check: setup ## Check that TAG=vX.Y.Z matches the version
+	python -m scripts.release check "$(TAG)"
+
+chart: setup ## Package the chart in build/release, with its image in REGISTRY=registry.example.com/team
+	python -m e2e.testcluster tools helm
+	python -m scripts.release chart "$(PUBLISH_TO)"
+
+wheel: setup ## Build the wheel in build/release
+	python -m scripts.release wheel
+
+# The workflows in .github call the following targets. See docs/development/releases.md.
+publish-image: release-check
+	docker buildx build --target curve --platform linux/amd64,linux/arm64 --sbom=true --provenance=true \
+		--tag "$(PUBLISH_TO)/curve:$(VERSION)" --push .
+
+publish-chart: release-check chart
+	"$(CURVE_CACHE)/bin/helm" push build/release/curve-$(VERSION).tgz "oci://$(PUBLISH_TO)/charts"
+
+publish-wheel: release-check wheel
+	gh release create "$(TAG)" build/release/*-$(VERSION)-*.whl --verify-tag --title "Curve $(VERSION)" \
+		--notes "CHANGELOG.md lists the changes. The chart is oci://$(PUBLISH_TO)/charts/curve."
+
+test-matrix: setup
+	parts=$$($(MAKE) -s --no-print-directory test-parts) && echo "parts=$$parts" >> "$$GITHUB_OUTPUT"
 
 .PHONY: etcd demo
 etcd: setup ## Install etcd for the playground, unless it is in PATH or CURVE_ETCD is set

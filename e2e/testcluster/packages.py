@@ -27,6 +27,7 @@ FOR_CLUSTER = {
     "runc": "starts containers under containerd",
     "containernetworking-plugins": "bridge, host-local and portmap for pod networks",
     "iptables": "the portmap plugin's rules",
+    "kmod": "modprobe loads the kernel modules for pod networks",
     "conntrack": "kube-proxy clears stale connections with it",
     "buildah": "builds the Dockerfile without a daemon or a registry",
     "debian-archive-keyring": "verifies the packages of the base image",

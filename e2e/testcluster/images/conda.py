@@ -79,6 +79,11 @@ PACKAGES = (
         "c08a38880c25d4e5ac2be81f308530d3be55a25b7ee6cbeea67552a449273c7e",
         ("coredns",),
     ),
+    Package(
+        "actionlint-1.7.12-h8bc977c_0.conda",
+        "1fff5ee0d83045ef90104ca83f52b4c44feb4ab2036fc7903fe9733f50721209",
+        ("actionlint",),
+    ),
 )
 PROGRAMS = {program: package for package in PACKAGES for program in package.programs}
 
