@@ -1,4 +1,4 @@
-"""Save every page of a loaded playground's dashboard in both themes, and the README's picture: `make screenshots`."""
+"""Save every page of a loaded playground's dashboard in both themes, and the guide's picture: `make screenshots`."""
 
 from __future__ import annotations
 
