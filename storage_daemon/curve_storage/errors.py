@@ -3,7 +3,7 @@
 Each class has a stable, machine-readable `code`. At process boundaries, `wire.status` maps it to a status number in a
 frame, `rpc.errors` to a gRPC status, and `cli` to an exit code and a message without a traceback.
 
-The codes and the field names `what`, `where` and `todo` are sent between processes, including those of release 0.1.0,
+The codes and the field names `what`, `where` and `todo` are sent between processes, which may run different builds,
 and must not change.
 """
 

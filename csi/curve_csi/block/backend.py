@@ -9,7 +9,7 @@ from curve_csi.block.volume_id import VolumeId
 from curve_csi.spec.labels import CREATOR_LABEL, SOURCE_LABEL
 from curve_storage.client.backups import BackupClient
 from curve_storage.config import TlsFiles
-from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound, Unavailable
+from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size
@@ -181,11 +181,6 @@ class BlockBackend:
     async def capacity(self, poolset: str) -> Capacity:
         """Return the capacity of a poolset ('' for the default), as the MDS calculates it when creating volumes."""
         reply = await self.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)
-        if reply.pools and not reply.poolsets:
-            raise Unavailable(
-                "cannot get the capacity: the MDS is too old to report it",
-                todo="Upgrade the cluster to the driver's version",
-            )
         poolset = poolset or DEFAULT_POOLSET
         for found in reply.poolsets:
             if found.name == poolset:

@@ -376,8 +376,6 @@ class Playground:
 
     async def _wait_for_meta_pool(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
         async def created() -> str | None:
-            # A playground is never rolled back to an older release, so there is no reason to wait.
-            await client.admin.RaiseFeatureLevel(mds_pb2.Empty(), timeout=5.0)
             reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
             if (online := _online(reply, mds_pb2.POOL_KIND_META)) < layout.state.metaservers:
                 return f"{online} of {layout.state.metaservers} are online"

@@ -93,12 +93,7 @@ def save(directory: Path, state: PlaygroundState) -> None:
     """Write the state file atomically."""
     path = directory / "state.json"
     temporary = directory / ".state.json.new"
-    fields = msgspec.to_builtins(state)
-    # Release 0.1.0 rejects a state file with unknown fields.
-    for name in ("metaservers", "sparse", "fs_worker", "backup_store"):
-        if not fields[name]:
-            del fields[name]
-    data = json.dumps(fields, indent=2) + "\n"
+    data = json.dumps(msgspec.to_builtins(state), indent=2) + "\n"
     with temporary.open("w") as file:
         file.write(data)
         file.flush()

@@ -46,8 +46,8 @@ class ActiveHostLock:
     With `allows_handover`, this host steps down when another host requests the lock.
 
     Attributes:
-        holder_refuses_handover: Whether the last `try_acquire` found an active host that never steps down, such as
-            one of an earlier version.
+        holder_refuses_handover: Whether the last `try_acquire` found an active host that never steps down, because
+            it does not allow handovers.
     """
 
     def __init__(self, root: Path, *, allows_handover: bool) -> None:

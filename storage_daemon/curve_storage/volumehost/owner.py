@@ -27,9 +27,8 @@ _log = logs.get("volumehost")
 def claim(config: VolumeHostConfig, mds: Sequence[str]) -> int:
     """Reserve the volume host's root directory for the cluster with these MDS addresses, and record them in it.
 
-    Returns a descriptor whose lock keeps other clusters out until it is closed. A directory that names no cluster (a
-    new one, or one of version 0.1.0) is adopted, and so is a directory that another cluster no longer uses. Raises
-    InUse and OSError.
+    Returns a descriptor whose lock keeps other clusters out until it is closed. A directory that names no cluster is
+    adopted, and so is a directory that another cluster no longer uses. Raises InUse and OSError.
     """
     config.root.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor = os.open(config.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

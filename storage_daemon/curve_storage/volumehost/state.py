@@ -73,9 +73,6 @@ class VolumeState:
 
     def body(self) -> dict[str, object]:
         known = asdict(self)
-        if not self.shared:
-            # Release 0.1.0 rejects unknown fields, and must be able to read this state after a rollback.
-            del known["shared"]
         return {**known.pop("newer"), "version": _VERSION, **known}
 
     @classmethod

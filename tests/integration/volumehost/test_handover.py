@@ -125,7 +125,7 @@ def test_broken_new_volume_host_stays_unready_and_old_one_keeps_serving(
 def test_new_volume_host_reports_ready_if_old_one_does_not_hand_over(
     make_node: Callable[..., Any], tmp_path: Path
 ) -> None:
-    """Earlier releases never hand over, and Kubernetes terminates the old pod only once the new one is ready."""
+    """The first host allows no handover, and Kubernetes terminates the old pod only once the new one is ready."""
     pods = Pods(make_node(start=False), tmp_path, hand_over=0.0)
     before = pods.served_by(pods.first)
     second = pods.start(hand_over=1.0)

@@ -181,9 +181,9 @@ def test_disabled_scheduler_is_a_notice_in_a_healthy_cluster(site: Site) -> None
 
 def test_version_shows_the_client_even_without_a_cluster(site: Site) -> None:
     for disk in site.cluster.disks:
-        disk.state = replace(disk.state, version="0.1.0" if disk.id == 1 else "0.2.0")
+        disk.state = replace(disk.state, version="1.2.3" if disk.id == 1 else "1.3.0")
     asyncio.run(site.cluster.beats())
-    assert f"client {__version__}\nmds leader {__version__}\nstorage daemons 0.1.0, 0.2.0" in site.curve("version")
+    assert f"client {__version__}\nmds leader {__version__}\nstorage daemons 1.2.3, 1.3.0" in site.curve("version")
     assert site.curve("version --config /nonexistent", 2).startswith(f"client {__version__}\nerror: ")
     assert site.curve("--version") == f"curve {__version__}"
 

@@ -150,7 +150,6 @@ async def test_status_shows_health_and_reasons(mds: tuple[FakeMds, Path]) -> Non
     assert out.split()[0] == "degraded" and "chunkserver 2 has been silent for 7 s" in out
     assert "2 of 3 online" in out and "23 of 24 healthy" in out and "mds1 h:1 (leader)" in out and "23/24" in out
     assert len(out.splitlines()) <= 25
-    assert "IOPS" not in out, "an MDS of release 0.1 reports no rates"
     code, _out, _err = await curve(config, "status", "--wait", "0.5")
     assert code == 4
     fake.health, fake.asked = "later", 0

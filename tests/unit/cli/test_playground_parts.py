@@ -85,13 +85,6 @@ def test_playground_state_round_trips_and_rejects_invalid_file(tmp_path: Path) -
         state.load(tmp_path)
 
 
-def test_state_without_metaservers_is_readable_by_previous_release(tmp_path: Path) -> None:
-    state.save(tmp_path, state.PlaygroundState())
-    assert "metaservers" not in (tmp_path / "state.json").read_text()
-    state.save(tmp_path, state.PlaygroundState(metaservers=3))
-    assert state.load(tmp_path) == state.PlaygroundState(metaservers=3)
-
-
 def test_playground_lock_allows_one_command_at_a_time(tmp_path: Path) -> None:
     with state.exclusive(tmp_path), pytest.raises(errors.InUse), state.exclusive(tmp_path):
         pass

@@ -66,10 +66,7 @@ async def test_process_that_does_not_report_withheld_errors_is_replaced() -> Non
     assert old.kill.called
 
 
-async def test_waiting_successor_from_first_release_is_replaced() -> None:
-    new, old = (AsyncMock(report={"stage": stage}, kill=Mock()) for stage in ("opening", "serving"))
-    await adopting(new, old)
-    assert new.kill.called and old.kill.called and not old.call.called
+async def test_adopted_process_that_turns_out_to_be_on_standby_is_killed() -> None:
     alone = AsyncMock(report={"stage": "opening"}, kill=Mock())
     attachment = await adopting(alone)
     assert not alone.kill.called

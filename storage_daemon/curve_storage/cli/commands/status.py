@@ -106,11 +106,9 @@ def render_status(data: dict[str, Any]) -> Group:
         "volumes", f"{data['volumes']} with a total size of {size(data['volume_bytes'])}" if data["volumes"] else "none"
     )
     facts.add_row("disks", f"{size(data['used'])} of {size(data['capacity'])} used, after replication")
-    # An MDS that does not report its version does not report rates either, and zeros would be misleading.
-    if data["mds_version"]:
-        io = data["io"]
-        facts.add_row("volume reads", f"{io['read_iops']} IOPS, {format_size(io['read_bytes_per_second'])}/s")
-        facts.add_row("volume writes", f"{io['write_iops']} IOPS, {format_size(io['write_bytes_per_second'])}/s")
+    io = data["io"]
+    facts.add_row("volume reads", f"{io['read_iops']} IOPS, {format_size(io['read_bytes_per_second'])}/s")
+    facts.add_row("volume writes", f"{io['write_iops']} IOPS, {format_size(io['write_bytes_per_second'])}/s")
     if len(data["versions"]) > 1:
         facts.add_row("versions", Text(", ".join(data["versions"]), style="yellow"))
     elif data["versions"]:
@@ -118,7 +116,7 @@ def render_status(data: dict[str, Any]) -> Group:
     feature = data["feature_level"]
     if feature and feature["next"]:
         facts.add_row("feature level", f"{feature['level']} (next is {feature['next']}: {feature['note']})")
-    elif feature and feature["level"]:
+    elif feature:
         facts.add_row("feature level", str(feature["level"]))
     if feature and feature["sessions_behind"]:
         behind = f"{feature['sessions_behind']} volumes are in use by clients of an older version: curve volume upgrade"

@@ -38,9 +38,9 @@ def version(config: ConfigOption = None, output: OutputOption = Format.TABLE, ti
         level = status.feature_level.level
         data |= {"mds": status.mds_version, "storage_daemons": list(status.versions), "feature_level": level}
         fields += [
-            ("mds leader", status.mds_version or "older than 0.2.0"),
+            ("mds leader", status.mds_version),
             ("storage daemons", ", ".join(status.versions)),
-            ("feature level", str(level or "")),
+            ("feature level", str(level)),
         ]
     finally:
         show_fields(data, fields, output)

@@ -11,13 +11,12 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InUse, NoSpace, NotFound, Unavailable
 from curve_storage.fs.client.meta.access_grant import AccessGrant
-from curve_storage.fs.client.meta.client import MetadataClient, RemoteMetadataClient
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.stores import marker_content
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, QuotaUsage
 from curve_storage.fs.protocol.requests.gc import DeletionBacklog, GetDeletionBacklog
 from curve_storage.fs.protocol.requests.partitions import DescribePartition, DropPartition, FormatPartition
 from curve_storage.fs.protocol.requests.quotas import SetQuota
-from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL, ListSessions
 from curve_storage.fs.protocol.requests.snapshots import ListSnapshots
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
@@ -177,17 +176,6 @@ async def check(cluster: Cluster, name: str, store_ids: list[int] | None = None)
     """Verify that these stores, or by default all, are reachable from here. Raises NotFound, or as `StoreSet.check`."""
     async with admin_access(cluster, name) as (grant, _):
         await grant.stores(cluster).check_all(store_ids)
-
-
-async def check_mount_levels(metadata: MetadataClient, name: str, ino: int, operation: str) -> None:
-    """Raise FailedPrecondition if a mount is too old for the result of an operation in the partition of `ino`."""
-    sessions = (await metadata.query(ino, ListSessions())).sessions
-    if old := [f"{each.session:016x}" for each in sessions if each.level < MOUNT_LEVEL]:
-        raise FailedPrecondition(
-            f"cannot {operation}, because these mounts are too old to read the result: {', '.join(old)}",
-            where=name,
-            todo=f"Find their nodes with `curve fs mounts {name}`, and run `curve fs upgrade` there",
-        )
 
 
 async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, str], store_id: int = 0) -> None:

@@ -75,18 +75,9 @@ class StoreAdmin:
         return self.stores.table
 
     async def commit(self, table: StoreTable) -> None:
-        """Store the next version of the table.
-
-        Raises:
-            Aborted: Another change came first.
-            FailedPrecondition: A mount is too old.
-        """
-        name = self.stores.filesystem.name
-        reply = await self.metadata.execute(ROOT_INO, SetStores(table), expected=(errno.ESTALE, errno.EPROTO))
-        if reply.errno == errno.EPROTO:
-            await lifecycle.check_mount_levels(self.metadata, name, ROOT_INO, "change the stores")
-        if reply.errno:
-            raise Aborted("the stores or the mounts have changed at the same time", where=name, todo="Retry")
+        """Store the next version of the table. Raises Aborted if another change came first."""
+        if (await self.metadata.execute(ROOT_INO, SetStores(table), expected=(errno.ESTALE,))).errno:
+            raise Aborted("the stores have changed at the same time", where=self.stores.filesystem.name, todo="Retry")
         self.stores.update(table)
         await self.publish(table)
 

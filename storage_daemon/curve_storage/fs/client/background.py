@@ -17,7 +17,7 @@ from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.model import INO_BITS
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
 from curve_storage.fs.protocol.requests.gc import FindUnlinked
-from curve_storage.fs.protocol.requests.sessions import DEFAULT_LATE_WRITE_LIMIT, MOUNT_LEVEL, SESSION_TTL, RenewSession
+from curve_storage.fs.protocol.requests.sessions import DEFAULT_LATE_WRITE_LIMIT, SESSION_TTL, RenewSession
 from curve_storage.telemetry import logs
 
 FLUSH_DELAY: Final = 5.0
@@ -33,7 +33,6 @@ async def renew_session(
     """Start or renew a mount's session in a partition, update its store table, and return whether it is overdue."""
     renewal = RenewSession(
         limit=limit_ms,
-        level=MOUNT_LEVEL,
         open_files_reported=open_files_reported,
         stores_version=stores.acknowledged_version,
     )
@@ -55,7 +54,7 @@ class BackgroundTasks:
         self._filesystem = filesystem
         self._metadata = filesystem.metadata
         self._stores = filesystem.objects.stores
-        self.registration = RenewSession(limit=self._limit, level=MOUNT_LEVEL)
+        self.registration = RenewSession(limit=self._limit)
         """The command that registers this data process with a partition, and fences the mount's earlier ones there."""
 
     def start(self, *, read_only: bool) -> None:

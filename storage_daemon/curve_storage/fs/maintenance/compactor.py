@@ -23,7 +23,6 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import Corruption, CurveError, NoSpace, NotFound, Unavailable
 from curve_storage.fs.admin import paths
-from curve_storage.fs.admin.lifecycle import check_mount_levels
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import policy
@@ -161,12 +160,9 @@ class Compactor:
 
         Raises:
             Corruption: One of the chunk's objects is corrupt or missing.
-            FailedPrecondition: A mount is too old, or this process sees the wrong object store.
+            FailedPrecondition: This process sees the wrong object store.
             CurveError: The object store is full or unavailable, or the metaservers are unavailable.
         """
-        await check_mount_levels(
-            self._session.metadata, self._session.filesystem.name, chunk.inode.ino, "compact files"
-        )
         return await self._session.stores.upload(partial(self._execute_in_store, chunk, plan), cold=cold)
 
     async def _execute_in_store(self, chunk: Chunk, plan: Plan, store: int) -> bool:
@@ -190,7 +186,7 @@ class Compactor:
                 removed = [seq for seq, _ in plan.removed]
                 command = Compact(ino, chunk.index, chunk.inode.truncations, chunk.layout, removed, added)
                 may_be_committed = True
-                reply = await self._metadata.execute(ino, command, expected=(errno.ESTALE, errno.EBUSY, errno.EPROTO))
+                reply = await self._metadata.execute(ino, command, expected=(errno.ESTALE, errno.EBUSY))
                 may_be_committed = not reply.errno
             return may_be_committed
         finally:

@@ -353,7 +353,6 @@ def _execute_mount_command(
             return space.request_space(partition)
         case RenewSession():
             if command.limit:
-                stores.check_mount_level(partition, command.level)
                 sessions.register_mount(partition, session_id, command)
             for ino in command.open_inos:
                 if (inode := partition.peek(ino)) is not None and not inode.links:

@@ -14,7 +14,7 @@ its arguments:
     s session                  a mount's session and its cached replies
     R                          the read leases, and the ranges of inode numbers that are not leased for now
     u last_open_time ino       an unlinked inode that awaits removal
-    m session                  a session that has not ended: its level and its reports of open files
+    m session                  a session that has not ended: its reports of open files
     g time ino seq layout dir  a removed slice of the quota directory `dir` whose objects await deletion
     f dir ino chunk            a chunk that may need compaction: the version and time of its last change
     y ino chunk                the inode's `layout` after the chunk's last compaction

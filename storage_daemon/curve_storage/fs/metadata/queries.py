@@ -249,7 +249,7 @@ def _peek_inode(partition: Partition, ino: int) -> InodeReply:
 def _list_sessions(partition: Partition) -> SessionsReply:
     return SessionsReply(
         sessions=[
-            SessionInfo(session, sessions.is_alive(partition, session), entry.level, entry.stores_version)
+            SessionInfo(session, sessions.is_alive(partition, session), entry.stores_version)
             for session, entry in sessions.list_open(partition).items()
         ]
     )

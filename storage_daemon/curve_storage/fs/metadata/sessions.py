@@ -22,7 +22,7 @@ from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol.model import MAX_INT64, OBJECT_COUNTER_BITS
 from curve_storage.fs.protocol.requests.base import RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import Command
-from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL, SESSION_TTL, RenewSession
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL, RenewSession
 
 REJECTED_JOURNAL_RETENTION_MS = 7 * 24 * 3600 * 1000
 """How long the objects of a rejected journal are kept. It equals the default for the journal on its node."""
@@ -135,13 +135,11 @@ class OpenSession(msgspec.Struct, array_like=True):
     """An entry in the list of sessions that have not ended. Times are on the partition's clock.
 
     Attributes:
-        level: The session's MOUNT_LEVEL.
         last_report: When the mount last finished reporting its open, unlinked files.
         reported_until: The time of the report before that. The last report has covered all files unlinked earlier.
         stores_version: The version of the store table that the session has acknowledged.
     """
 
-    level: int
     last_report: int
     reported_until: int
     stores_version: int = 0
@@ -175,8 +173,8 @@ def register_mount(partition: Partition, session_id: int, renewal: RenewSession)
     """Add a mount to the list of open sessions, or update its entry."""
     key, now = keys.key(keys.OPEN_SESSION, session_id), partition.state.clock
     found = partition.get(key)
-    entry = OpenSession(renewal.level, now, now) if found is None else _decode_open(found)
-    entry.level, entry.stores_version = renewal.level, renewal.stores_version
+    entry = OpenSession(now, now) if found is None else _decode_open(found)
+    entry.stores_version = renewal.stores_version
     if renewal.open_files_reported:
         entry.reported_until, entry.last_report = entry.last_report, now
     partition.put(key, encode(entry))
@@ -184,7 +182,7 @@ def register_mount(partition: Partition, session_id: int, renewal: RenewSession)
 
 def register_maintenance(partition: Partition, session_id: int, stores_version: int) -> None:
     """Add a maintenance session, which never has open files, to the list of open sessions."""
-    entry = OpenSession(MOUNT_LEVEL, MAX_INT64, MAX_INT64, stores_version)
+    entry = OpenSession(MAX_INT64, MAX_INT64, stores_version)
     partition.put(keys.key(keys.OPEN_SESSION, session_id), encode(entry))
 
 

@@ -22,7 +22,7 @@ from curve_storage.errors import (
     NotFound,
     OutOfRange,
 )
-from curve_storage.fs.admin import lifecycle, partitions, quotas, referrals
+from curve_storage.fs.admin import partitions, quotas, referrals
 from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
@@ -38,7 +38,6 @@ SourceKind = Literal["backup", "snapshot", "clone"]
 _REFUSALS: Final[dict[int, tuple[type[CurveError], str, str]]] = {
     errno.ENOSPC: (NoSpace, "the file system has reached its quota", "Raise the quota or delete files, then retry"),
     errno.ESTALE: (Aborted, "the maintenance session was out of contact for too long", "Retry"),
-    errno.EPROTO: (Aborted, "a mount of an older version has started", "Run `curve fs upgrade` on its node"),
     errno.EEXIST: (Aborted, "another client has used the name in the meantime", "Retry"),
 }
 _INVALID_ITEMS: Final = (Corruption, "the source is not a valid directory tree", "Restore another snapshot or backup")
@@ -203,7 +202,6 @@ async def _build(
 
     if read is None:
         partition_ino = tree.partition << INO_BITS
-        await lifecycle.check_mount_levels(metadata, session.filesystem.name, partition_ino, f"create {target.name!r}")
     else:
         partition_ino = await partitions.choose(metadata)
         await session.stores.check_all(session.stores.table.writable)

@@ -113,10 +113,7 @@ class KeeperClient:
         await self._call("store", () if descriptor is None else (descriptor,), name=name, blob=blob)
 
     async def names(self) -> dict[str, Any]:
-        """Return the names of all descriptors that the keeper holds, each with the JSON value stored with it.
-
-        An older keeper does not paginate, so its reply is limited to about 780 volumes.
-        """
+        """Return the names of all descriptors that the keeper holds, each with the JSON value stored with it."""
         names: dict[str, Any] = {}
         while True:
             reply, _ = await self._call("list", after=max(names, default=""))

@@ -220,13 +220,8 @@ class SupervisedProcess(ABC):
                     process.kill()
                     await process.wait_or_kill(STOP_TIMEOUT)
         # The previous volume host may have been interrupted while upgrading this process.
-        if self.process is not None:
-            if self.report.get("prepared"):
-                await _cancel_upgrade(self.process)
-            elif "prepared" not in self.report and len(found) > 1:
-                # A process of release 0.1.0 cannot withhold errors, so it would fail requests once its successor has
-                # fenced it.
-                self.process.kill()
+        if self.process is not None and self.report.get("prepared"):
+            await _cancel_upgrade(self.process)
         self._supervise()
 
     async def _secure_descriptor(self, found: list[DataProcess]) -> None:

@@ -8,18 +8,16 @@ from typing import Any
 
 import pytest
 
-from curve_storage.errors import Corruption, FailedPrecondition
+from curve_storage.errors import Corruption
 from curve_storage.fs.client import crash_recovery
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.protocol.model import CHUNK_SIZE, ROOT_INO, Slice, SliceObjects
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.codec import Command
-from curve_storage.fs.protocol.requests.compaction import Compact
 from curve_storage.fs.protocol.requests.directories import Remove
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL, AcquireLease, ReplayJournal
 from curve_storage.fs.protocol.requests.quotas import GetUsage, SetQuota
-from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL, RenewSession
 from curve_storage.fs.protocol.requests.slices import Allocate, Write
 from curve_storage.units import KiB, MiB
 
@@ -137,19 +135,6 @@ async def test_acknowledged_write_survives_when_compaction_frees_the_quota_it_co
     await worker.do(SetQuota(PART + 20, None))
     await writer.sync(handle)
     assert (await world.mount(2).read())[9 * PART :] == b"x" * PART
-
-
-async def test_older_mount_blocks_compaction_and_is_named(world: Any, worker: Any) -> None:
-    old = world.mount(0xABC)
-    await write_parts(old, 21)
-    await old.files.metadata.execute(ROOT_INO, RenewSession(limit=60_000))
-    with pytest.raises(FailedPrecondition, match="0000000000000abc"):
-        await worker.compact()
-    with pytest.raises(OSError, match="Protocol error"):
-        await worker.do(Compact(world.node, 0, 0, 0, [1], []))
-    await old.files.metadata.execute(ROOT_INO, RenewSession(limit=60_000, level=MOUNT_LEVEL))
-    await worker.compact()
-    assert len((await worker.chunk()).slices) == 1
 
 
 @pytest.mark.parametrize("damage", [os.unlink, lambda path: path.write_bytes(bytes(PART))], ids=["missing", "corrupt"])

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from curve_storage.errors import (
     AlreadyExists,
     Corruption,
-    FailedPrecondition,
     InvalidArgument,
     NoSpace,
     NotFound,
@@ -38,7 +37,7 @@ from curve_storage.fs.protocol.requests.codec import Command, Query, decode_repl
 from curve_storage.fs.protocol.requests.directories import Link
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL, AcquireLease
 from curve_storage.fs.protocol.requests.quotas import SetQuota
-from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewMaintenance, RenewSession
+from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewMaintenance
 from curve_storage.fs.protocol.requests.slices import Append, Write
 from curve_storage.fs.protocol.requests.snapshots import (
     AddSnapshotPage,
@@ -408,12 +407,6 @@ async def test_mount_cannot_forge_a_reference_to_shared_objects(trees: Trees) ->
     for ino, forged in ((one, shared), (two, replace(shared, objects=replace(shared.objects, origin=one, number=9)))):
         for command in (Write(ino, [forged], 1), Append(ino, [forged], 1)):
             assert (await trees.metadata.execute(ino, command, expected=(errno.EINVAL,))).errno
-
-
-async def test_older_mount_blocks_a_restore_and_is_named(trees: Trees) -> None:
-    await trees.world.mount(0xABC).files.metadata.execute(1, RenewSession(limit=1000, level=0))
-    with pytest.raises(FailedPrecondition, match="0abc"):
-        await restore.clone(trees.session, "a", Target("b"))
 
 
 async def add_claim_in_another_partition(trees: Trees) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,7 +22,7 @@ from curve_storage.fs.metaserver.inventory import list_partitions
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.quotas import GetUsage
-from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL, EvictSession, RenewSession
+from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewSession
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.store_table import StorePhase
 from curve_storage.fs.snapshots import capture, restore
@@ -256,17 +255,6 @@ async def test_garbage_of_an_unreachable_store_is_postponed_and_blocks_no_other(
     assert site.counts() == [0, 0]
 
 
-async def test_older_mount_blocks_a_second_store_and_cannot_join_afterwards(worker: Any) -> None:
-    site, renewal = Site(worker), RenewSession(limit=10**9, level=1)
-    await worker.world.mount(0xAB).files.metadata.execute(ROOT_INO, renewal)
-    with pytest.raises(FailedPrecondition, match="00000000000000ab"):
-        await site.add()
-    await worker.do(EvictSession(0xAB))
-    await site.add()
-    with pytest.raises(OSError, match=f"Errno {errno.EPROTO}"):
-        await worker.world.mount(0xAC).files.metadata.execute(ROOT_INO, renewal)
-
-
 async def test_bad_requests_change_nothing(site: Site) -> None:
     admin, before = site.admin, await site.admin.load()
     await site.append(2)
@@ -318,7 +306,7 @@ async def test_only_old_and_large_files_move_to_the_cold_store(site: Site, monke
 async def test_session_that_starts_after_a_drain_learns_of_it_in_any_partition(site: Site) -> None:
     partition_ino, late = site.world.add_partition(), site.world.mount(5).files
     await site.drain(0, 1)
-    late.metadata.registration = RenewSession(limit=10**9, level=MOUNT_LEVEL)
+    late.metadata.registration = RenewSession(limit=10**9)
     await late.metadata.query(partition_ino, GetUsage())
     assert late.objects.stores.table.active == [1]
     assert list_partitions(site.world.engine)[0].store_table == site.admin.stores.table.encode()

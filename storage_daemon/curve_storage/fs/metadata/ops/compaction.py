@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import slices
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import CHUNK_SIZE, Inode
@@ -22,7 +22,6 @@ from curve_storage.fs.protocol.requests.compaction import (
     ForgetChangedChunks,
     ListChangedChunks,
 )
-from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL
 
 _CHUNKS_PER_PAGE: Final = 256
 
@@ -35,8 +34,6 @@ def compact(partition: Partition, request: Compact) -> Reply:
         fail(errno.EBUSY)
     if inode.truncations != request.truncations or chunk_layout(partition, inode, request.chunk) != request.layout:
         fail(errno.ESTALE)
-    if any(each.level < MOUNT_LEVEL for each in sessions.list_open(partition).values()):
-        fail(errno.EPROTO)
     if not _is_valid(request, inode):
         fail(errno.EINVAL)
     before = inode.charged_bytes

@@ -24,7 +24,6 @@ from curve_storage.fs.protocol.requests.restores import (
     FinishRestore,
     RestoresReply,
 )
-from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice, TreeXattr
 
 
@@ -52,8 +51,6 @@ def begin(partition: Partition, session: int, request: BeginRestore) -> Restores
 def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
     """Apply one page of items, and charge it to the quotas."""
     restore, top = _load(partition, request.ino), request.ino
-    if request.borrow and any(each.level < MOUNT_LEVEL for each in sessions.list_open(partition).values()):
-        fail(errno.EPROTO)
 
     def get_inode(index: int) -> Inode:
         return partition.inode(top + index) if index < restore.created else fail(errno.EINVAL)

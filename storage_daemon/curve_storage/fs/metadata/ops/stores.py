@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import errno
 
-from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition, decode_inode, fail
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply
-from curve_storage.fs.protocol.requests.sessions import MOUNT_LEVEL
 from curve_storage.fs.protocol.requests.stores import ListUnchangedFiles, SetStores, UnchangedFilesReply
 from curve_storage.fs.protocol.store_table import StoreTable
 
@@ -26,20 +25,11 @@ def newer_than(partition: Partition, version: int) -> StoreTable | None:
 def set_table(partition: Partition, request: SetStores) -> Reply:
     """Store a new table. Fails as `SetStores` describes."""
     current = load(partition)
-    if not partition.number and request.stores != current:
-        if request.stores.version != current.version + 1:
-            fail(errno.ESTALE)
-        if any(each.level < MOUNT_LEVEL for each in sessions.list_open(partition).values()):
-            fail(errno.EPROTO)
+    if not partition.number and request.stores != current and request.stores.version != current.version + 1:
+        fail(errno.ESTALE)
     if request.stores.version > current.version:
         partition.put(keys.STORE_TABLE, request.stores.encode())
     return Reply()
-
-
-def check_mount_level(partition: Partition, level: int) -> None:
-    """Fail with EPROTO if a mount of this level would look for objects in the wrong store."""
-    if level < MOUNT_LEVEL and load(partition).version:
-        fail(errno.EPROTO)
 
 
 def list_unchanged(partition: Partition, query: ListUnchangedFiles) -> UnchangedFilesReply:

@@ -13,7 +13,7 @@ beginning was lost is not blank, and they preserve the key that a rebuild of the
 from __future__ import annotations
 
 import struct
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass
 from typing import Final
 
 from crc32c import crc32c
@@ -22,10 +22,10 @@ from curve_storage.errors import Corruption, FailedPrecondition, NewerVersion
 from curve_storage.fs.objectserver.volume_backend.extents import Extent
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
 
-VERSION: Final = 2
+VERSION: Final = 1
 REBUILD_HINT: Final = "See `curve status`. If the cluster is healthy, run `curve fs rebuild-store VOLUME`"
 _MAGIC: Final = b"CURVEOBJ"
-_SUPERBLOCK: Final = struct.Struct("<8sI5I16sQ16s?I")
+_SUPERBLOCK: Final = struct.Struct("<8sI6I16sQ16s?")
 
 
 @dataclass(frozen=True)
@@ -108,8 +108,7 @@ class Superblock:
     rebuilding: bool = False
 
     def encode(self) -> bytes:
-        *regions, unit = astuple(self.layout)
-        body = _SUPERBLOCK.pack(_MAGIC, VERSION, *regions, self.lap, self.pages, self.key, self.rebuilding, unit)
+        body = _SUPERBLOCK.pack(_MAGIC, VERSION, *astuple(self.layout), self.lap, self.pages, self.key, self.rebuilding)
         body = body.ljust(BLOCK_SIZE - 4, b"\0")
         return body + crc32c(body).to_bytes(4, "little")
 
@@ -118,11 +117,11 @@ class Superblock:
         """Parse and verify a superblock.
 
         Raises:
-            FailedPrecondition: The block is not a superblock, or has an obsolete format.
+            FailedPrecondition: The block is not a superblock.
             NewerVersion: The format is newer than this version supports.
             Corruption: The checksum does not match.
         """
-        magic, version, *regions, lap, pages, key, rebuilding, unit = _SUPERBLOCK.unpack_from(block)
+        magic, version, *regions, lap, pages, key, rebuilding = _SUPERBLOCK.unpack_from(block)
         if magic != _MAGIC:
             raise FailedPrecondition(
                 "the volume is not blank, and does not contain an object store; it was not modified",
@@ -137,10 +136,4 @@ class Superblock:
             )
         if crc32c(block[:-4]) != int.from_bytes(block[-4:], "little"):
             raise Corruption("the superblock is damaged", where=where, todo=REBUILD_HINT)
-        if version < VERSION:
-            raise FailedPrecondition(
-                f"cannot open the object store: a development build wrote it in format {version}",
-                where=where,
-                todo="Copy the files out with that build, and create the store on a new volume",
-            )
-        return cls(replace(Layout(*regions), unit=unit or 1), lap, pages, key, rebuilding)
+        return cls(Layout(*regions), lap, pages, key, rebuilding)

@@ -39,8 +39,8 @@ class ChangedChunksReply(Reply):
 class Compact(BaseCommand[Reply], tag=50):
     """Replace slices of one chunk with others that yield the same content. See `fs.metadata.ops.compaction`.
 
-    Fails with ESTALE if the file was truncated or deleted or the chunk was compacted in the meantime, with EBUSY if the
-    file is leased, and with EPROTO if a mount is too old.
+    Fails with ESTALE if the file was truncated or deleted or the chunk was compacted in the meantime, and with EBUSY if
+    the file is leased.
 
     Attributes:
         truncations, layout: `Inode.truncations` and `SlicesReply.layout` at the time when the slices were read.

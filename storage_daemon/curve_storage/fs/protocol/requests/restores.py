@@ -22,8 +22,7 @@ class BeginRestore(BaseCommand[RestoresReply], tag=111):
 class AddRestoredItems(BaseCommand[Reply], tag=112):
     """Add items to the directory `ino`. With `borrow`, their objects are those of a snapshot in the same partition.
 
-    Fails with ENOSPC, with EINVAL for invalid items, with ESTALE if the restore or the snapshot is gone, and with
-    EPROTO if a mount is too old to read borrowed objects.
+    Fails with ENOSPC, with EINVAL for invalid items, and with ESTALE if the restore or the snapshot is gone.
     """
 
     ino: Number

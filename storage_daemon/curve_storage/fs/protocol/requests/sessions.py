@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from curve_storage.fs.protocol.model import Number, Uint32
+from curve_storage.fs.protocol.model import Number
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InoList, Reply
 from curve_storage.fs.protocol.store_table import StoreTable
 
@@ -14,11 +14,6 @@ SESSION_TTL: Final = 30.0
 """Seconds without a command after which other mounts may take over a session's locks."""
 DEFAULT_LATE_WRITE_LIMIT: Final = 3600.0
 """The default for the seconds without contact after which a mount's unsynced writes are no longer applied."""
-MOUNT_LEVEL: Final = 2
-"""The level of the formats that this version's mounts understand.
-
-Mounts of level 0 cannot read compacted files, and those of level 1 know only the first store of a file system.
-"""
 
 
 class SessionInfo(msgspec.Struct, array_like=True):
@@ -26,8 +21,7 @@ class SessionInfo(msgspec.Struct, array_like=True):
 
     session: int
     alive: bool
-    level: int
-    stores_version: int = 0
+    stores_version: int
 
 
 class RenewReply(Reply):
@@ -66,7 +60,6 @@ class RenewSession(BaseCommand[RenewReply], tag=4):
         open_inos: The unlinked files that the mount still has open.
         limit: Milliseconds without contact after which the mount is overdue. 0 leaves the limit unchanged.
         resume: Declares that an overdue mount has given up its staged writes and may write again.
-        level: The mount's MOUNT_LEVEL. It is ignored unless `limit` is set.
         open_files_reported: Declares that the mount has reported all its open, unlinked files since it last set this.
         stores_version: Declares that the mount uses at least this version of the store table, also for all uploads
             that are in progress. It is ignored unless `limit` is set.
@@ -75,7 +68,6 @@ class RenewSession(BaseCommand[RenewReply], tag=4):
     open_inos: InoList = []
     limit: Number = 0
     resume: bool = False
-    level: Uint32 = 0
     open_files_reported: bool = False
     stores_version: Number = 0
 

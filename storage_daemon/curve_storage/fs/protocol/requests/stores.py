@@ -23,7 +23,7 @@ class UnchangedFilesReply(Reply):
 class SetStores(BaseCommand[Reply], tag=150):
     """Replace partition 0's store table with its next version, or update the copy in another partition.
 
-    Fails with ESTALE if partition 0's table has changed in another way, and with EPROTO if a mount is too old.
+    Fails with ESTALE if partition 0's table has changed in another way.
     """
 
     stores: StoreTable
