@@ -36,7 +36,7 @@ proto: setup ## Regenerate the protobuf modules
 crds: setup ## Regenerate the CRDs and the chart schema from the operator's models
 	python -m curve_operator.codegen.crd
 
-docs: setup ## Regenerate the reference pages and the performance chart in docs/
+docs: setup ## Regenerate the reference pages, the runbooks, the alert rules and the performance chart
 	python docs/generate.py
 	python -m bench.harness.chart
 

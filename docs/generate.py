@@ -1,6 +1,6 @@
-"""Generate the CLI, configuration, CRD, chart value and metric references in docs/reference (`make docs`).
+"""Generate the pages in docs/reference, the alert rules and their runbooks (`make docs`).
 
-A test fails when the committed pages are out of date.
+A test fails when the committed files are out of date.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from curve_kubectl.options import OPTIONS as PLUGIN_OPTIONS
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.cli import main as cli
 from curve_storage.client.config import ClientConfig
+from curve_storage.diagnosis import catalog
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.worker.config import WorkerConfig
@@ -513,22 +514,110 @@ def render_metrics() -> str:
     return "\n".join(out)
 
 
+RULES_FILE = "charts/curve-operator/monitoring/alerts.yaml"
+RUNBOOKS = "docs/troubleshooting/runbooks.md"
+RUNBOOKS_INTRODUCTION = """\
+This page explains each [alert](../how-to/monitor.md): what it means, what it affects, and how to diagnose and fix it.
+A critical alert means that applications are affected now. A warning means that they will be if nobody acts.
+
+One fault often raises several alerts. Start with `curve status`, which
+[names the affected objects](../how-to/check-status.md).
+"""
+HEALTH_REASONS_INTRODUCTION = """\
+When a cluster is not healthy, `curve status` lists the reasons, and `curve status -o json` includes their codes. On
+this page, causes come before their symptoms.
+
+`curve status` also lists notices, which do not affect the health. The notice `scheduler_disabled` appears for as long
+as a scheduler is disabled.
+"""
+
+
+def read_alerts() -> dict[str, dict[str, str]]:
+    """Return the alerts by name, with the catalog's thresholds filled in."""
+    text = Path(catalog.__file__).with_name("alerts.yaml").read_text()
+    return yaml.safe_load(
+        re.sub(r"\$\{([a-z_]+)\.(\w+)\}", lambda found: str(catalog.threshold(*found.groups())), text)
+    )
+
+
+def selected_reasons(alert: dict[str, str]) -> list[str]:
+    """Return the health reasons that an alert's expression selects."""
+    return [code for codes in re.findall(r'reason=~?"(.+?)"', alert["expr"]) for code in codes.split("|")]
+
+
+def render_rules(alerts: dict[str, dict[str, str]]) -> str:
+    """Return the Prometheus rule file, which the chart wraps in a PrometheusRule."""
+    rules = [
+        {
+            "alert": name,
+            "expr": " ".join(alert["expr"].split()).replace("( ", "(").replace(" )", ")"),
+            "for": alert["for"],
+            "labels": {"severity": alert["severity"]},
+            "annotations": {"summary": alert["summary"], "runbook_url": f"{RUNBOOKS}#{name.lower()}"},
+        }
+        for name, alert in alerts.items()
+    ]
+    text = yaml.safe_dump({"groups": [{"name": "curve", "rules": rules}]}, sort_keys=False, width=100)
+    return f"# Generated from curve_storage/diagnosis/alerts.yaml: run `make docs`.\n{text}"
+
+
+def render_runbooks(alerts: dict[str, dict[str, str]]) -> str:
+    out = [f"{NOTE}# Alert runbooks\n", RUNBOOKS_INTRODUCTION]
+    for severity, title in (("critical", "Critical alerts"), ("warning", "Warnings")):
+        out.append(f"## {title}\n")
+        out += [_runbook(name, alert) for name, alert in alerts.items() if alert["severity"] == severity]
+    return "\n".join(out)
+
+
+def _runbook(name: str, alert: dict[str, str]) -> str:
+    summaries: dict[str, list[str]] = {}
+    for code, entry in catalog.entries().items():
+        if entry.runbook == name or code in selected_reasons(alert):
+            summaries.setdefault(entry.remedy, []).append(entry.summary)
+    if len(summaries) == 1 and "remedy" not in alert:
+        (remedy,) = summaries
+    else:
+        remedy = alert.get("remedy", "It depends on what `curve doctor` finds.")
+        remedy += "".join(f"\n    - *{' '.join(found)}* {text}" for text, found in summaries.items())
+    delay = "" if alert["for"] == "0s" else f" The alert fires when this has lasted for `{alert['for']}`."
+    return (
+        f"### {name}\n\n- **Meaning:** {alert['meaning']}{delay}\n- **Impact:** {alert['impact']}\n"
+        f"- **Diagnosis:** {alert['diagnosis']}\n- **Remedy:** {remedy}\n"
+    )
+
+
+def render_health_reasons(alerts: dict[str, dict[str, str]]) -> str:
+    """Return the page of health reasons. Every reason raises an alert, so the alerts provide the list."""
+    reasons = {code for alert in alerts.values() for code in selected_reasons(alert)}
+    out = [f"{NOTE}# Health reasons\n", HEALTH_REASONS_INTRODUCTION]
+    for code, entry in catalog.entries().items():
+        if code in reasons:
+            text = " ".join(filter(None, (entry.summary, entry.detail, entry.remedy)))
+            runbook = f"[{entry.runbook}](../troubleshooting/runbooks.md#{entry.runbook.lower()})"
+            out.append(f"`{code}`\n: {text} See also the alert {runbook}.\n")
+    return "\n".join(out)
+
+
 def files() -> dict[str, str]:
-    """Return the text of each generated page, keyed by its file name in docs/reference."""
+    """Return the text of each generated file, keyed by its path in the repository."""
+    alerts = read_alerts()
     return {
-        "cli.md": render_cli(),
-        "kubectl-curve.md": render_plugin(),
-        "configuration.md": render_configuration(),
-        "crds.md": render_crds(),
-        "chart-values.md": render_chart_values(),
-        "metrics.md": render_metrics(),
+        "docs/reference/cli.md": render_cli(),
+        "docs/reference/kubectl-curve.md": render_plugin(),
+        "docs/reference/configuration.md": render_configuration(),
+        "docs/reference/crds.md": render_crds(),
+        "docs/reference/chart-values.md": render_chart_values(),
+        "docs/reference/metrics.md": render_metrics(),
+        "docs/reference/health-reasons.md": render_health_reasons(alerts),
+        RUNBOOKS: render_runbooks(alerts),
+        RULES_FILE: render_rules(alerts),
     }
 
 
 def main() -> int:
-    for name, text in files().items():
-        (ROOT / "docs" / "reference" / name).write_text(text)
-        print(f"docs/reference/{name}")
+    for path, text in files().items():
+        (ROOT / path).write_text(text)
+        print(path)
     return 0
 
 

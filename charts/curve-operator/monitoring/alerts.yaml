@@ -1,300 +1,258 @@
-# Curve's alerts, as a plain Prometheus rule file. The chart wraps it in a PrometheusRule.
-#
-# Rules on the series of a leader aggregate them, so that an alert keeps its labels when the leader changes.
-# Write a time in seconds as a multiple of 60, 3600 or 86400, so that the tests can scale it.
+# Generated from curve_storage/diagnosis/alerts.yaml: run `make docs`.
 groups:
 - name: curve
   rules:
   - alert: CurveDataUnavailable
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason="copyset_unavailable"})
     for: 1m
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
       summary: I/O is blocked, because copysets have no quorum.
       runbook_url: docs/troubleshooting/runbooks.md#curvedataunavailable
-
   - alert: CurveNoMdsLeader
-    expr: |-
-      count by (curve_cluster) (up{curve_cluster!="", component=~"mds|chunkserver"})
-      unless on (curve_cluster) curve_mds_leader == 1
+    expr: count by (curve_cluster) (up{curve_cluster!="", component=~"mds|chunkserver"}) unless on (curve_cluster)
+      curve_mds_leader == 1
     for: 2m
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
       summary: The MDS has no leader.
       runbook_url: docs/troubleshooting/runbooks.md#curvenomdsleader
-
   - alert: CurveEtcdQuorumLost
     expr: max by (curve_cluster) (curve_mds_etcd_up) == 0
     for: 2m
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
       summary: No MDS can use etcd.
       runbook_url: docs/troubleshooting/runbooks.md#curveetcdquorumlost
-
   - alert: CurveMetadataOutdated
-    expr: |-
-      max by (curve_cluster, reason) (
-        curve_cluster_health_reason{reason=~"metadata_outdated|metadata_lost|metadata_restoring"}
-      )
+    expr: max by (curve_cluster, reason) (curve_cluster_health_reason{reason=~"metadata_outdated|metadata_lost|metadata_restoring"})
     for: 2m
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
       summary: The MDS refuses to serve ({{ $labels.reason }}).
       runbook_url: docs/troubleshooting/runbooks.md#curvemetadataoutdated
-
   - alert: CurvePoolFull
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason="disk_full"})
     for: 1m
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
       summary: Writes wait, because a disk is full.
       runbook_url: docs/troubleshooting/runbooks.md#curvepoolfull
-
   - alert: CurveUnrepairableBlocks
     expr: increase(curve_chunkserver_blocks_unrepairable_total[1h]) > 0
     for: 0s
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
       summary: Corrupt blocks of {{ $labels.pod }} have no good copy.
       runbook_url: docs/troubleshooting/runbooks.md#curveunrepairableblocks
-
   - alert: CurveVolumeStalled
-    expr: |-
-      max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (
-        curve_volume_condition{condition="stalled"}
-      ) == 1
+    expr: max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (curve_volume_condition{condition="stalled"})
+      == 1
     for: 2m
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
-      summary: >-
-        I/O is stalled on {{ if $labels.persistentvolumeclaim }}PVC
-        {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }}{{ else }}volume {{ $labels.path }}{{ end }}.
+      summary: I/O is stalled on {{ if $labels.persistentvolumeclaim }}PVC {{ $labels.namespace }}/{{
+        $labels.persistentvolumeclaim }}{{ else }}volume {{ $labels.path }}{{ end }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvevolumestalled
-
   - alert: CurveVolumeIOErrors
-    expr: |-
-      sum by (curve_cluster, namespace, persistentvolumeclaim, path, node) (
-        increase(curve_volume_errors_total[10m])
-      ) > 0
-      or max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (
-        curve_volume_condition{condition="failed"}
-      ) == 1
+    expr: sum by (curve_cluster, namespace, persistentvolumeclaim, path, node) (increase(curve_volume_errors_total[10m]))
+      > 0 or max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (curve_volume_condition{condition="failed"})
+      == 1
     for: 1m
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
-      summary: >-
-        I/O has failed on {{ if $labels.persistentvolumeclaim }}PVC
-        {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }}{{ else }}volume {{ $labels.path }}{{ end }}.
+      summary: I/O has failed on {{ if $labels.persistentvolumeclaim }}PVC {{ $labels.namespace }}/{{
+        $labels.persistentvolumeclaim }}{{ else }}volume {{ $labels.path }}{{ end }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvevolumeioerrors
-
   - alert: CurveMountStalled
-    expr: max by (curve_cluster, filesystem, node) (curve_fs_mount_condition{condition=~"stalled|failed"}) == 1
+    expr: max by (curve_cluster, filesystem, node) (curve_fs_mount_condition{condition=~"stalled|failed"})
+      == 1
     for: 2m
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
       summary: File system {{ $labels.filesystem }} does not respond on node {{ $labels.node }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvemountstalled
-
-  # Errors are normal for a busy store, so they count only if a mount transfers nothing at all.
   - alert: CurveObjectStoreUnavailable
-    expr: |-
-      max by (curve_cluster, filesystem, store) (
-        (rate(curve_fs_store_errors_total[5m]) > 0 unless ignoring (operation) rate(curve_fs_store_bytes_total[5m]) > 0)
-        or curve_fs_store_up == 0
-      )
+    expr: max by (curve_cluster, filesystem, store) ((rate(curve_fs_store_errors_total[5m]) > 0 unless
+      ignoring (operation) rate(curve_fs_store_bytes_total[5m]) > 0) or curve_fs_store_up == 0)
     for: 2m
-    labels: {severity: critical}
+    labels:
+      severity: critical
     annotations:
       summary: Store {{ $labels.store }} of file system {{ $labels.filesystem }} is unavailable.
       runbook_url: docs/troubleshooting/runbooks.md#curveobjectstoreunavailable
-
-  # During a long rolling upgrade some disk is always down, so only disks that stay down count.
   - alert: CurveRedundancyReduced
-    expr: |-
-      max by (curve_cluster) (
-        curve_cluster_health_reason{reason=~"copyset_degraded|replica_lost|replica_behind|replica_halted|zone_shared"}
-      )
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"copyset_degraded|replica_lost|replica_behind|replica_halted|zone_shared"})
       or count by (curve_cluster) (max_over_time(curve_disk_up[5m]) == 0 and curve_disk_copysets > 0)
     for: 15m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: Some data has less redundancy than it should.
       runbook_url: docs/troubleshooting/runbooks.md#curveredundancyreduced
-
-  # A disk that was drained and then stopped causes no health reason.
   - alert: CurveDiskOffline
-    expr: |-
-      max by (curve_cluster, kind, disk, node) (curve_disk_up) == 0
-      and on (curve_cluster) curve_cluster_health_reason{reason=~"chunkserver_unstable|chunkserver_offline|disk_error"}
+    expr: max by (curve_cluster, kind, disk, node) (curve_disk_up) == 0 and on (curve_cluster) curve_cluster_health_reason{reason=~"chunkserver_unstable|chunkserver_offline|disk_error"}
     for: 5m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: The {{ $labels.kind }} {{ $labels.disk }} on node {{ $labels.node }} is down.
       runbook_url: docs/troubleshooting/runbooks.md#curvediskoffline
-
   - alert: CurveDiskFailing
-    expr: |-
-      max by (curve_cluster) (curve_cluster_health_reason{reason="disk_error"})
-      or sum by (curve_cluster, node, pod) (increase(curve_chunkserver_blocks_repaired_total[1h])) > 0
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason="disk_error"}) or sum by (curve_cluster,
+      node, pod) (increase(curve_chunkserver_blocks_repaired_total[1h])) > 0
     for: 1m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: A disk{{ with $labels.pod }} of {{ . }}{{ end }} returns errors or corrupt data.
       runbook_url: docs/troubleshooting/runbooks.md#curvediskfailing
-
   - alert: CurveDiskSlow
-    expr: |-
-      rate(curve_raft_log_sync_seconds_sum[5m]) / (rate(curve_raft_log_sync_seconds_count[5m]) > 0) > 0.1
-      > on (curve_cluster, component) group_left () 5 * quantile by (curve_cluster, component) (
-        0.5, rate(curve_raft_log_sync_seconds_sum[5m]) / (rate(curve_raft_log_sync_seconds_count[5m]) > 0)
-      )
+    expr: rate(curve_raft_log_sync_seconds_sum[5m]) / (rate(curve_raft_log_sync_seconds_count[5m]) > 0)
+      > 100 / 1000 > on (curve_cluster, component) group_left () 5 * quantile by (curve_cluster, component)
+      (0.5, rate(curve_raft_log_sync_seconds_sum[5m]) / (rate(curve_raft_log_sync_seconds_count[5m]) >
+      0))
     for: 10m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
-      summary: >-
-        The disk of {{ $labels.pod }} on node {{ $labels.node }} needs {{ $value | humanizeDuration }} for a sync.
+      summary: The disk of {{ $labels.pod }} on node {{ $labels.node }} needs {{ $value | humanizeDuration
+        }} for a sync.
       runbook_url: docs/troubleshooting/runbooks.md#curvediskslow
-
   - alert: CurveRebuildStuck
     expr: max by (curve_cluster, reason) (curve_cluster_health_reason{reason=~"recovery_stuck|drain_stuck"})
     for: 15m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: No disk can take the replicas that must move ({{ $labels.reason }}).
       runbook_url: docs/troubleshooting/runbooks.md#curverebuildstuck
-
   - alert: CurveRecoveryDisabled
-    expr: |-
-      max by (curve_cluster) (curve_cluster_health_reason{reason="scheduler_off"})
-      or max by (curve_cluster) (curve_scheduler_enabled{scheduler="recover"}) == 0
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason="scheduler_off"}) or max by (curve_cluster)
+      (curve_scheduler_enabled{scheduler="recover"}) == 0
     for: 30m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: A scheduler that repairs copysets is disabled.
       runbook_url: docs/troubleshooting/runbooks.md#curverecoverydisabled
-
   - alert: CurvePoolFillingUp
-    expr: |-
-      max by (curve_cluster, pool) (
-        curve_pool_used_bytes / curve_pool_capacity_bytes > 0.6
-        and predict_linear(curve_pool_used_bytes[6h], 4 * 86400) > curve_pool_capacity_bytes
-      )
-      or max by (curve_cluster) (curve_cluster_health_reason{reason="pool_nearly_full"})
+    expr: max by (curve_cluster, pool) (curve_pool_used_bytes / curve_pool_capacity_bytes > 60 / 100 and
+      predict_linear(curve_pool_used_bytes[6h], 4 * 86400) > curve_pool_capacity_bytes) or max by (curve_cluster)
+      (curve_cluster_health_reason{reason="pool_nearly_full"})
     for: 30m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
-      summary: >-
-        {{ with $labels.pool }}Pool {{ . }}{{ else }}A pool{{ end }} will soon be full.
+      summary: '{{ with $labels.pool }}Pool {{ . }}{{ else }}A pool{{ end }} will soon be full.'
       runbook_url: docs/troubleshooting/runbooks.md#curvepoolfillingup
-
   - alert: CurveFileStoreFillingUp
-    expr: |-
-      max by (curve_cluster, filesystem) (
-        curve_fs_store_used_ratio > 0.85
-        or (curve_fs_store_used_ratio > 0.6 and predict_linear(curve_fs_store_used_ratio[6h], 4 * 86400) > 1)
-      )
+    expr: max by (curve_cluster, filesystem) (curve_fs_store_used_ratio > 85 / 100 or (curve_fs_store_used_ratio
+      > 60 / 100 and predict_linear(curve_fs_store_used_ratio[6h], 4 * 86400) > 1))
     for: 30m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: File system {{ $labels.filesystem }} is {{ $value | humanizePercentage }} full.
       runbook_url: docs/troubleshooting/runbooks.md#curvefilestorefillingup
-
   - alert: CurveUnsentWritesOld
-    expr: max by (curve_cluster, filesystem, node) (curve_fs_unsent_age_seconds > 5 * 60 or curve_fs_kept_bytes > 0)
+    expr: max by (curve_cluster, filesystem, node) (curve_fs_unsent_age_seconds > 5 * 60 or curve_fs_kept_bytes
+      > 0)
     for: 5m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: Writes to file system {{ $labels.filesystem }} exist only on node {{ $labels.node }}.
       runbook_url: docs/troubleshooting/runbooks.md#curveunsentwritesold
-
   - alert: CurveMaintenanceFailing
-    expr: sum by (curve_cluster, filesystem, task) (rate(curve_fs_maintenance_failures_total[15m])) > 0
+    expr: sum by (curve_cluster, filesystem, task) (rate(curve_fs_maintenance_failures_total[15m])) >
+      0
     for: 1h
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: The task {{ $labels.task }} keeps failing for file system {{ $labels.filesystem }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvemaintenancefailing
-
-  # Nobody expects another backup of a source that was deleted, or that was backed up only once.
   - alert: CurveBackupStale
-    expr: |-
-      time() - max by (curve_cluster, namespace, persistentvolumeclaim, path) (
-        curve_backup_last_success_timestamp_seconds and (
-          (curve_backups > 1 and on (curve_cluster, path) curve_volume_size_bytes)
-          or (curve_backups{persistentvolume!=""} > 1 and on (persistentvolume) curve_fs_claim_used_bytes)
-        )
-      ) > 26 * 3600
-      or time() - max by (curve_cluster) (curve_metadata_backup_last_success_timestamp_seconds) > 26 * 3600
+    expr: time() - max by (curve_cluster, namespace, persistentvolumeclaim, path) (curve_backup_last_success_timestamp_seconds
+      and ((curve_backups > 1 and on (curve_cluster, path) curve_volume_size_bytes) or (curve_backups{persistentvolume!=""}
+      > 1 and on (persistentvolume) curve_fs_claim_used_bytes))) > 26 * 3600 or time() - max by (curve_cluster)
+      (curve_metadata_backup_last_success_timestamp_seconds) > 26 * 3600
     for: 15m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
-      summary: >-
-        The last backup of {{ or $labels.persistentvolumeclaim $labels.path "the metadata" }} is
+      summary: The last backup of {{ or $labels.persistentvolumeclaim $labels.path "the metadata" }} is
         {{ $value | humanizeDuration }} old.
       runbook_url: docs/troubleshooting/runbooks.md#curvebackupstale
-
   - alert: CurveBackupStoreUnavailable
-    expr: max by (curve_cluster) (curve_snapshotclone_store_up and curve_snapshotclone_leader == 1) == 0
+    expr: max by (curve_cluster) (curve_snapshotclone_store_up and curve_snapshotclone_leader == 1) ==
+      0
     for: 10m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: The backup store is unavailable.
       runbook_url: docs/troubleshooting/runbooks.md#curvebackupstoreunavailable
-
   - alert: CurveSnapshotScheduleFailing
     expr: max(curve_operator_failing_snapshot_schedules) > 0
     for: 15m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: Scheduled snapshots or backups are failing.
       runbook_url: docs/troubleshooting/runbooks.md#curvesnapshotschedulefailing
-
   - alert: CurveCertificateExpiring
-    expr: |-
-      min by (curve_cluster, role) (curve_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
-      or min by (curve_cluster, node) (curve_node_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+    expr: min by (curve_cluster, role) (curve_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
+      or min by (curve_cluster, node) (curve_node_certificate_expiry_timestamp_seconds > 0) - time() <
+      14 * 86400
     for: 15m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
-      summary: The certificate of {{ or $labels.role $labels.node }} expires in {{ $value | humanizeDuration }}.
+      summary: The certificate of {{ or $labels.role $labels.node }} expires in {{ $value | humanizeDuration
+        }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvecertificateexpiring
-
   - alert: CurveClockSkew
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason="clock_wrong"})
     for: 10m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: The clock of a machine is wrong.
       runbook_url: docs/troubleshooting/runbooks.md#curveclockskew
-
   - alert: CurveUpgradeStuck
-    expr: |-
-      max by (curve_cluster) (curve_cluster_phase{phase="Updating"}) == 1
-      or count by (curve_cluster) (
-        count by (curve_cluster, version) (curve_build_info{component=~"mds|chunkserver|metaserver"})
-      ) > 1
-      or max by (curve_cluster) (curve_cluster_health_reason{reason="replica_halted"})
+    expr: max by (curve_cluster) (curve_cluster_phase{phase="Updating"}) == 1 or count by (curve_cluster)
+      (count by (curve_cluster, version) (curve_build_info{component=~"mds|chunkserver|metaserver"}))
+      > 1 or max by (curve_cluster) (curve_cluster_health_reason{reason="replica_halted"})
     for: 3h
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: An upgrade has not finished.
       runbook_url: docs/troubleshooting/runbooks.md#curveupgradestuck
-
   - alert: CurveOperationIncomplete
-    expr: |-
-      max by (curve_cluster, reason) (
-        curve_cluster_health_reason{reason=~"no_pool|pool_incomplete|copyset_creating|collecting_reports|restore_findings"}
-      )
+    expr: max by (curve_cluster, reason) (curve_cluster_health_reason{reason=~"no_pool|pool_incomplete|copyset_creating|collecting_reports|restore_findings"})
     for: 30m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: An operation has not been completed ({{ $labels.reason }}).
       runbook_url: docs/troubleshooting/runbooks.md#curveoperationincomplete
-
   - alert: CurveMetricsAbsent
     expr: up{curve_cluster!=""} == 0 or absent(curve_mds_leader)
     for: 10m
-    labels: {severity: warning}
+    labels:
+      severity: warning
     annotations:
       summary: Prometheus gets no metrics from {{ or $labels.pod "any MDS" }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvemetricsabsent

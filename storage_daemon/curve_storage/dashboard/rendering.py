@@ -9,6 +9,7 @@ from functools import cache
 import jinja2
 from markupsafe import Markup
 
+from curve_storage.diagnosis.catalog import threshold
 from curve_storage.units import format_size
 
 
@@ -47,6 +48,10 @@ def load_templates() -> jinja2.Environment:
         trim_blocks=True,
         lstrip_blocks=True,
         auto_reload=False,
+    )
+    environment.globals.update(
+        nearly_full=threshold("pool_nearly_full", "percent") / 100,
+        slow_sync=threshold("disk_slow", "milliseconds") / 1000,
     )
     environment.filters.update(
         message=format_message,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable
 from functools import cache
 from importlib.resources import files
@@ -12,11 +13,16 @@ from msgspec.structs import replace
 
 from curve_storage.diagnosis.report import WARNING, Finding
 
+_LINK = re.compile(r"\[(.+?)\]\(.+?\)")
+
 
 class Entry(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=True):
     """A kind of finding.
 
     Attributes:
+        detail: What the documentation adds to the summary.
+        remedy: What to do. It may contain Markdown links, which only the documentation shows.
+        thresholds: The limits at which both the diagnosis and the alert rules report it.
         runbook: A page of the documentation, or the name of the alert whose runbook applies.
         effect: What it does to the affected claims. A "symptom" shows that a claim is stuck, but not why. "may_block"
             explains a symptom, and otherwise only degrades a claim.
@@ -25,7 +31,9 @@ class Entry(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=Tru
     """
 
     summary: str
+    detail: str = ""
     remedy: str
+    thresholds: dict[str, int] = {}
     runbook: str
     severity: Literal["critical", "warning", "info"] = WARNING
     effect: Literal["stuck", "may_block", "symptom", "slow", "degraded", "none"] = "none"
@@ -38,6 +46,11 @@ def entries() -> dict[str, Entry]:
     """Return the kinds of findings by code, with root causes before their symptoms."""
     text = files("curve_storage.diagnosis").joinpath("catalog.yaml").read_bytes()
     return msgspec.yaml.decode(text, type=dict[str, Entry])
+
+
+def threshold(code: str, name: str) -> int:
+    """Return one of the thresholds of a kind of finding."""
+    return entries()[code].thresholds[name]
 
 
 def rank(finding: Finding) -> int:
@@ -54,7 +67,7 @@ def make_finding(code: str, subject: str, evidence: str, claims: Iterable[str] =
         subject=subject,
         summary=entry.summary,
         evidence=evidence,
-        remedy=entry.remedy,
+        remedy=_LINK.sub(r"\1", entry.remedy),
         runbook=entry.runbook if "/" in entry.runbook else f"troubleshooting/runbooks.md#{entry.runbook.lower()}",
         claims=sorted(set(claims)),
     )

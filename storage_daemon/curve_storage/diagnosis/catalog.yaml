@@ -2,6 +2,8 @@
 #
 # The order matters: among the causes that have the same effect on a claim, `explain` names the earlier one first. Root
 # causes therefore come before their symptoms. Tenants see these texts, so they must not contain names.
+#
+# Run `make docs` after a change: the alert rules, their runbooks and the page of health reasons use this file.
 
 class_missing:
   <<: &pending
@@ -44,14 +46,19 @@ mds_unreachable:
 metadata_lost: &metadata
   effect: may_block
   link: metadata service
-  summary: The cluster's metadata is missing or outdated.
-  remedy: Leave the disks unchanged, and follow the runbook.
+  summary: etcd is empty, but the disks belong to an existing cluster.
+  remedy: Leave the disks unchanged, and [restore a backup of the metadata](../how-to/restore.md).
   runbook: CurveMetadataOutdated
-metadata_outdated: *metadata
+metadata_outdated:
+  <<: *metadata
+  summary: The MDS refuses to serve, because the metadata is older than the data.
+  remedy: >-
+    Leave the disks unchanged, and
+    [recover the metadata](../troubleshooting/metadata.md#the-metadata-is-older-than-the-data).
 metadata_restoring:
   <<: *metadata
   summary: The cluster's metadata is being restored.
-  remedy: Follow the restore with `curve metadata status`.
+  remedy: Follow the restore with `curve metadata status`, which says what it is waiting for.
 
 poolset_missing:
   <<: *pending
@@ -122,28 +129,25 @@ copyset_unavailable:
   effect: stuck
   link: replicas
   summary: Some data has no quorum, so its I/O waits.
-  remedy: Start the chunkservers or metaservers that are down.
+  remedy: Start the chunkservers or metaservers that are down, and do not erase their disks.
   runbook: CurveDataUnavailable
 disk_full:
   severity: critical
   effect: may_block
   link: space
   summary: A disk of the pool is full, so writes that need space wait.
-  remedy: Delete volumes or snapshots, purge the recycle bin, or add disks.
+  remedy: >-
+    Add disks, or [free space](../troubleshooting/volumes.md#a-disk-is-full) by deleting volumes or snapshots or purging
+    the recycle bin.
   runbook: CurvePoolFull
 quota_exceeded:
   effect: stuck
   own: true
   link: space
   summary: The claim has used up its quota, or nearly all of it.
+  thresholds: {percent: 99}
   remedy: Expand the claim, or delete files.
   runbook: how-to/set-quotas.md
-file_store_full:
-  effect: may_block
-  link: space
-  summary: The object store of a file system is nearly full.
-  remedy: Delete files, empty the trash, or add a store.
-  runbook: CurveFileStoreFillingUp
 object_store_unavailable:
   severity: critical
   effect: stuck
@@ -151,6 +155,16 @@ object_store_unavailable:
   summary: Requests to an object store fail.
   remedy: Check that the store is running and reachable, and that its credentials are valid.
   runbook: CurveObjectStoreUnavailable
+file_store_full:
+  effect: may_block
+  link: space
+  summary: The object store of a file system is nearly full.
+  thresholds: &filling {percent: 85, forecast_percent: 60, forecast_days: 4}
+  remedy: >-
+    Delete files and [reclaim their space](../how-to/reclaim-space.md),
+    [raise the capacity](../how-to/create-a-file-system.md#set-the-capacity) or
+    [add a store](../how-to/add-and-drain-stores.md).
+  runbook: CurveFileStoreFillingUp
 
 volume_io_errors:
   <<: *failing
@@ -160,7 +174,7 @@ volume_stalled:
   <<: *failing
   effect: symptom
   summary: I/O is waiting.
-  remedy: Resolve the other findings. The log of the volume host says what the requests are waiting for.
+  remedy: Resolve the other findings of `curve doctor`. The log of the volume host says what the requests are waiting for.
   runbook: CurveVolumeStalled
 provisioning_failed:
   <<: *pending
@@ -200,7 +214,10 @@ disk_slow:
   effect: slow
   link: disks
   summary: A disk is slow.
-  remedy: Check the kernel log of its node and what else uses the disk. If it stays slow, replace it.
+  thresholds: {milliseconds: 100, factor: 5}
+  remedy: >-
+    Check the kernel log of its node and what else uses the disk. If it stays slow,
+    [replace it](../how-to/replace-a-disk.md).
   runbook: CurveDiskSlow
 noisy_neighbor:
   effect: slow
@@ -225,17 +242,27 @@ disk_error:
   effect: degraded
   link: disks
   summary: A disk has failed.
-  remedy: Replace the disk.
+  detail: >-
+    Its chunkserver is down, a write has hung for ten minutes, or the disk has failed three times in seven days. Its
+    replicas are moved away, unless three or more disks reported errors at the same time.
+  remedy: >-
+    If several disks have failed together, look for a common cause. Otherwise,
+    [replace the disk](../how-to/replace-a-disk.md).
   runbook: CurveDiskFailing
-chunkserver_offline: &offline
-  effect: degraded
-  link: disks
+chunkserver_offline:
+  <<: &offline
+    effect: degraded
+    link: disks
+    runbook: CurveDiskOffline
   summary: A disk is offline.
-  remedy: Check its pod and its node, and restart it.
-  runbook: CurveDiskOffline
+  detail: It has been down so long that its replicas are being rebuilt elsewhere.
+  remedy: >-
+    Restart it, [recover its node](../how-to/recover-from-node-failure.md) or [remove it](../how-to/remove-a-disk.md).
+    Without Kubernetes, remove it with `curve chunkserver drain`.
 chunkserver_unstable:
   <<: *offline
   summary: A disk has stopped sending heartbeats.
+  remedy: Check its pod and its node, and restart it.
 replica_behind:
   <<: &redundancy
     effect: degraded
@@ -243,53 +270,70 @@ replica_behind:
     remedy: Follow the repair with `curve scheduler status`. If nothing is running, add a disk in another zone.
     runbook: CurveRedundancyReduced
   summary: A running disk lacks the latest writes.
-  remedy: Check the disk and its network, and do not stop any other.
+  detail: >-
+    Its replicas have stored no new writes for 15 seconds. The disk is hanging or full, leaders cannot reach it, or it
+    is receiving Raft snapshots after a long outage.
+  remedy: >-
+    Check the disk and its network, and do not stop any other. Drain it if this persists, or if a clone of it has run
+    elsewhere.
 replica_halted:
   <<: *redundancy
   summary: Replicas need a newer version of Curve.
+  detail: They have stopped at [data from that version](../development/formats.md#data-from-a-newer-version).
   remedy: Upgrade their daemon.
   runbook: CurveUpgradeStuck
 replica_lost:
   <<: *redundancy
   summary: Replicas are corrupt or missing.
+  detail: They are rebuilt automatically. If this recurs on one chunkserver, its disk may be faulty.
 copyset_degraded:
   <<: *redundancy
   summary: Some data has too few replicas.
 zone_shared:
   <<: *redundancy
   summary: Some data has two replicas in one zone.
+  detail: This happens when the zone of a chunkserver changes.
 recovery_stuck:
   <<: *redundancy
   summary: Lost replicas cannot be rebuilt.
-  remedy: Restart the failed disk, or add one in its zone.
+  detail: No disk with free space is in a suitable zone.
+  remedy: Restart the failed disk, or [add one](../how-to/add-nodes.md) in its zone.
   runbook: CurveRebuildStuck
 scheduler_off:
   <<: *redundancy
   summary: Repairs are waiting for a disabled scheduler.
-  remedy: Enable the scheduler.
+  remedy: Run `curve scheduler enable` with the name of the scheduler.
   runbook: CurveRecoveryDisabled
 unsent_writes_old:
   effect: degraded
   link: object store
   summary: Written data has not left its node for a long time.
-  remedy: Keep the node running, and check the object store and the metaservers.
+  thresholds: {minutes: 5}
+  remedy: >-
+    Keep the node running, and check the object store and the metaservers. If the mount has ended,
+    [recover its writes](../how-to/recover-kept-writes.md).
   runbook: CurveUnsentWritesOld
 
 blocks_unrepairable:
   severity: critical
   summary: Corrupt blocks have no good replica.
-  remedy: Find the volume in the chunkserver's log, and restore it from a backup.
+  remedy: Start any replicas that are down. Otherwise, restore the volume in the chunkserver's log from a backup.
   runbook: CurveUnrepairableBlocks
 pool_nearly_full:
   summary: A pool is nearly full.
-  remedy: Add disks or delete volumes.
+  thresholds: *filling
+  remedy: Delete volumes or snapshots, purge the recycle bin, or [add disks](../how-to/add-nodes.md).
   runbook: CurvePoolFillingUp
 drain_stuck:
   summary: A disk cannot be drained.
-  remedy: Add a disk in its zone, or cancel the drain.
+  detail: No other disk can take its replicas.
+  remedy: >-
+    Add a disk in its zone, cancel the drain with `curve chunkserver activate`, or
+    [replace the disk](../how-to/replace-a-disk.md) without draining it.
   runbook: CurveRebuildStuck
 clock_wrong:
   summary: The clock of a node is wrong.
+  detail: It differs from most others by more than a minute. I/O is not affected.
   remedy: Set up time synchronization on that node.
   runbook: CurveClockSkew
 backup_store_unavailable:
@@ -302,11 +346,15 @@ backup_failed:
   runbook: how-to/back-up-volumes.md
 backup_stale:
   summary: The latest backup of the cluster's metadata is old.
+  thresholds: {hours: 26}
   remedy: Check the backup schedule and the condition BackedUp of the CurveCluster.
   runbook: CurveBackupStale
 certificate_expiring:
   summary: A certificate expires soon.
-  remedy: Read the operator's log to find out why it has not been renewed.
+  thresholds: {days: 14}
+  remedy: >-
+    Repair the operator, which renews it, or [reissue the certificate](../how-to/rotate-certificates.md). Without
+    Kubernetes, renew it yourself.
   runbook: CurveCertificateExpiring
 snapshot_failed:
   own: true
@@ -315,7 +363,7 @@ snapshot_failed:
   runbook: how-to/snapshot-a-volume.md
 maintenance_failing:
   summary: The maintenance of a file system fails.
-  remedy: Read the log of the maintenance worker.
+  remedy: Fix the error in the maintenance worker's log, which is often about its access to the store.
   runbook: CurveMaintenanceFailing
 resource_not_ready:
   summary: A Curve resource needs attention.
@@ -326,20 +374,24 @@ pod_not_ready:
   remedy: Check its events and logs.
   runbook: troubleshooting/cluster.md#the-cluster-does-not-become-ready
 no_pool: &incomplete
-  summary: A pool is missing or incomplete.
-  remedy: Run the command in the message.
+  summary: The cluster has no pool.
+  remedy: Add enough disks for the operator to create it. Without Kubernetes, run `curve pool create default`.
   runbook: CurveOperationIncomplete
-pool_incomplete: *incomplete
+pool_incomplete:
+  <<: *incomplete
+  summary: Creating or deleting a pool was interrupted.
+  remedy: Repeat the same `curve pool create` or `curve pool delete` command.
 restore_findings:
   <<: *incomplete
   summary: A restore of the metadata needs a review.
+  remedy: Review the [differences from the backup](../how-to/restore.md#findings), and accept them.
 other_reason:
   summary: The MDS reports a problem that this version does not know.
   remedy: Use the same version of Curve as the cluster.
   runbook: reference/health-reasons.md
 metrics_unreachable:
   summary: The metrics of some daemons could not be read.
-  remedy: Check that they are running, and that their HTTP ports are reachable.
+  remedy: Check that the daemons are running, and that their HTTP ports are reachable.
   runbook: CurveMetricsAbsent
 incomplete:
   summary: Some facts could not be collected, so findings may be missing.

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from curve_storage.diagnosis.catalog import threshold
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import copyset_balance, recover, replica_count
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
@@ -21,7 +22,7 @@ from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.units import format_size
 
 HEALTHY, DEGRADED, UNAVAILABLE = "healthy", "degraded", "unavailable"
-NEARLY_FULL = 0.85
+NEARLY_FULL = threshold("pool_nearly_full", "percent") / 100
 """The fraction of a pool's raw capacity from which it is reported as nearly full."""
 MAX_LISTED = 5
 """The maximum number of objects that a message lists by name."""

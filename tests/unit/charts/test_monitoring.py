@@ -38,13 +38,6 @@ def test_every_alert_links_to_a_complete_runbook_of_its_severity() -> None:
         assert rule["labels"]["severity"] == ("warning" if is_warning else "critical")
 
 
-def test_alerts_select_exactly_the_health_reasons() -> None:
-    """Another test compares the reference page with the code."""
-    reasons = set(re.findall(r"^`(\w+)`\n: ", (ROOT / "docs/reference/health-reasons.md").read_text(), re.M))
-    selected = [found for rule in RULES.values() for found in re.findall(r'reason=~?"(.+?)"', rule["expr"])]
-    assert set("|".join(selected).split("|")) == reasons
-
-
 def test_speeding_up_a_rule_divides_every_duration() -> None:
     rule = sped_up({"expr": "rate(a[5m] offset 1h) > 0.1 and b > 26 * 3600", "for": "2m"}, 60)
     assert rule == {"expr": "rate(a[5000ms] offset 60000ms) > 0.1 and b > (26 * 3600 / 60)", "for": "2000ms"}

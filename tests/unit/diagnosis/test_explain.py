@@ -37,7 +37,7 @@ def reason(code: str, disk: int = 1) -> Status:
         ({"io": NOISY, "sync": {2: 0.2}}, "slow disk_slow noisy_neighbor"),
         ({"sync": {2: 0.2}}, "degraded disk_slow"),
         ({"sync": {5: 0.2}}, "healthy"),
-        ({"sync": {2: 0.02}}, "healthy"),
+        ({"sync": {2: 0.09}}, "healthy"),
         ({"io": {1: (4, 0.22)}, "sync": dict.fromkeys(range(7), 0.2)}, "slow disk_slow"),
         ({"status": reason("chunkserver_offline", 4)}, "healthy"),
         ({"status": reason("chunkserver_offline"), "io": NOISY}, "slow noisy_neighbor chunkserver_offline"),
@@ -119,9 +119,15 @@ def test_every_metric_that_the_package_names_exists() -> None:
     assert names and [name for name in names if name not in reference] == []
 
 
-def test_catalog_covers_every_health_reason() -> None:
-    codes = re.findall(r"(?m)^`(\w+)`$", (ROOT / "docs/reference/health-reasons.md").read_text())
-    assert codes and set(codes) <= entries().keys()
+@pytest.mark.parametrize(("used", "codes"), [(0.84, []), (0.86, ["file_store_full"])])
+def test_full_store_is_reported_at_the_threshold_of_its_alert(used: float, codes: list[str]) -> None:
+    state = cluster(extra=f'curve_fs_store_used_ratio{{filesystem="shared"}} {used}')
+    assert [each.code for each in derive_findings(state)] == codes
+
+
+def test_finding_has_only_the_text_of_the_links_in_its_remedy() -> None:
+    assert "[replace it](" in entries()["disk_slow"].remedy
+    assert make_finding("disk_slow", "", "").remedy.endswith("If it stays slow, replace it.")
 
 
 def test_every_runbook_exists() -> None:

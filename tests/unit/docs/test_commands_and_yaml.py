@@ -52,12 +52,9 @@ def generator() -> Any:
 # ---- generated pages
 
 
-@pytest.mark.parametrize(
-    "name", ["cli.md", "kubectl-curve.md", "configuration.md", "crds.md", "chart-values.md", "metrics.md"]
-)
-def test_generated_pages_are_current(name: str) -> None:
-    files = generator().files()
-    assert (ROOT / "docs" / "reference" / name).read_text() == files[name], f"{name} is out of date: run `make docs`"
+def test_generated_files_are_current() -> None:
+    outdated = [path for path, text in generator().files().items() if (ROOT / path).read_text() != text]
+    assert not outdated, "run `make docs`"
 
 
 def test_config_keys_do_not_collide_with_other_environment_variables() -> None:

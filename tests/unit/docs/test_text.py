@@ -68,6 +68,7 @@ def test_documented_metrics_exist() -> None:
 
 
 def test_reference_lists_exactly_the_health_reasons() -> None:
+    """The page lists the reasons that are in the catalog and raise an alert."""
     source = (ROOT / "storage_daemon" / "curve_storage" / "mds" / "health.py").read_text()
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
     assert len(codes) >= 12

@@ -7,23 +7,22 @@ from collections.abc import Iterator
 from statistics import median_low
 from typing import Final
 
-from curve_storage.diagnosis.catalog import claim_finding, make_finding
+from curve_storage.diagnosis.catalog import claim_finding, make_finding, threshold
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.rates import changes, directory_path, measure_disks
 from curve_storage.diagnosis.report import Finding, format_latency
-from curve_storage.units import format_size
 
-_SLOW_SYNC_SECONDS: Final = 0.05
-_SLOW_SYNC_FACTOR: Final = 5
+_SLOW_SYNC_SECONDS: Final = threshold("disk_slow", "milliseconds") / 1000
+_SLOW_SYNC_FACTOR: Final = threshold("disk_slow", "factor")
 """A disk is slow if its mean sync takes `_SLOW_SYNC_SECONDS`, and this many times as long as that of its peers."""
 _MIN_SYNC_TOTAL_SECONDS: Final = 1.0
 """Less time than this in syncs is too little evidence, because every disk pauses occasionally."""
 _LONG_STALL_SECONDS: Final = 4.0
-_OLD_UNSENT_SECONDS: Final = 300.0
-_STALE_BACKUP_HOURS: Final = 26
-_EXPIRING_DAYS: Final = 14
-_FULL_QUOTA_FRACTION: Final = 0.99
-_FULL_STORE_FRACTION: Final = 0.95
+_OLD_UNSENT_SECONDS: Final = threshold("unsent_writes_old", "minutes") * 60
+_STALE_BACKUP_HOURS: Final = threshold("backup_stale", "hours")
+_EXPIRING_DAYS: Final = threshold("certificate_expiring", "days")
+_FULL_QUOTA_FRACTION: Final = threshold("quota_exceeded", "percent") / 100
+_FULL_STORE_FRACTION: Final = threshold("file_store_full", "percent") / 100
 
 
 def check_metrics(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
@@ -117,9 +116,9 @@ def _check_stores(state: ClusterState, before: ClusterState) -> Iterator[Finding
         if not is_up:
             evidence = f"the maintenance worker cannot reach store {series.labels['store']}"
             yield report("object_store_unavailable", series.labels, evidence)
-    for _, series, free in state.select("curve_fs_store_free_bytes"):
-        if free < (1 - _FULL_STORE_FRACTION) * series.values.get("curve_fs_store_capacity_bytes", 0):
-            yield report("file_store_full", series.labels, f"{format_size(free)} is free")
+    for _, series, used in state.select("curve_fs_store_used_ratio"):
+        if used > _FULL_STORE_FRACTION:
+            yield report("file_store_full", series.labels, f"the stores are {used:.0%} full")
     for scrape, series, age in state.select("curve_fs_unsent_age_seconds"):
         if age >= _OLD_UNSENT_SECONDS:
             evidence = f"node {scrape.target.node} has held data for {age:.0f} s"
