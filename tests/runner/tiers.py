@@ -54,10 +54,8 @@ UNIT = Stage("unit", ("tests/unit", *_TWO_TESTS))
 COMPILED = Stage(
     "compiled",
     (
-        *(
-            f"tests/unit/{path}"
-            for path in ("aio", "block", "compiled", "consensus", "fs/objectserver", "fuse", "wire")
-        ),
+        *(f"tests/unit/{path}" for path in ("block", "compiled", "consensus", "fs/objectserver", "fuse", "wire")),
+        "tests/unit/aio/test_eager.py",
         *_integration("block/attach", "block/chunkserver/test_processes.py", "fuse"),
         *_integration("volumehost/test_node_on_cluster.py"),
         *_TWO_FILES,
