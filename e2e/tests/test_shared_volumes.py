@@ -161,25 +161,12 @@ def test_space_of_overwritten_data_comes_back(box: KubeCluster, work: Workload) 
         box.kubectl(*CURVE, "fs", "delete", name, "--yes")
 
 
-def test_deleting_shared_pvcs_frees_file_systems_mounts_and_space(box: KubeCluster, work: Workload) -> None:
-    own = files_class("own", filesystem=FILESYSTEM, dedicated="true")
+def test_deleting_shared_pvcs_frees_mounts_and_space(box: KubeCluster, work: Workload) -> None:
     script = "head -c 1M /dev/urandom > /data/file; grep ' /data ' /proc/mounts"
-    box.apply(
-        own,
-        shared_claim("own", storage_class="own"),
-        shared_claim("tree"),
-        pod("own", "own", script),
-        pod("tree", "tree", script),
-    )
-    try:
-        assert work.finish("own").startswith("curve:csi.pvc-")
-        assert work.finish("tree").startswith(f"curve:{FILESYSTEM}:")
-        work.remove_all()
-    finally:
-        box.kubectl("delete", "storageclass", "own")
-    for name in [each["name"] for each in curve(box, "fs", "list")]:
-        assert {each["type"] for each in curve(box, "fs", "trash", "list", name)} == {"tree"}
-        box.kubectl(*CURVE, "fs", "trash", "purge", name, "--yes")
-    box.wait("the dedicated file system is deleted", lambda: len(curve(box, "fs", "list")) == 1, 180, every=5)
+    box.apply(shared_claim("tree"), pod("tree", "tree", script))
+    assert work.finish("tree").startswith(f"curve:{FILESYSTEM}:")
+    work.remove_all()
+    assert {each["type"] for each in curve(box, "fs", "trash", "list", FILESYSTEM)} == {"tree"}
+    box.kubectl(*CURVE, "fs", "trash", "purge", FILESYSTEM, "--yes")
     box.wait("no node has it mounted", lambda: not curve(box, "fs", "mounts", FILESYSTEM), every=2)
     box.wait("its space is free", lambda: curve(box, "fs", "usage", FILESYSTEM)["bytes"] == 0, 180, every=5)

@@ -58,8 +58,6 @@ ANNOTATION_NODE = f"{GROUP}/node"
 ANNOTATION_PATH = f"{GROUP}/path"
 ANNOTATION_DRAINED = f"{GROUP}/drained"
 ANNOTATION_KEYRING = f"{GROUP}/keyring"
-ANNOTATION_CLUSTER_ID = f"{GROUP}/cluster-id"
-ANNOTATION_FILESYSTEM_ID = f"{GROUP}/filesystem-id"
 ANNOTATION_STORE_VOLUME = f"{GROUP}/store-volume"
 ANNOTATION_CONFIRM = f"{GROUP}/confirm-deletion"
 ANNOTATION_RECREATE_ETCD = f"{GROUP}/recreate-etcd"
@@ -158,14 +156,9 @@ def parse_added_store(name: str) -> tuple[str, int]:
 
 
 def store_name(filesystem: str) -> str:
-    """Return the name of the object servers' Deployment or StatefulSet, Service and ConfigMap."""
+    """Return the name of the object servers' Deployment, Service and ConfigMap."""
     name, number = parse_added_store(filesystem)
     return f"{name}-objects-{number}" if number else f"{name}-objects"
-
-
-def store_claim(filesystem: str) -> str:
-    """Return the name of an object store's PVC. Its prefix identifies the PersistentVolume after the PVC is gone."""
-    return f"curve-objects-{filesystem}"
 
 
 def store_volume(filesystem: str) -> str:

@@ -221,8 +221,6 @@ FILESYSTEM_EDITS: dict[str, tuple[Any, Any, str]] = {
     **{f"s3.{key}": ({"s3": _S3}, {"s3": {**_S3, key: value}}, "") for key, value in S3_CONNECTION.items()},
     "s3.region": ({"s3": _S3}, {"s3": {**_S3, "region": "north"}}, ""),
     "s3.secretRef": ({"s3": _S3}, {"s3": {**_S3, "secretRef": {"name": "b"}}}, ""),
-    "objectServer.storageClassName": ({}, {"objectServer": {"storageClassName": "fast"}}, "storageClassName cannot"),
-    "from-a-claim": ({"objectServer": {"storageClassName": "fast"}}, {}, "storageClassName cannot"),
     "objectServer.config.volume": ({}, {"objectServer": {"config": {"volume.path": "/a"}}}, "Remove those keys"),
     "objectServer.config.data": ({}, {"objectServer": {"config": {"data": "/tmp"}}}, "Remove those keys"),
     "objectServer.config": ({}, {"objectServer": {"config": {"log_level": "debug"}}}, ""),

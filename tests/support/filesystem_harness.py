@@ -13,27 +13,24 @@ from curve_operator.controllers.filesystem.observed import FilesystemRecord, Obs
 from curve_operator.controllers.filesystem.plan import make_plan
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.controllers.filesystem.status import build_status
-from curve_operator.model.actions import AnnotateClaim, Apply, Delete, SetFinalizers
+from curve_operator.model.actions import Apply, Delete, SetFinalizers
 from curve_operator.model.daemon_config import merge
 from curve_operator.model.placement import Node
 from curve_storage.fs.protocol.model import QuotaUsage
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
-CLAIM = ("PersistentVolumeClaim", "curve-objects-shared")
-POD = ("StatefulSet", "shared-objects")
 RECORD = FilesystemRecord("shared", 5, "curve://shared-objects.curve.svc:6900", partitions=3)
 EMPTY = ReportedState(cluster_id="c-1", record=RECORD, usage=QuotaUsage(files=1))
-ON_CLAIM = {"objectServer": {"storageClassName": "curve-block"}}
 
 
 class FilesystemHarness:
     """The simulated state of one CurveFilesystem in a ready cluster."""
 
-    def __init__(self, given: dict[str, Any] = ON_CLAIM) -> None:
+    def __init__(self, given: dict[str, Any] | None = None) -> None:
         """Create the harness. `given` holds spec fields that are merged into the resource on every reconcile."""
         self.now = START
         self.resource: dict[str, Any] = {"metadata": {"name": "shared", "namespace": "curve"}, "spec": {}}
-        self.given = given
+        self.given = given or {}
         self.cluster: Any = {
             "metadata": {"name": "curve", "namespace": "curve", "uid": "u", "generation": 1},
             "spec": {"metaserver": {}},
@@ -71,18 +68,11 @@ class FilesystemHarness:
                 case Apply(manifest=manifest):
                     key = manifest["kind"], manifest["metadata"]["name"]
                     self.objects[key] = merge(self.objects.get(key, {}), dict(manifest))
-                case AnnotateClaim(filesystem=filesystem):
-                    self.objects[CLAIM]["metadata"]["annotations"][names.ANNOTATION_FILESYSTEM_ID] = filesystem
                 case Delete(kind=kind, name=name):
                     del self.objects[kind, name]
                 case SetFinalizers(finalizers=finalizers):
                     self.resource["metadata"]["finalizers"] = list(finalizers)
         return plan
-
-    def run(self) -> None:
-        """Mark the object server's PVC as bound and its StatefulSet as ready."""
-        self.objects[CLAIM]["status"] = {"phase": "Bound"}
-        self.objects[POD]["status"] = {"readyReplicas": 1, "updatedReplicas": 1}
 
     def delete(self, *, confirmed: bool = False) -> None:
         self.resource["metadata"]["deletionTimestamp"] = self.now.isoformat()

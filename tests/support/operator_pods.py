@@ -11,7 +11,7 @@ from curve_operator import names
 from curve_operator.controllers.cluster import deletion
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.plan import make_plan
-from curve_operator.controllers.filesystem import objectserver_ha, objectserver_on_pvc
+from curve_operator.controllers.filesystem import objectserver
 from curve_operator.controllers.filesystem.actions import FilesystemPlan
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem, ReportedState, StoreVolume
 from curve_operator.controllers.filesystem.settings import parse_filesystem
@@ -52,7 +52,7 @@ def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Man
 
 
 def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
-    """Return the workloads of a cluster, its backups, its deletion, and both kinds of object server."""
+    """Return the workloads of a cluster, its backups, its deletion, and its object servers."""
     directory = Path(curve_operator.__file__).with_name("templates")
     with_pods = {path.name.split(".")[0] for path in directory.iterdir() if "containers:" in path.read_text()}
     assert with_pods == TEMPLATES, "a template with pods was added or removed; update TEMPLATES and workloads()"
@@ -63,17 +63,7 @@ def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
     plan = FilesystemPlan()
     answers = ReportedState(volume=StoreVolume(1, "", 1 << 40, "shared"))
     seen = ObservedFilesystem(filesystem, resource, settings, answers)
-    objectserver_ha.plan_ha_store(parse_filesystem(filesystem), settings, seen, datetime.now(UTC), plan)
-    filesystem = {
-        "metadata": {**resource["metadata"], "name": "far"},
-        "spec": {"objectServer": {"storageClassName": "c"}},
-    }
-    objectserver_on_pvc.plan_store_on_pvc(
-        parse_filesystem(filesystem),
-        settings,
-        ObservedFilesystem(filesystem, resource, settings, ReportedState()),
-        plan,
-    )
+    objectserver.plan_object_servers(parse_filesystem(filesystem), settings, seen, datetime.now(UTC), plan)
     found = [
         *made,
         *({**item, "spec": item["spec"]["jobTemplate"]["spec"]} for item in made if item["kind"] == "CronJob"),

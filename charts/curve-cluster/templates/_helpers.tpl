@@ -21,7 +21,6 @@ app.kubernetes.io/part-of: curve
 {{- $default := "curve-fs" }}
 {{- if and $names (not (has "curve-block" $names)) }}
 {{- $default = printf "%s-fs" (first $names) }}
-{{- $_ := set $all "storeClass" (first $names) }}
 {{- end }}
 {{- $_ := set $class "name" ($class.name | default $default) }}
 {{- toYaml $all }}

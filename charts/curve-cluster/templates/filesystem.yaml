@@ -4,23 +4,16 @@
 {{- fail (printf "filesystem.spec.clusterName is %s, but the file system belongs to this chart's cluster, %s. Remove that value" $filesystem.spec.clusterName .Values.name) }}
 {{- end }}
 {{- $spec := set $filesystem.spec "clusterName" .Values.name }}
-{{- $class := "" }}
 {{- if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveFilesystem" }}
 {{- range (lookup "operator.curve.io/v1" "CurveFilesystem" .Release.Namespace "").items }}
 {{- $owner := include "curve-cluster.owner" . }}
 {{- $own := eq $owner (printf "%s/%s" $.Release.Namespace $.Release.Name) }}
-{{- if eq .metadata.name $filesystem.name }}{{ $class = dig "spec" "objectServer" "storageClassName" "" . }}{{ end }}
 {{- if and $own (ne .metadata.name $filesystem.name) (not .metadata.deletionTimestamp) }}
 {{- fail (printf "filesystem.name cannot change from %s: a file system cannot be renamed, and this one would be deleted. Restore the value. To replace it, delete the CurveFilesystem and its StorageClass first" .metadata.name) }}
 {{- else if and $owner (not $own) (eq .metadata.name $filesystem.name) }}
 {{- fail (printf "the CurveFilesystem %s belongs to the release %s. Choose another name with the value filesystem.name" .metadata.name $owner) }}
 {{- end }}
 {{- end }}
-{{- end }}
-{{- /* An earlier chart set this StorageClass automatically. A file system that is stored on such a PVC must
-       stay there. */}}
-{{- if and $class (eq $class ($filesystem.storeClass | default "")) }}
-{{- $_ := set $spec "objectServer" (merge ($spec.objectServer | default dict) (dict "storageClassName" $filesystem.storeClass)) }}
 {{- end }}
 apiVersion: operator.curve.io/v1
 kind: CurveFilesystem

@@ -38,7 +38,7 @@ metadata:
   verbs: [get, list, watch, delete]
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
-  verbs: [get, list, create, patch, delete]
+  verbs: [get, list, delete]
 - apiGroups: [""]
   resources: [events]
   verbs: [create, patch]
@@ -54,9 +54,6 @@ rules:
 - apiGroups: [""]
   resources: [nodes, persistentvolumes]
   verbs: [get, list, watch]
-- apiGroups: [storage.k8s.io]
-  resources: [csidrivers]
-  verbs: [get]
 # Issue node certificates. The operator can approve and sign only requests for its own signers.
 - apiGroups: [certificates.k8s.io]
   resources: [certificatesigningrequests]

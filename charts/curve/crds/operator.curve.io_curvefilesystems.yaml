@@ -183,23 +183,16 @@ spec:
                     additionalProperties:
                       maxLength: 4096
                       type: string
-                  storageClassName:
-                    maxLength: 253
-                    minLength: 1
-                    type: string
-                    description: Run one object server on a PersistentVolumeClaim of this StorageClass, instead
-                      of two on a block volume of the cluster
                   size:
                     default: 10Gi
-                    description: Initial size of the volume, or size of the PersistentVolumeClaim. It can only be
-                      increased
+                    description: Initial size of the volume. It can only be increased
                     maxLength: 16
                     pattern: ^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$
                     type: string
                   maxSize:
                     default: 100Gi
                     description: Size up to which the volume grows automatically while its pool has space. A value
-                      that does not exceed size disables the growth. A PersistentVolumeClaim does not grow automatically
+                      that does not exceed size disables the growth
                     maxLength: 16
                     pattern: ^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$
                     type: string
@@ -336,18 +329,12 @@ spec:
             - message: clusterName cannot change because the file system is stored in that cluster. Revert the change
               rule: has(self.clusterName) == has(oldSelf.clusterName) && (!has(self.clusterName) || self.clusterName
                 == oldSelf.clusterName)
-            - message: objectServer.stores must be 1 if s3 or objectServer.storageClassName is set, because further
-                stores are volumes of the cluster
+            - message: objectServer.stores must be 1 if s3 is set, because further stores are volumes of the cluster
               rule: '!has(self.objectServer) || !has(self.objectServer.stores) || self.objectServer.stores == 1
-                || !(has(self.s3) || has(self.objectServer.storageClassName))'
+                || !has(self.s3)'
             - message: 'a file system cannot move between S3 and its own object store: the data would be left behind.
                 Revert the change to s3'
               rule: has(self.s3) == has(oldSelf.s3)
-            - message: 'objectServer.storageClassName cannot change, be added or be removed: the data would be left
-                behind. Set it back to what kubectl get shows (curve-block was once the default); an empty file
-                system can be deleted and recreated'
-              rule: has(self.s3) || has(self.objectServer.storageClassName) == has(oldSelf.objectServer.storageClassName)
-                && (!has(self.objectServer.storageClassName) || self.objectServer.storageClassName == oldSelf.objectServer.storageClassName)
           status:
             description: The observed state of a shared file system.
             properties:

@@ -1,8 +1,7 @@
-"""The cluster operations of the file system controller: manage quota directories and dedicated file systems."""
+"""The cluster operations of the file system controller, which manage quota directories."""
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 import stat
@@ -14,23 +13,17 @@ from curve_csi.fs.parameters import Parameters, default_max_files
 from curve_csi.fs.volume_id import VolumeId
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse, InvalidArgument, NotFound
-from curve_storage.fs.admin import lifecycle, paths, quotas
+from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.maintenance import trash
 from curve_storage.fs.protocol.model import ROOT_INO, QuotaDirectory
 from curve_storage.fs.protocol.requests.directories import Lookup
-from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
-from curve_storage.telemetry import logs
 from curve_storage.units import format_size
 
 MDS_TIMEOUT = 25.0
-_CLEANUP_INTERVAL = 60.0
-"""Seconds between the searches for dedicated file systems whose PVC has left the trash."""
 _NO_SUCH_NAME = (errno.ENOENT, errno.ESTALE, errno.ENAMETOOLONG)
-log = logs.get("curve_csi.files")
 
 
 def check_size(volume: VolumeId, size: int, required: int, limit: int) -> None:
@@ -41,26 +34,6 @@ def check_size(volume: VolumeId, size: int, required: int, limit: int) -> None:
             where=str(volume),
             todo="Choose another name, or delete that volume first",
         )
-
-
-def choose_dedicated_store(model: pb.Access, existing: str = "") -> tuple[str, dict[str, str]]:
-    """Return the location and options of the first store of `model` that accepts new data.
-
-    `existing` is the location that an earlier attempt chose. It is kept even if that store has been drained since.
-    Raises FailedPrecondition if the options of an S3 store are unknown.
-    """
-    table = StoreTable.decode(model.filesystem.store_table)
-    locations = table.locations(model.filesystem.store)
-    location = existing if existing in locations else locations[table.writable[0]]
-    if location == model.filesystem.store:
-        return location, dict(model.store_options)
-    if location.startswith("s3://") and location not in model.added_store_options:
-        raise FailedPrecondition(
-            "cannot create a dedicated file system: the S3 options of its store are not known",
-            where=location,
-            todo=f"Run `curve fs set-store {model.filesystem.name} --store-id {locations.index(location)}`",
-        )
-    return location, dict(model.added_store_options[location].options)
 
 
 class FilesystemBackend:
@@ -124,7 +97,7 @@ class FilesystemBackend:
             AlreadyExists: The volume exists with a size outside the requested range.
             FailedPrecondition: The file system does not exist.
         """
-        await self.prepare_filesystem(volume, class_parameters)
+        await self.require_filesystem(volume.filesystem)
         usage = await quotas.create(
             self.cluster,
             volume.filesystem,
@@ -143,41 +116,17 @@ class FilesystemBackend:
         async with self.access(volume.filesystem) as metadata:
             await quotas.set_labels(metadata, await quotas.get(metadata, volume.filesystem, volume.directory), labels)
 
-    async def prepare_filesystem(self, volume: VolumeId, class_parameters: Parameters) -> None:
-        """Create a new volume's file system if it is dedicated. Raises FailedPrecondition if the class's is missing."""
-        cluster = self.cluster
+    async def require_filesystem(self, name: str) -> None:
+        """Raise FailedPrecondition if the file system that a StorageClass names does not exist."""
         try:
-            model = await cluster.mds.filesystems.Administer(
-                pb.NameRequest(name=class_parameters.filesystem), timeout=MDS_TIMEOUT
-            )
+            await self.cluster.mds.filesystems.Get(pb.NameRequest(name=name), timeout=MDS_TIMEOUT)
         # The provisioner would interpret NOT_FOUND as a missing snapshot.
         except NotFound as error:
             raise FailedPrecondition(
-                f"there is no file system {class_parameters.filesystem}",
+                f"there is no file system {name}",
                 where="parameters.filesystem",
                 todo="Check `kubectl get curvefilesystems -A`; the PVC is bound as soon as the file system exists",
             ) from error
-        if class_parameters.dedicated:
-            existing = ""
-            with suppress(NotFound):
-                request = pb.NameRequest(name=volume.filesystem)
-                existing = (await cluster.mds.filesystems.Get(request, timeout=MDS_TIMEOUT)).store
-            store, options = choose_dedicated_store(model, existing)
-            await lifecycle.create(
-                cluster, volume.filesystem, store=store, options=options, poolset=class_parameters.poolset
-            )
-
-    async def discard_filesystem(self, volume: VolumeId) -> None:
-        """Delete the dedicated file system of a volume that could not be created, unless it holds anything."""
-        if not volume_id.is_dedicated(volume.filesystem):
-            return
-        with suppress(NotFound, InUse):
-            async with lifecycle.admin_access(self.cluster, volume.filesystem) as (grant, metadata):
-                if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and (
-                    (await paths.resolve(metadata, "/")).entries or await trash.list_items(metadata)
-                ):
-                    return
-            await lifecycle.delete(self.cluster, volume.filesystem)
 
     async def find_directory(self, volume: VolumeId) -> QuotaDirectory | None:
         """Return a volume's quota directory, or None if it has none or its file system does not exist."""
@@ -254,33 +203,6 @@ class FilesystemBackend:
                     todo="Set the PersistentVolume's reclaim policy to Retain",
                 )
             await quotas.delete(self.cluster, volume.filesystem, volume.directory)
-
-    async def run_cleanup(self) -> None:
-        """Call `delete_purged_filesystems` periodically until cancelled."""
-        while True:
-            await asyncio.sleep(_CLEANUP_INTERVAL)
-            try:
-                await self.delete_purged_filesystems()
-            except CurveError as error:
-                log.warning("failed to list the file systems; it will be retried", reason=str(error))
-
-    async def delete_purged_filesystems(self) -> None:
-        """Delete the dedicated file systems whose volume has left the trash and whose last snapshot is gone."""
-        for each in (await self.cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)).filesystems:
-            if not volume_id.is_dedicated(each.name) or each.mounts or each.status == pb.FILESYSTEM_STATUS_CREATING:
-                continue
-            try:
-                interrupted = each.status == pb.FILESYSTEM_STATUS_DELETING
-                if interrupted or await trash.is_everything_purged(self.cluster, each.name):
-                    # The deletion is refused while the file system has snapshots.
-                    with suppress(InUse):
-                        await lifecycle.delete(self.cluster, each.name)
-            except CurveError as error:
-                log.warning(
-                    "failed to clean up a dedicated file system; it will be retried",
-                    filesystem=each.name,
-                    reason=str(error),
-                )
 
     async def list_page(self, limit: int, after: str) -> tuple[dict[str, int], str]:
         """Return the sizes of up to `limit` volumes (0 for all) after ID `after`, and the last ID if more follow."""

@@ -41,9 +41,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         size = capacity.choose_size(request.capacity_range, "MiB")
         cluster = await self._backend.cluster_id()
         validation.refuse_other_cluster(request.parameters, cluster)
-        volume = volume_id.create(
-            cluster, class_parameters.filesystem, request.name, dedicated=class_parameters.dedicated
-        )
+        volume = volume_id.create(cluster, class_parameters.filesystem, request.name)
         content = request.volume_content_source if request.HasField("volume_content_source") else None
         with self._locks.hold(str(volume), "CreateVolume"):
             if content is not None:
@@ -52,11 +50,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                 size = await self._backend.create(volume, class_parameters, size, request.capacity_range.limit_bytes)
             if labels := claim_labels(request.parameters):
                 await self._backend.set_labels(volume, labels)
-        # The operator reads this attribute to see that a PersistentVolume still needs the file system.
-        attributes = {"filesystem": class_parameters.filesystem}
-        csi_volume = csi.Volume(
-            volume_id=str(volume), capacity_bytes=size, volume_context=attributes, content_source=content
-        )
+        csi_volume = csi.Volume(volume_id=str(volume), capacity_bytes=size, content_source=content)
         return csi.CreateVolumeResponse(volume=csi_volume)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:

@@ -19,7 +19,7 @@ def _controller(
     options: Options, cluster: Cluster, nodes: NodeDirectory
 ) -> tuple[ControllerService, list[BackgroundTask]]:
     backend = FilesystemBackend(cluster)
-    background_tasks: list[BackgroundTask] = [backend.run_cleanup]
+    background_tasks: list[BackgroundTask] = []
     if options.publish and cluster.config.tls is not None:
         api = client.KubeApi(credentials.in_cluster(), short_lived=True)
         background_tasks.append(MountAccessPublisher(api, cluster.mds, options.driver).run)

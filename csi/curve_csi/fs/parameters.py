@@ -10,8 +10,8 @@ from curve_csi.fs.volume_id import FILESYSTEM
 from curve_csi.spec.validation import ATTRIBUTES_CLASS, RESERVED_PREFIX
 from curve_storage.errors import InvalidArgument
 
-KNOWN = ("filesystem", "dedicated", "maxFiles", "uid", "gid", "mode", "poolset", "clusterID")
-ATTRIBUTES = ("filesystem", "clusterID")
+KNOWN = ("filesystem", "maxFiles", "uid", "gid", "mode", "clusterID")
+ATTRIBUTES = ("clusterID",)
 """The volumeAttributes that a PersistentVolume may have."""
 _IO_LIMITS = ("iops", "bandwidth")
 # The next number is (uid_t) -1, which chown(2) takes to mean "unchanged".
@@ -26,8 +26,6 @@ class Parameters:
     """The validated parameters of a StorageClass for shared volumes.
 
     Attributes:
-        dedicated: Whether each PVC gets its own file system, in the object store of `filesystem` and on the
-            metaservers of `poolset`.
         max_files: The file limit of each PVC; 0 for no limit, or None for `default_max_files`.
         uid: The owner of a new PVC's root directory.
         gid: The group of that directory.
@@ -35,9 +33,7 @@ class Parameters:
     """
 
     filesystem: str
-    dedicated: bool = False
     max_files: int | None = None
-    poolset: str = ""
     uid: int = 0
     gid: int = 0
     mode: int = 0o777
@@ -55,7 +51,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
             raise InvalidArgument(
                 f"unknown parameter {key!r}", where=_WHERE, todo=f"Supported parameters: {', '.join(KNOWN)}"
             )
-    filesystem, dedicated, files = raw.get("filesystem", ""), raw.get("dedicated", "false"), raw.get("maxFiles", "0")
+    filesystem, files = raw.get("filesystem", ""), raw.get("maxFiles", "0")
     for key, value, pattern, todo in (
         (
             "filesystem",
@@ -63,24 +59,15 @@ def parse(raw: Mapping[str, str]) -> Parameters:
             FILESYSTEM.pattern,
             "Use the name of a CurveFilesystem, or a name from `curve fs list`",
         ),
-        ("dedicated", dedicated, "true|false", 'Use "true" or "false"'),
         ("maxFiles", files, "[0-9]{1,18}", 'Use a number such as "1000000", or "0" for no limit'),
         ("mode", raw.get("mode", "0777"), "0?[0-7]{3,4}", 'Use octal permissions in quotes, such as "0750" or "2770"'),
     ):
         if not re.fullmatch(pattern, value):
             raise InvalidArgument(f"{value!r} is not a valid value for parameter {key}", where=_WHERE, todo=todo)
-    if raw.get("poolset") and dedicated != "true":
-        raise InvalidArgument(
-            "parameter poolset applies only to dedicated file systems",
-            where=_WHERE,
-            todo='Remove it, or add dedicated: "true"',
-        )
     max_files = int(files) if "maxFiles" in raw else None
     return Parameters(
         filesystem,
-        dedicated == "true",
         max_files,
-        raw.get("poolset", ""),
         uid=_parse_id(raw, "uid"),
         gid=_parse_id(raw, "gid"),
         mode=int(raw.get("mode", "0777"), 8),

@@ -15,8 +15,6 @@ from curve_storage.errors import InvalidArgument, NotFound
 VERSION = "1."
 FILESYSTEM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _ID = re.compile(rf"(?:1\.([A-Za-z0-9_-]+))?/({FILESYSTEM.pattern})(?:/([^\0]+))?")
-_DEDICATED_PREFIX = "csi."
-_DEDICATED_DIRECTORY = "data"
 _MAX_NAME_LENGTH = 42
 
 
@@ -49,25 +47,9 @@ class VolumeId(NamedTuple):
         )
 
 
-def is_dedicated(filesystem: str) -> bool:
-    """Return whether the driver has created the file system with this name for a single volume."""
-    return filesystem.startswith(_DEDICATED_PREFIX)
-
-
-def create(cluster: str, filesystem: str, name: str, *, dedicated: bool) -> VolumeId:
+def create(cluster: str, filesystem: str, name: str) -> VolumeId:
     """Build the volume ID for the name in a CreateVolume request. Raises InvalidArgument."""
-    word = plain_name(name, _MAX_NAME_LENGTH)
-    if is_dedicated(filesystem):
-        raise InvalidArgument(
-            f"file system {filesystem} is dedicated to a single PVC",
-            where="parameters.filesystem",
-            todo="Choose another file system",
-        )
-    result = (
-        VolumeId(cluster, _DEDICATED_PREFIX + word, _DEDICATED_DIRECTORY)
-        if dedicated
-        else VolumeId(cluster, filesystem, word)
-    )
+    result = VolumeId(cluster, filesystem, plain_name(name, _MAX_NAME_LENGTH))
     if len(str(result)) > MAX_ID_LENGTH:
         raise InvalidArgument(
             f"volume id {result} is longer than {MAX_ID_LENGTH} bytes", todo="Use a file system with a shorter name"

@@ -67,21 +67,14 @@ class ObjectServer(Daemon):
             )
         )
     )
-    storage_class_name: str | None = Field(
-        default=None,
-        min_length=1,
-        max_length=253,
-        description="Run one object server on a PersistentVolumeClaim of this StorageClass, instead of two on a block "
-        "volume of the cluster",
-    )
     size: SIZE = Field(
         default="10Gi",
-        description="Initial size of the volume, or size of the PersistentVolumeClaim. It can only be increased",
+        description="Initial size of the volume. It can only be increased",
     )
     max_size: SIZE = Field(
         default="100Gi",
         description="Size up to which the volume grows automatically while its pool has space. A value that does not "
-        "exceed size disables the growth. A PersistentVolumeClaim does not grow automatically",
+        "exceed size disables the growth",
     )
     stores: int = Field(
         default=1,
@@ -133,20 +126,13 @@ class FilesystemSpec(ApiModel):
             ),
             rule(
                 "!has(self.objectServer) || !has(self.objectServer.stores) || self.objectServer.stores == 1 || "
-                "!(has(self.s3) || has(self.objectServer.storageClassName))",
-                "objectServer.stores must be 1 if s3 or objectServer.storageClassName is set, because further stores "
-                "are volumes of the cluster",
+                "!has(self.s3)",
+                "objectServer.stores must be 1 if s3 is set, because further stores are volumes of the cluster",
             ),
             rule(
                 "has(self.s3) == has(oldSelf.s3)",
                 "a file system cannot move between S3 and its own object store: the data would be left behind. "
                 "Revert the change to s3",
-            ),
-            rule(
-                f"has(self.s3) || {immutable('storageClassName', within='objectServer.')}",
-                "objectServer.storageClassName cannot change, be added or be removed: the data would be left "
-                "behind. Set it back to what kubectl get shows (curve-block was once the default); an empty file "
-                "system can be deleted and recreated",
             ),
         )
     )

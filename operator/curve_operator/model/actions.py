@@ -47,15 +47,6 @@ class RemoveOwners:
 
 
 @dataclass(frozen=True)
-class AnnotateClaim:
-    """Annotate an object store's PVC with the ID of the file system whose data it holds, or with `DELETED`."""
-
-    name: str
-    filesystem: str
-    reason: str
-
-
-@dataclass(frozen=True)
 class ConfirmDeletion:
     """Annotate the cluster resource to record that nothing blocks its deletion.
 
@@ -189,7 +180,6 @@ Action = (
     Apply
     | Delete
     | RemoveOwners
-    | AnnotateClaim
     | Scale
     | StoreAuthority
     | IssueCertificate

@@ -140,20 +140,6 @@ class FilesystemView:
 
 
 @dataclass(frozen=True)
-class StoreView:
-    """The PersistentVolume on which an object server stores a file system's data.
-
-    Attributes:
-        leaving: Whether its PVC has been deleted.
-        stranded: Whether its CSI driver is gone too, so that nothing will delete the volume.
-    """
-
-    volume: str
-    leaving: bool = False
-    stranded: bool = False
-
-
-@dataclass(frozen=True)
 class ObservedResource:
     """The resource that is being reconciled, with accessors that apply to every kind."""
 
@@ -179,7 +165,7 @@ class ObservedCluster(ObservedResource):
     Attributes:
         objects: The cluster's Kubernetes objects, by (kind, name).
         mds_view: The MDS's status, even if it serves another cluster. Most callers should use `mds`.
-        persistent_volumes: The PersistentVolumes in this cluster, except `stores`. Read only during a deletion.
+        persistent_volumes: The PersistentVolumes in this cluster. Read only during a deletion.
         readiness_errors: The reply of /readyz for each unready MDS pod.
         path_conflicts: A message for each requested (node, path) that belongs to another cluster.
         backup_claim_error: Why the backup PVC is unusable, if it is.
@@ -198,7 +184,6 @@ class ObservedCluster(ObservedResource):
     claims: tuple[str, ...] = ()
     self_hosted_claims: frozenset[str] = frozenset()
     filesystems: tuple[FilesystemView, ...] = ()
-    stores: tuple[StoreView, ...] = ()
     etcd: EtcdView = NO_ETCD
     other_pods: Sequence[Manifest] = ()
     """All pods in the namespace, which show who still uses the certificate that all clients shared in release 0.1.0.

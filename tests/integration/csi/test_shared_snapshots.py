@@ -40,12 +40,12 @@ def test_guide_works_and_a_retained_snapshot_outlives_its_claim(tmp_path_factory
             site.guides.follow(GUIDE, section)
         assert {name: site.file_in(name).read_text() for name in sections} == sections
 
-        # Only the file system `shared` is mounted, so the dedicated PVC is read through a clone.
-        parameters = {"filesystem": FILESYSTEM, "dedicated": "true"}
-        dedicated = {**site.get("sc", FILES_CLASS), "metadata": {"name": "dedicated"}, "parameters": parameters}
+        # Only the file system `shared` is mounted, so the PVC in the second one is read through a clone.
+        site.with_cluster(lambda cluster: lifecycle.create(cluster, "second", store="", options={}))
+        second = {**site.get("sc", FILES_CLASS), "metadata": {"name": "second"}, "parameters": {"filesystem": "second"}}
         clone = shared_claim("clone", "5Gi")
         clone["spec"]["dataSource"] = {"kind": "PersistentVolumeClaim", "name": "alone"}
-        site.plane.apply(dedicated, claim("alone", "5Gi", storage_class="dedicated", snapshot="uploads-backup"), clone)
+        site.plane.apply(second, claim("alone", "5Gi", storage_class="second", snapshot="uploads-backup"), clone)
         assert site.file_in("clone").read_text() == "Back up a PVC"
 
         with grpc.insecure_channel(f"unix:{site.socket}") as channel:

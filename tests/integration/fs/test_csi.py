@@ -18,7 +18,6 @@ from typing import Any
 import grpc
 import pytest
 
-from curve_csi.fs.backend import FilesystemBackend
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_storage.client.cluster import Cluster
@@ -107,13 +106,12 @@ class Driver:
         self.controller.DeleteSnapshot(csi.DeleteSnapshotRequest(snapshot_id=snapshot), timeout=TIMEOUT)
 
     def purge(self, *filesystems: str) -> None:
-        """Empty the trash of these file systems, and run the driver's periodic cleanup."""
+        """Empty the trash of these file systems."""
 
         async def purge(cluster: Cluster) -> None:
             for name in filesystems:
                 async with lifecycle.admin_access(cluster, name) as (_, metadata):
                     await trash.purge(metadata, await trash.list_items(metadata))
-            await FilesystemBackend(cluster).delete_purged_filesystems()
 
         self.files.on_cluster(purge)
 
@@ -178,12 +176,11 @@ def driver(files: FsPlayground) -> Iterator[Driver]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dedicated", ["false", "true"])
-def test_csi_sanity_suite_passes(driver: Driver, dedicated: str) -> None:
+def test_csi_sanity_suite_passes(driver: Driver) -> None:
     cache = os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve"
     program = os.environ.get("CSI_SANITY") or shutil.which("csi-sanity") or f"{cache}/bin/csi-sanity"
     parameters = driver.folder / "parameters.yaml"
-    parameters.write_text(f'filesystem: {FILESYSTEM}\ndedicated: "{dedicated}"\n')
+    parameters.write_text(f"filesystem: {FILESYSTEM}\n")
     done = subprocess.run(
         [
             program, f"--csi.endpoint=unix://{driver.socket}", f"--csi.mountdir={driver.folder}/mount",
@@ -194,17 +191,10 @@ def test_csi_sanity_suite_passes(driver: Driver, dedicated: str) -> None:
     )  # fmt: skip
     summary = re.search(r"(\d+) Passed \| 0 Failed", done.stdout)
     assert summary is not None and done.returncode == 0, done.stdout[-12000:]
-    print(f"csi-sanity, dedicated {dedicated}: {summary[0]}")
+    print(f"csi-sanity: {summary[0]}")
     # csi-sanity skips what the driver does not advertise: attaching, staging and groups.
     assert int(summary[1]) >= 64
     driver.nothing_is_mounted()
-    in_trash = [name for name in driver.filesystems() if name.startswith("csi.")]
-    assert bool(in_trash) == (dedicated == "true")
-
-    # The file systems must outlast a cleanup for as long as their volumes are in the trash.
-    driver.purge()
-    driver.purge(*in_trash)
-    until(lambda: not set(in_trash) & set(driver.filesystems()))
 
 
 def test_parallel_copies_keep_their_content_and_requests_can_be_repeated_without_the_source(driver: Driver) -> None:
@@ -232,30 +222,27 @@ def test_parallel_copies_keep_their_content_and_requests_can_be_repeated_without
 
 
 @pytest.mark.slow
-def test_dedicated_file_system_is_deleted_with_its_last_snapshot(driver: Driver) -> None:
-    source, data = driver.create("alone", dedicated="true"), os.urandom(MiB)
+def test_volumes_are_copied_between_file_systems(driver: Driver) -> None:
+    driver.files.on_cluster(lambda cluster: lifecycle.create(cluster, "second", store="", options={}))
+    source, data = driver.create("alone", filesystem="second"), os.urandom(MiB)
     with driver.published(source) as pod:
         (pod / "file").write_bytes(data)
         snapshot = driver.snapshot("last", source)
         clone = driver.create("alone-clone", source=source)
-    until(lambda: not driver.filesystems()["csi.alone"].mounts)
+    until(lambda: not driver.filesystems()["second"].mounts)
     driver.delete(source)
-    driver.purge("csi.alone")
+    driver.purge("second")
 
     with refused(Code.OUT_OF_RANGE, "files"):
-        driver.create("too-small", source=snapshot, dedicated="true", maxFiles="1")
-    assert "csi.too-small" not in driver.filesystems()
-    restored = driver.create("alone-restored", source=snapshot, dedicated="true")
+        driver.create("too-small", source=snapshot, maxFiles="1")
+    restored = driver.create("alone-restored", source=snapshot)
     driver.delete_snapshot(snapshot)
-    driver.purge()
-    until(lambda: "csi.alone" not in driver.filesystems())
+    driver.files.on_cluster(lambda cluster: lifecycle.delete(cluster, "second"))
     driver.delete_snapshot(snapshot)
     for copy in (clone, restored):
         with driver.published(copy) as pod:
             assert (pod / "file").read_bytes() == data
         driver.delete(copy)
-    until(lambda: not driver.filesystems()["csi.alone-restored"].mounts)
-    driver.purge("csi.alone-restored")
 
 
 def test_manual_volumes_and_snapshots_can_be_sources_if_they_are_quota_directories(driver: Driver) -> None:

@@ -21,7 +21,7 @@ from curve_operator.controllers.cluster.observe import KINDS
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.client import KubeClient, connect
-from curve_operator.model.observed import ObservedCluster, StoreView, ready_since
+from curve_operator.model.observed import ObservedCluster, ready_since
 from tests.support.cluster_edits import BASE
 from tests.support.control_plane import ControlPlane, kubelets, program, resource
 from tests.support.waiting import WaitTimeout
@@ -93,48 +93,26 @@ async def test_deleting_curvefs_named_like_a_curvecluster_keeps_the_clusters_obj
     await operator.close()
 
 
-async def test_object_store_volumes_do_not_block_cluster_deletion(kubernetes: ControlPlane, kube: KubeClient) -> None:
-    """This applies to an existing file system's PVC, and to the volume of a deleted PVC that is being reclaimed."""
-
-    def volume(name: str, claim: str, policy: str = "Delete", handle: str = "1.c-9.default.1", **csi: str) -> Any:
-        spec = {"csi": {"driver": "block.csi.curve.io", "volumeHandle": handle, **csi},
-                "persistentVolumeReclaimPolicy": policy,
-                "claimRef": {"namespace": "default", "name": claim}, "capacity": {"storage": "1Gi"},
-                "accessModes": ["ReadWriteOnce"]}  # fmt: skip
+async def test_only_the_clusters_own_persistent_volumes_block_its_deletion(
+    kubernetes: ControlPlane, kube: KubeClient
+) -> None:
+    def volume(name: str, driver: str, handle: str) -> Any:
+        spec = {
+            "csi": {"driver": driver, "volumeHandle": handle},
+            "capacity": {"storage": "1Gi"},
+            "accessModes": ["ReadWriteOnce"],
+        }
         return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
 
-    def claim(filesystem: str) -> Any:
-        labels = names.store_labels("stores", filesystem)
-        metadata = {"name": names.store_claim(filesystem), "namespace": "default", "labels": labels}
-        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-        return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata,
-                "spec": {**spec, "volumeName": f"pv-{filesystem}"}}  # fmt: skip
-
-    filesystem = json.loads(resource("live", {"clusterName": "stores"}, names.FILESYSTEM_KIND))
-    filesystem["metadata"]["finalizers"] = [names.FILESYSTEM_FINALIZER]
     kubernetes.apply(
-        filesystem,
-        *(claim(name) for name in ("live", "kept")),
-        *(volume(f"pv-{name}", names.store_claim(name)) for name in ("live", "kept", "leaving")),
-        volume("pv-stranded", names.store_claim("stranded"), driver="gone.csi.curve.io"),
-        volume("pv-retained", names.store_claim("retained"), "Retain"),
-        volume("pv-files", "data", handle="1.c-9/live/tree", driver="fs.csi.curve.io"),
-        volume("pv-foreign", "other", handle="1.c-8.default.1"),
-        {
-            "apiVersion": "storage.k8s.io/v1",
-            "kind": "CSIDriver",
-            "metadata": {"name": "block.csi.curve.io"},
-            "spec": {},
-        },
+        volume("pv-block", "block.csi.curve.io", "1.c-9.default.1"),
+        volume("pv-files", "fs.csi.curve.io", "1.c-9/live/tree"),
+        volume("pv-foreign", "block.csi.curve.io", "1.c-8.default.1"),
     )
     cluster = json.loads(resource("stores", {**BASE, "metaserver": {}})) | {"status": {"clusterId": "c-9"}}
-    cluster["metadata"]["uid"] = "u"
-    settings = parse_cluster(cluster, default_image="")
-    assert (await with_dependents(kube, settings, ObservedCluster(cluster, {}))).stores == (StoreView("pv-live"),)
-    cluster["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
-    found = await with_dependents(kube, settings, ObservedCluster(cluster, {}))
-    assert found.persistent_volumes == ("pv-files", "pv-kept", "pv-retained")
-    assert found.stores == (StoreView("pv-leaving", True), StoreView("pv-live"), StoreView("pv-stranded", True, True))
+    cluster["metadata"] |= {"uid": "u", "deletionTimestamp": "2026-01-01T00:00:00Z"}
+    found = await with_dependents(kube, parse_cluster(cluster, default_image=""), ObservedCluster(cluster, {}))
+    assert found.persistent_volumes == ("pv-block", "pv-files")
 
 
 class Operator:

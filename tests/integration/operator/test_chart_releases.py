@@ -88,16 +88,6 @@ def test_upgrade_changing_immutable_values_fails_before_applying_anything(
     assert install("first", "filesystem.name=renamed") == ""
 
 
-def test_upgrade_keeps_storage_class_of_existing_file_system(
-    kubernetes: ControlPlane, install: Callable[..., str]
-) -> None:
-    """Earlier charts defaulted to the first of their StorageClasses."""
-    first = ("first", "storageClasses[0].name=fast")
-    assert install(*first, "filesystem.spec.objectServer.storageClassName=fast") == install(*first) == ""
-    query = "--output=jsonpath={.spec.objectServer.storageClassName}"
-    assert kubernetes.kubectl("get", "curvefilesystem/shared", query).stdout == "fast"
-
-
 def test_helm_rollback_is_rejected_after_feature_level_is_raised(
     kubernetes: ControlPlane, install: Callable[..., str], tmp_path: Path
 ) -> None:

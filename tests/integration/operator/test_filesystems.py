@@ -47,7 +47,7 @@ from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
 FILESYSTEM, CURVEFS = names.FILESYSTEM_KIND, names.CURVEFS_KIND
-ON_CLAIM = {"clusterName": "files", "objectServer": {"storageClassName": "curve-block"}}
+ON_VOLUME = {"clusterName": "files", "objectServer": {"size": "1Gi"}}
 ON_ONE_DIRECTORY = pytest.mark.parametrize(
     "site",
     [{"directories": [{"path": "/d", "size": "512Mi"}], "nodes": ["n0"], "pool": {"replicas": 1, "copysets": 1}}],
@@ -117,15 +117,10 @@ class FilesystemHarness:
         await (await FilesystemMount.open(node, name, mount, 1, again=False)).close()
         await node.close()
 
-    async def grow(self) -> None:
-        """Mark the PVC of `shared` as bound, as a CSI driver would, and check that it can be expanded."""
-        claim = ("v1", "PersistentVolumeClaim", "curve-objects-shared", self.namespace)
-        await self.kube.patch(*claim, {"status": {"phase": "Bound"}}, subresource="status")
-        larger = {"spec": {"objectServer": {"size": "20Gi"}}}
-        await self.kube.patch(names.API, FILESYSTEM, "shared", self.namespace, larger)
-        status = await self.until(FILESYSTEM, "shared", lambda status: status["observedGeneration"] == 2)
-        found = await self.kube.get(*claim)
-        assert found and found["spec"]["resources"]["requests"]["storage"] == "20Gi", status["message"]
+    async def over_provision(self) -> None:
+        """Let the small pool accept the volumes of object stores."""
+        roomy = {"spec": {"mds": {"config": {"over_provisioning": "20"}}}}
+        await self.kube.patch(names.API, self.kind, "files", self.namespace, roomy)
 
     async def left(self, api: str, kind: str) -> list[str]:
         found = await self.kube.list(api, kind, self.namespace, f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}")
@@ -164,6 +159,27 @@ async def site(
                 yield made
             finally:
                 await made.close()
+
+
+@contextmanager
+def s3_server(directory: Path, port: int, secret: str) -> Iterator[None]:
+    command = [program("versitygw"), "--port", f"127.0.0.1:{port}", "--quiet", "--access", "me", "--secret", secret]
+    with subprocess.Popen([*command, "posix", directory], stdout=subprocess.DEVNULL) as server:
+        try:
+            yield
+        finally:
+            server.kill()
+
+
+@pytest.fixture
+async def in_bucket(site: FilesystemHarness, tmp_path: Path) -> AsyncIterator[dict[str, Any]]:
+    """Run an S3 server, and provide the spec of a file system in its bucket."""
+    (port,) = free_ports(1)
+    (tmp_path / "s3" / "bucket").mkdir(parents=True)
+    await site.apply("Secret", "keys", "v1", stringData={"AWS_ACCESS_KEY_ID": "me", "AWS_SECRET_ACCESS_KEY": "secret"})
+    s3 = {"bucket": "bucket", "endpoint": f"http://127.0.0.1:{port}", "secretRef": {"name": "keys"}}
+    with s3_server(tmp_path / "s3", port, "secret"):
+        yield {"clusterName": "files", "s3": s3}
 
 
 def condition(status: Any, name: str) -> dict[str, str]:
@@ -234,10 +250,10 @@ DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
     ids=["three-directories"],
 )
 async def test_growing_from_one_node_to_three_spreads_replicas_across_nodes(
-    site: FilesystemHarness, monkeypatch: pytest.MonkeyPatch
+    site: FilesystemHarness, in_bucket: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_server, "CATCH_UP_DELAY", timedelta(seconds=2))
-    await site.apply(FILESYSTEM, "shared", spec=ON_CLAIM)
+    await site.apply(FILESYSTEM, "shared", spec=in_bucket)
     await site.until(FILESYSTEM, "shared", ready)
     await site.until(site.kind, "files", lambda status: status["health"] == "Healthy")
     await quotas.create(await site.cluster(), "shared", "before", max_bytes=GiB)
@@ -257,6 +273,7 @@ async def test_growing_from_one_node_to_three_spreads_replicas_across_nodes(
 
 
 @pytest.mark.slow
+@ON_ONE_DIRECTORY
 async def test_file_system_becomes_ready_after_every_accepted_spec_edit(
     site: FilesystemHarness, kubernetes: ControlPlane
 ) -> None:
@@ -268,16 +285,16 @@ async def test_file_system_becomes_ready_after_every_accepted_spec_edit(
     for before, after, refused in FILESYSTEM_EDITS.values():
         if not refused and not before:
             edited = merge(edited, after)
+    edited["objectServer"]["size"] = "2Gi"
+    await site.over_provision()
     for generation, spec in enumerate(({}, edited, {}), 1):
-        await site.apply(FILESYSTEM, "shared", spec=merge(ON_CLAIM, spec))
+        await site.apply(FILESYSTEM, "shared", spec=merge(ON_VOLUME, spec))
         status = await site.until(FILESYSTEM, "shared", partial(_has_ended, generation))
         assert condition(status, "Reconciled")["status"] == "True", status
         usage = await lifecycle.usage(await site.cluster(), "shared")
         assert bool(usage.max_bytes) == bool(spec)
         if spec:
             await site.until(FILESYSTEM, "shared", lambda status: status["metadataPartitions"] >= 2)
-        claim = ("v1", "PersistentVolumeClaim", "curve-objects-shared", site.namespace)
-        await site.kube.patch(*claim, {"status": {"phase": "Bound"}}, subresource="status")
 
 
 def _has_ended(generation: int, status: Any) -> bool:
@@ -288,9 +305,11 @@ def _has_ended(generation: int, status: Any) -> bool:
     )
 
 
-async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: FilesystemHarness) -> None:
-    await site.apply(FILESYSTEM, "shared", spec={**ON_CLAIM, "quota": {"size": "2Gi"}})
-    await site.apply(FILESYSTEM, "empty", spec=ON_CLAIM)
+async def test_file_system_in_s3_is_created_used_and_fully_deleted(
+    site: FilesystemHarness, in_bucket: dict[str, Any], tmp_path: Path
+) -> None:
+    await site.apply(FILESYSTEM, "shared", spec={**in_bucket, "quota": {"size": "2Gi"}})
+    await site.apply(FILESYSTEM, "empty", spec=in_bucket)
     status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
     assert status["ready"] == "4/4" and condition(status, "Ready")["status"] == "True"
     assert sorted(item["zone"] for item in status["metaservers"]) == ["zone1", "zone2", "zone3"]
@@ -299,35 +318,24 @@ async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: Fi
     cluster = await site.cluster()
     await site.until(FILESYSTEM, "shared", ready)
     assert (await lifecycle.usage(cluster, "shared")).max_bytes == 2 * GiB
-    assert list((site.pods.directory / "curve-objects-shared").rglob("filesystem")), "its mark is not on the claim"
-
-    await site.grow()
+    assert len(list((tmp_path / "s3").rglob("filesystem"))) == 2, "each file system has a marker object"
 
     await quotas.create(cluster, "shared", "claim", max_bytes=GiB)
     await site.mount_as_node(cluster, "shared", pb.Mount(id=7, node="n1", path="/mnt"))
-    await lifecycle.create(cluster, "dedicated", store=f"curve://shared-objects.{site.namespace}.svc:6900", options={})
     await site.delete(FILESYSTEM, "shared")
     status = await site.until(FILESYSTEM, "shared", lambda status: condition(status, "DeletionBlocked"))
     said = condition(status, "DeletionBlocked")["message"]
-    assert (
-        "mounted at n1:/mnt" in said and "holds 1 files" in said and "use the same object store: dedicated" in said
-    ), said
+    assert "mounted at n1:/mnt" in said and "holds 1 files" in said, said
     assert condition(status, "Ready")["status"] == "True"
     await site.delete(CURVEFS, "files")
     status = await site.until(CURVEFS, "files", lambda status: condition(status, "DeletionBlocked"))
-    assert "file system shared is in use" in status["message"] and status["filesystemsInUse"] == 2
-    assert await site.left("v1", "PersistentVolumeClaim") == ["curve-objects-empty", "curve-objects-shared"]
+    assert "file system shared is in use" in status["message"] and status["filesystemsInUse"] == 1
 
     confirmed = {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "shared"}}}
     await site.kube.patch(names.API, FILESYSTEM, "shared", site.namespace, confirmed)
     await site.until(CURVEFS, "files", gone)
     assert await site.kube.list_custom(FILESYSTEM, site.namespace) == []
-    for api, kind in (
-        ("v1", "PersistentVolumeClaim"),
-        ("v1", "Service"),
-        ("v1", "ConfigMap"),
-        ("apps/v1", "StatefulSet"),
-    ):
+    for api, kind in (("v1", "Service"), ("v1", "ConfigMap"), ("apps/v1", "StatefulSet")):
         assert await site.left(api, kind) == []
 
 
@@ -339,11 +347,9 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
     async def sized(size: str) -> None:
         await site.apply(FILESYSTEM, "shared", spec={"clusterName": "files", "objectServer": {"size": size}})
 
-    roomy = {"spec": {"mds": {"config": {"over_provisioning": "20"}}}}
-    await site.kube.patch(names.API, site.kind, "files", site.namespace, roomy)
+    await site.over_provision()
     await sized("500Mi")
     status = await site.until(FILESYSTEM, "shared", lambda status: ready(status) and not status["notes"])
-    assert await site.left("v1", "PersistentVolumeClaim") == []
     cluster = await site.cluster()
     volumes = cluster.mds.namespace
 
@@ -366,6 +372,10 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
     assert condition(status, "WorkerActive")["status"] == "True"
     assert condition(status, "SpaceAvailable")["reason"] == "PoolFull"
 
+    await lifecycle.create(cluster, "guest", store=status["store"], options={})
+    await site.until(FILESYSTEM, "shared", lambda status: "use the same object store: guest" in status["inUse"])
+    await lifecycle.delete(cluster, "guest")
+
     await site.until(site.kind, "files", lambda status: (status["volumes"], status["storeVolumes"]) == (1, 1))
     await site.delete(site.kind, "files")
     # The object servers are killed, so the volume is still attached when it is deleted.
@@ -387,9 +397,8 @@ async def test_second_store_is_added_drained_and_deleted(
             FILESYSTEM, "shared", lambda status: len(status["stores"]) == count and not status["waitingFor"]
         )
 
-    roomy = {"spec": {"mds": {"config": {"over_provisioning": "20"}}}}
-    await site.kube.patch(names.API, site.kind, "files", site.namespace, roomy)
-    await site.apply(FILESYSTEM, "shared", spec={"clusterName": "files", "objectServer": {"size": "1Gi"}})
+    await site.over_provision()
+    await site.apply(FILESYSTEM, "shared", spec=ON_VOLUME)
     await site.until(FILESYSTEM, "shared", ready)
     guides = Guides(program("kubectl"), kubernetes.kubeconfig, tmp_path)
     guides.follow("add-and-drain-stores", "On Kubernetes", {"curve-system": site.namespace})
@@ -408,12 +417,14 @@ async def test_second_store_is_added_drained_and_deleted(
 
 
 @pytest.mark.slow
+@ON_ONE_DIRECTORY
 async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_deleted(
     site: FilesystemHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     confirmed = {name: {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: name}}} for name in ("lost", "stuck")}
+    await site.over_provision()
     for name in confirmed:
-        await site.apply(FILESYSTEM, name, spec=ON_CLAIM)
+        await site.apply(FILESYSTEM, name, spec=ON_VOLUME)
     for name in confirmed:
         await site.until(FILESYSTEM, name, ready)
     cluster = await site.cluster()
@@ -422,14 +433,14 @@ async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_
     await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, {"status": None}, subresource="status")
     await site.delete(FILESYSTEM, "lost")
     status = await site.until(FILESYSTEM, "lost", lambda status: not status or condition(status, "DeletionBlocked"))
-    assert await site.left("v1", "PersistentVolumeClaim") == ["curve-objects-lost", "curve-objects-stuck"]
+    assert {"lost-objects", "stuck-objects"} <= set(await site.left("apps/v1", "Deployment"))
     assert "the MDS has no record" in status["message"]
     await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, confirmed["lost"])
     await site.until(FILESYSTEM, "lost", gone)
 
     monkeypatch.setattr(lifecycle, "_REQUEST_TIMEOUT", 2.0)
     paused = {"metadata": {"annotations": {names.ANNOTATION_PAUSE: "true"}}}
-    await site.kube.patch(names.API, CURVEFS, "files", site.namespace, paused)
+    await site.kube.patch(names.API, site.kind, "files", site.namespace, paused)
     for name in [name for name in await site.left("apps/v1", "StatefulSet") if "-ms-" in name][:2]:
         await site.kube.delete("apps/v1", "StatefulSet", name, site.namespace)
     await site.until(FILESYSTEM, "stuck", lambda status: condition(status, "MetadataReady")["status"] == "False")
@@ -439,17 +450,7 @@ async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_
     assert status["message"].endswith("curve fs delete stuck --yes --leave-metadata --leave-objects"), status["message"]
     await lifecycle.delete(cluster, "stuck", leave_objects=True, leave_metadata=True)
     await site.until(FILESYSTEM, "stuck", gone)
-    assert await site.left("v1", "PersistentVolumeClaim") == []
-
-
-@contextmanager
-def s3_server(directory: Path, port: int, secret: str) -> Iterator[None]:
-    command = [program("versitygw"), "--port", f"127.0.0.1:{port}", "--quiet", "--access", "me", "--secret", secret]
-    with subprocess.Popen([*command, "posix", directory], stdout=subprocess.DEVNULL) as server:
-        try:
-            yield
-        finally:
-            server.kill()
+    assert len((await cluster.mds.namespace.ListRecycleBin(mds_pb2.ListRecycleBinRequest())).entries) == 2
 
 
 @pytest.mark.slow
@@ -482,7 +483,6 @@ async def test_s3_credentials_are_read_from_secret_and_follow_its_updates(
         cluster = await site.cluster()
         request = pb.NameRequest(name="far")
         access = await cluster.mds.filesystems.Administer(request)
-        await lifecycle.create(cluster, "dedicated", store="s3://bucket", options=access.store_options)
         grant = AccessGrant(access, lambda: cluster.mds.filesystems.Administer(request))
         # Hold the object store open, as a mount does.
         opened = grant.stores(cluster).client(0)
@@ -495,13 +495,10 @@ async def test_s3_credentials_are_read_from_secret_and_follow_its_updates(
         await site.until(FILESYSTEM, "far", lambda status: status["phase"] == "Unavailable")
         await keys("second-secret")
         await site.until(FILESYSTEM, "far", ready)
-        await lifecycle.check(cluster, "dedicated")
         with pytest.raises(Unavailable):
             await opened.get("object", 0, 4)
         await grant.renew_or_reopen(0)
         assert await opened.get("object", 0, 4) == b"data"
-        await lifecycle.delete(cluster, "dedicated")
         await site.delete(FILESYSTEM, "far")
         await site.until(FILESYSTEM, "far", gone)
     assert not [path for path in bucket.rglob("*") if path.is_file()]
-    assert await site.left("v1", "PersistentVolumeClaim") == []

@@ -97,24 +97,21 @@ def test_copies_keep_their_content_and_a_new_controller_finds_them_without_their
     run_scenario(scenario)
 
 
-def test_dedicated_file_system_lasts_as_long_as_its_volume_or_a_snapshot() -> None:
+def test_volume_is_copied_to_another_file_system_and_back_from_a_snapshot() -> None:
     async def scenario(admin: FilesAdministrator) -> None:
         sidecars = Sidecars(admin)
         backend = sidecars.backend
         with pytest.raises(OutOfRange, match="files"):
-            await sidecars.copy("small", volume=SOURCE, dedicated="true", maxFiles="1")
-        alone = await sidecars.copy("alone", volume=SOURCE, dedicated="true")
+            await sidecars.copy("small", volume=SOURCE, filesystem="second", maxFiles="1")
+        alone = await sidecars.copy("alone", volume=SOURCE, filesystem="second")
         snapshot = await sidecars.snapshot("last", alone, **{CONTENT_NAME: "content"})
         with pytest.raises(AlreadyExists):
             await sidecars.snapshot("last", SOURCE)
         await sidecars.call("DeleteVolume", volume_id=alone)
-        async with backend.access("csi.alone") as metadata:
+        async with backend.access("second") as metadata:
             await trash.purge(metadata, await trash.list_items(metadata))
-        await backend.delete_purged_filesystems()
         await sidecars.copy("back", snapshot=snapshot)
         await sidecars.call("DeleteSnapshot", snapshot_id=snapshot)
-        await backend.delete_purged_filesystems()
-        assert await backend.ready_filesystems() == [FILESYSTEM]
         assert await admin.read_files("back") == admin.files
 
     async def with_several_filesystems(admin: FilesAdministrator) -> None:
@@ -124,6 +121,7 @@ def test_dedicated_file_system_lasts_as_long_as_its_volume_or_a_snapshot() -> No
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(access_grant, "open_store", lambda location, prefix, *_: stores[prefix])
             patch.setattr(admin.world.ledger, "applied", lambda *_: None)
+            await lifecycle.create(admin.connection, "second", store=grant.filesystem.store, options={})
             await scenario(admin)
 
     run_scenario(with_several_filesystems)

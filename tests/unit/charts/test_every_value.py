@@ -20,7 +20,7 @@ from curve_csi import options
 from curve_csi.block import parameters as block_parameters
 from curve_csi.fs import parameters as fs_parameters
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from curve_operator.controllers.filesystem import objectserver_ha, objectserver_on_pvc
+from curve_operator.controllers.filesystem import objectserver
 from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.main import _parser
 from curve_storage.block.chunkserver.config import ChunkServerConfig
@@ -175,11 +175,8 @@ def test_operator_daemons_and_drivers_accept_rendered_cluster_settings() -> None
             if item["kind"] == "CurveFilesystem":
                 assert parse_filesystem(item).problems == ()
                 wanted, of = parse_filesystem(item), parse_cluster(cluster, default_image="i")
-                for text in (
-                    objectserver_on_pvc.configuration(wanted, of, {"data": "/d"}),
-                    objectserver_ha.configuration(wanted, of, 7),
-                ):
-                    parse(ObjectServerConfig, yaml.safe_load(text), where="the object server's file")
+                text = objectserver.configuration(wanted, of, 7)
+                parse(ObjectServerConfig, yaml.safe_load(text), where="the object server's file")
             elif item["kind"] == "StorageClass":
                 driver = fs_parameters if item["provisioner"].startswith("fs.") else block_parameters
                 driver.parse(item.get("parameters", {}))

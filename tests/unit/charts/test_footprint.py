@@ -17,8 +17,7 @@ def default_pods() -> list[dict[str, Any]]:
     """Return every long-running pod of an installation with the default values on three nodes."""
     objects = [item for chart in NAMES for item in rendered(chart, "storage")]
     (cluster,) = [item for item in objects if item["kind"] == "CurveCluster"]
-    # `workloads` adds a second file system, whose object server is not part of the default installation.
-    objects += [item for item in workloads(cluster["spec"], "storage") if item["metadata"]["name"] != "far-objects"]
+    objects += workloads(cluster["spec"], "storage")
     return [
         pod_of(item)
         for item in objects

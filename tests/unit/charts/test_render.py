@@ -169,7 +169,7 @@ def test_operator_is_restricted_and_has_required_rbac() -> None:
     for each in resources.WATCHED:
         assert all(allowed("operator.curve.io", each.plural, verb) for verb in ("get", "list", "watch", "patch"))
         assert allowed("operator.curve.io", f"{each.plural}/status", "patch")
-    assert allowed("operator.curve.io", "curvefilesystems", "delete") and allowed("storage.k8s.io", "csidrivers", "get")
+    assert allowed("operator.curve.io", "curvefilesystems", "delete")
     for resource in ("nodes", "persistentvolumes", "persistentvolumeclaims", "pods"):
         assert allowed("", resource, "list")
     for resource in ("persistentvolumeclaims", "pods"):
@@ -222,7 +222,6 @@ def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) 
             **{f"certificatesigningrequests/{part}": ["patch"] for part in ("approval", "status")},
             "certificatesigningrequests": ["get", "watch"],
             "signers": ["approve", "sign"],
-            "csidrivers": ["get"],
             **{name: ["list"] for name in ("curvesnapshotschedules", "persistentvolumeclaims")},
             "curvesnapshotschedules/status": ["patch"],
             "volumesnapshotclasses": ["get"],

@@ -25,10 +25,10 @@ Mode = csi.VolumeCapability.AccessMode
 CLUSTER = "0a1b2c3d-0a1b-0a1b-0a1b-0a1b2c3d4e5f"
 
 
-@given(name=st.text(min_size=1, max_size=128) | st.from_regex("[a-z]{40,128}", fullmatch=True), own=st.booleans())
-def test_volume_id_round_trips_for_any_name(name: str, own: bool) -> None:
-    made = volume_id.create(CLUSTER, "shared.1", name, dedicated=own)
-    assert volume_id.parse(str(made)) == made and volume_id.is_dedicated(made.filesystem) == own
+@given(name=st.text(min_size=1, max_size=128) | st.from_regex("[a-z]{40,128}", fullmatch=True))
+def test_volume_id_round_trips_for_any_name(name: str) -> None:
+    made = volume_id.create(CLUSTER, "shared.1", name)
+    assert volume_id.parse(str(made)) == made
 
 
 def test_static_volume_ids_are_parsed() -> None:
@@ -58,23 +58,24 @@ async def test_volume_with_unknown_attribute_is_not_mounted(key: str, tmp_path: 
         await NodeService(AsyncMock(), "node").NodePublishVolume(request, None)
 
 
-def test_attributes_added_by_kubernetes_and_driver_are_accepted() -> None:
-    added = ("filesystem", "csi.storage.k8s.io/pod.name", "storage.kubernetes.io/csiProvisionerIdentity")
+def test_attributes_added_by_kubernetes_are_accepted() -> None:
+    added = ("csi.storage.k8s.io/pod.name", "storage.kubernetes.io/csiProvisionerIdentity")
     validation.refuse_unknown_attributes(dict.fromkeys(added, "x"), parameters.ATTRIBUTES)
 
 
-def test_pvc_cannot_use_filesystem_dedicated_to_another_pvc() -> None:
-    with pytest.raises(InvalidArgument, match="dedicated to a single PVC"):
-        volume_id.create(CLUSTER, "csi.pvc-1", "data", dedicated=False)
+@pytest.mark.parametrize("raw", [{"dedicated": "true"}, {"poolset": "ssd"}])
+def test_unknown_parameter_is_refused_with_the_supported_ones(raw: dict[str, str]) -> None:
+    with pytest.raises(
+        InvalidArgument, match=f"unknown parameter {next(iter(raw))!r}.*Supported parameters: filesystem"
+    ):
+        parameters.parse({"filesystem": "shared", **raw})
 
 
 @pytest.mark.parametrize(
     "raw",
     [
         {"filesystem": ""},
-        {"dedicated": "yes"},
         {"maxFiles": "1k"},
-        {"poolset": "ssd"},
         {"onDelete": "purge"},
         {"uid": "nobody"},
         {"uid": "4294967295"},

@@ -9,7 +9,6 @@ import yaml
 
 from curve_csi.block import volume_id
 from curve_csi.block.snapshots import ids
-from curve_csi.fs import volume_id as fs_volume_id
 from curve_csi.fs.snapshots import ids as fs_ids
 from curve_csi.server.status_codes import for_caller
 from curve_csi.snapshots import claims, handles, parameters, restore_claims
@@ -31,8 +30,8 @@ def test_longest_ids_fit_the_specification_and_parse() -> None:
         assert len(group) <= MAX_ID_LENGTH and ids.parse_group(group, CLUSTER) == name
 
 
-def test_snapshot_ids_of_dedicated_volumes_fit_the_specification_and_name_their_cluster() -> None:
-    filesystem = fs_volume_id.create(CLUSTER, "shared", "n" * 128, dedicated=True).filesystem
+def test_snapshot_ids_of_shared_volumes_fit_the_specification_and_name_their_cluster() -> None:
+    filesystem = "f" * 46
     for length in range(1, 129):
         snapshot = fs_ids.create(CLUSTER, filesystem, "n" * length)
         assert len(str(snapshot)) <= MAX_ID_LENGTH and fs_ids.parse(str(snapshot), CLUSTER) == snapshot

@@ -33,10 +33,10 @@ def test_only_free_space_in_a_suitable_zone_counts() -> None:
 
 
 def test_file_systems_depend_on_the_volume_of_their_object_server() -> None:
-    stores = {"shared": "curve://store:1", "csi.dedicated": "curve://store:1", "remote": "s3://bucket"}
+    stores = {"shared": "curve://store:1", "copy": "curve://store:1", "remote": "s3://bucket"}
     filesystems = [Filesystem(id=1, name=name, stores=[store], placement=b"\1") for name, store in stores.items()]
     state = cluster(filesystems=filesystems, volumes=[Volume(id=9, path="/store", store="shared.1", placement=b"\2")])
-    assert assess_impact(state, "disk/4").degraded == ["/store", "csi.dedicated/", "shared/"]
+    assert assess_impact(state, "disk/4").degraded == ["/store", "copy/", "shared/"]
 
 
 def test_bad_target_and_missing_facts_are_errors() -> None:

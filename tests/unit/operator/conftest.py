@@ -39,7 +39,6 @@ from curve_operator.model.observed import (
     MdsView,
     ObservedCluster,
     PoolView,
-    StoreView,
     ready_since,
 )
 from curve_operator.model.placement import Node
@@ -82,7 +81,6 @@ class World:
         self.volumes: tuple[str, ...] = ()
         self.claims: tuple[str, ...] = ()
         self.filesystems: tuple[FilesystemView, ...] = ()
-        self.stores: tuple[StoreView, ...] = ()
         self.answers: dict[str, str] = {}
         self.pools_made: list[CreatePool] = []
         self.ipv6 = False
@@ -103,7 +101,6 @@ class World:
             self.answers,
             claims=self.claims,
             filesystems=self.filesystems,
-            stores=self.stores,
             other_pods=self.other_pods,
         )
 

@@ -139,8 +139,8 @@ def test_deletion_waits_for_guests_then_empties_the_bucket_and_deletes_all_volum
 def test_forced_deletion_includes_only_file_systems_that_still_depend_on_the_stores(place: FilesystemHarness) -> None:
     moved = StoreTable().with_store("s3://elsewhere").with_drain(0, 1).with_phase(0, StorePhase.REMOVED)
     others = [
-        replace(RECORD, name="csi.first"),
-        replace(RECORD, name="csi.second", store=LOCATION),
+        replace(RECORD, name="first"),
+        replace(RECORD, name="second", store=LOCATION),
         replace(RECORD, name="moved", stores=moved),
         replace(RECORD, name="copied", stores=moved.with_phase(0, StorePhase.MOVED)),
         replace(RECORD, name="guest", store="s3://elsewhere", stores=TWO),
@@ -149,8 +149,8 @@ def test_forced_deletion_includes_only_file_systems_that_still_depend_on_the_sto
     report(place, TWO, sharing=tuple(each for each in others if shares_store(desired, each)))
     place.delete(confirmed=True)
     deleted = [call.name for call in place.step().calls if isinstance(call, DeleteFilesystem)]
-    assert deleted == ["csi.first", "csi.second", "shared"]
-    assert find_guests(desired, others) == {0: ["copied"], 1: ["csi.second", "guest"]}
+    assert deleted == ["first", "second", "shared"]
+    assert find_guests(desired, others) == {0: ["copied"], 1: ["second", "guest"]}
 
 
 @pytest.mark.parametrize(

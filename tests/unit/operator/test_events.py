@@ -14,6 +14,7 @@ from curve_operator.model.observed import NO_MDS, PoolView
 from curve_operator.status.events import transitions
 from curve_storage.errors import PermissionDenied, Unavailable
 from tests.support.filesystem_harness import EMPTY, FilesystemHarness
+from tests.unit.operator.test_store_volume import VOLUME, run
 
 ETCD_MEMBERS = ("demo-etcd-a", "demo-etcd-b", "demo-etcd-c")
 
@@ -105,12 +106,12 @@ def test_message_names_the_failed_node_of_an_unready_pod(world: Any) -> None:
 
 def test_file_system_with_an_unreachable_cluster_produces_one_warning_and_one_recovery() -> None:
     place = FilesystemHarness()
+    place.answers = ready = replace(EMPTY, volume=VOLUME)
     place.step()
-    place.run()
-    place.answers = EMPTY
+    run(place)
     place.step()
     events = []
-    for reported in (ReportedState(error="the MDS is unreachable"), EMPTY):
+    for reported in (ReportedState(error="the MDS is unreachable"), ready):
         before, place.answers = place.status.model_dump(mode="json", by_alias=True), reported
         place.step()
         events += [(event.type, event.reason) for event in transitions(before, place.status)]

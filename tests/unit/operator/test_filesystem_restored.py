@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from curve_operator.controllers.filesystem import adoption, observe
+from curve_operator.controllers.filesystem import observe
 from curve_operator.controllers.filesystem.actions import CreateFilesystem, CreateVolume
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem, ReportedState, StoreVolume
 from curve_operator.controllers.filesystem.settings import parse_filesystem
@@ -23,7 +23,7 @@ from curve_storage.errors import (
 )
 from curve_storage.proto import filesystems_pb2, mds_pb2, metadata_pb2
 from curve_storage.units import GiB
-from tests.support.filesystem_harness import CLAIM, EMPTY, ON_CLAIM, RECORD, FilesystemHarness
+from tests.support.filesystem_harness import EMPTY, RECORD, FilesystemHarness
 
 S3 = {"s3": {"bucket": "data"}}
 NOTHING = ReportedState(cluster_id="c-1")
@@ -35,7 +35,7 @@ def waits(place: FilesystemHarness) -> bool:
     return not place.step().calls and all(each in place.status.message for each in ("adopt-fs ID shared", "accept ID"))
 
 
-@pytest.mark.parametrize("spec", [S3, ON_CLAIM, {}])
+@pytest.mark.parametrize("spec", [S3, {}])
 def test_empty_filesystem_is_not_created_while_restored_ones_are_unadopted(spec: dict[str, Any]) -> None:
     place = FilesystemHarness(spec)
     place.answers = replace(
@@ -43,20 +43,19 @@ def test_empty_filesystem_is_not_created_while_restored_ones_are_unadopted(spec:
     )
     place.step()
     for each in place.objects.values():
-        each["status"] = {"phase": "Bound", "readyReplicas": 2, "updatedReplicas": 2}
+        each["status"] = {"readyReplicas": 2, "updatedReplicas": 2}
     place.answers = replace(place.answers, found_filesystems=(5,))
     assert waits(place)
     place.answers = replace(place.answers, found_filesystems=())
     assert [type(call) for call in place.step().calls] == [CreateFilesystem]
 
 
-@pytest.mark.parametrize("spec", [ON_CLAIM, {}])
-def test_empty_store_is_not_created_while_restored_filesystems_are_unadopted(spec: dict[str, Any]) -> None:
-    place = FilesystemHarness(spec)
+def test_empty_store_is_not_created_while_restored_filesystems_are_unadopted() -> None:
+    place = FilesystemHarness()
     place.answers = FOUND
     assert waits(place) and not place.objects
     place.answers = NOTHING
-    assert [type(call) for call in place.step().calls] == [CreateVolume] or CLAIM in place.objects
+    assert [type(call) for call in place.step().calls] == [CreateVolume]
 
 
 def test_known_filesystem_continues_and_lost_one_requires_adoption() -> None:
@@ -71,22 +70,11 @@ def test_known_filesystem_continues_and_lost_one_requires_adoption() -> None:
     assert not place.step().calls and "adopt-fs 5 shared --store s3://data" in place.status.message
 
 
-@pytest.mark.parametrize(("found", "number"), [((5,), "5"), ((5, 6), "ID")])
-def test_status_suggests_adopt_command_for_pvc_with_dedicated_filesystem(found: tuple[int, ...], number: str) -> None:
-    wanted: Any = SimpleNamespace(name="shared", store="curve://objects:6900", spec=SimpleNamespace(s3=None))
-    seen = ObservedFilesystem(
-        {}, None, None, replace(NOTHING, found_filesystems=found), {}, [], dedicated=("csi.pvc-1",)
-    )
-    advice = adoption.dedicated_claims_advice(wanted, seen)
-    assert advice.endswith(f"curve metadata adopt-fs {number} csi.pvc-1 --store curve://objects:6900")
-    assert not adoption.dedicated_claims_advice(wanted, replace(seen, dedicated=()))
-
-
 class Mds:
     """A stub that acts as the cluster connection, the MDS client and all of its services."""
 
     def __init__(self, state: metadata_pb2.State | CurveError) -> None:
-        self.mds = self.admin = self.filesystems = self.metadata = self
+        self.mds = self.admin = self.filesystems = self.metadata = self.namespace = self
         self._state = state
 
     async def GetStatus(self, request: Any) -> Any:
@@ -94,6 +82,14 @@ class Mds:
 
     async def List(self, request: Any) -> Any:
         return filesystems_pb2.ListReply()
+
+    async def GetVolume(self, request: Any) -> Any:
+        raise NotFound("no such path")
+
+    ListDirectory = GetVolume
+
+    async def ListRecycleBin(self, request: Any) -> Any:
+        return SimpleNamespace(entries=[])
 
     async def GetState(self, request: Any) -> Any:
         if isinstance(self._state, CurveError):
@@ -105,10 +101,10 @@ async def asked(state: metadata_pb2.State | CurveError, spec: dict[str, Any] = S
     resource = {"metadata": {"name": "shared", "namespace": "curve"}, "spec": spec}
     anything: Any = Mds(state)
     seen = ObservedFilesystem(resource, {"status": {"clusterId": "c-1"}}, None, ReportedState())
-    return await observe._query_cluster(anything, anything, parse_filesystem(resource), seen)
+    return await observe._query_cluster(anything, parse_filesystem(resource), seen)
 
 
-@pytest.mark.parametrize("spec", [S3, ON_CLAIM])
+@pytest.mark.parametrize("spec", [S3, {}])
 async def test_restore_findings_are_queried_for_every_store_type(spec: dict[str, Any]) -> None:
     state = metadata_pb2.State(findings=[metadata_pb2.Finding(kind="filesystem_found", id=5)])
     assert await asked(state, spec) == FOUND

@@ -12,7 +12,7 @@ from curve_operator import names
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.controllers.cluster import deletion, path_conflicts
 from curve_operator.model.actions import CreatePool, Delete, RaiseFeatureLevel
-from curve_operator.model.observed import NO_MDS, FilesystemView, PoolView, StoreView
+from curve_operator.model.observed import NO_MDS, FilesystemView, PoolView
 from curve_operator.model.placement import Node
 from curve_storage.config import parse
 from curve_storage.fs.metaserver.config import MetaServerConfig
@@ -197,22 +197,21 @@ class TestDeletion:
     @pytest.fixture(autouse=True)
     def deleted(self, files: Any) -> None:
         files.resource["metadata"]["deletionTimestamp"] = files.now.isoformat()
-        serving(files, volumes=1, volume_names=("/csi/pvc-store",), filesystems=("shared",))
-        files.filesystems, files.stores = (FilesystemView("shared"),), (StoreView("pvc-store"),)
+        serving(files, filesystems=("shared",))
+        files.filesystems = (FilesystemView("shared"),)
 
     def released(self, world: Any) -> bool:
         for _ in range(3):
             world.step()
         return names.FINALIZER not in world.resource["metadata"]["finalizers"]
 
-    def test_deletion_order_is_empty_filesystem_then_store_then_cluster(self, files: Any) -> None:
+    def test_deletion_order_is_empty_filesystem_then_cluster(self, files: Any) -> None:
         (action,) = files.plan().actions
         assert isinstance(action, Delete) and (action.kind, action.name) == (names.FILESYSTEM_KIND, "shared")
-        serving(files, volumes=1)
-        files.filesystems, files.stores = (), (StoreView("pvc-store", leaving=True),)
-        assert not self.released(files) and "pvc-store" in files.status().message
+        files.filesystems = (FilesystemView("shared", deleting=True),)
+        assert not self.released(files)
         serving(files)
-        files.stores = ()
+        files.filesystems = ()
         assert self.released(files)
 
     @pytest.mark.parametrize(("other", "said"), [((), "file systems to be"), (("/object-stores/b",), "1 volume(s)")])
@@ -222,23 +221,17 @@ class TestDeletion:
         """A volume that belongs to no CurveFilesystem still blocks it."""
         paths = ("/object-stores/shared", *other)
         files.mds = replace(files.mds, volumes=len(paths), volume_names=paths, store_volumes=paths)
-        files.filesystems, files.stores = (FilesystemView("shared", deleting=True),), ()
+        files.filesystems = (FilesystemView("shared", deleting=True),)
         assert not self.released(files)
         status = files.status()
         assert said in status.message and paths[0] not in status.message and status.store_volumes == 1
-
-    def test_store_pv_without_csi_driver_is_reported_and_does_not_block_deletion(self, files: Any) -> None:
-        serving(files, volumes=1)
-        files.filesystems, files.stores = (), (StoreView("pvc-store", leaving=True, stranded=True),)
-        assert self.released(files)
-        assert "pvc-store" in next(item.message for item in files.status().conditions if item.type == "DataRemoved")
 
     @pytest.mark.parametrize(
         ("in_use", "mds", "words"),
         [
             ("it is mounted", {"filesystems": ("shared",)}, "file system shared is in use: it is mounted"),
             ("", {"filesystems": ("by-hand", "shared")}, "without a CurveFilesystem exist: by-hand"),
-            ("", {"volumes": 2, "volume_names": ("/a", "/csi/pvc-store")}, "1 volume(s) exist: /a"),
+            ("", {"volumes": 1, "volume_names": ("/a",)}, "1 volume(s) exist: /a"),
         ],
     )
     def test_filesystem_in_use_blocks_cluster_deletion(self, files: Any, in_use: str, mds: Any, words: str) -> None:

@@ -9,15 +9,9 @@ from typing import Any
 import pytest
 
 from curve_operator import names
-from curve_operator.clients.mds import MdsConnection
-from curve_operator.controllers.cluster.dependents import with_dependents
-from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
-from curve_operator.controllers.filesystem.observe import observe
-from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.kube.client import KubeClient
 from curve_operator.kube.work_queue import ReconcileResult
-from curve_operator.model.observed import ObservedCluster
 from curve_operator.runtime import namespaces
 from curve_operator.runtime.ownership import Ownership
 from curve_operator.status.publisher import StatusPublisher
@@ -393,37 +387,6 @@ async def test_nothing_is_created_before_finalizer_is_set(api: ApiInMemory, monk
     await operator.reconcile("a", "demo")
     assert len(workloads(api, "a")) == 6
     await operator.close()
-
-
-def store_claim(api: ApiInMemory, cluster: str, cluster_id: str) -> None:
-    metadata = {"name": "curve-objects-shared", "namespace": "a", "labels": names.store_labels(cluster, "shared")}
-    annotations = {f"{names.GROUP}/cluster-id": cluster_id}
-    api.put({"kind": "PersistentVolumeClaim", "metadata": {**metadata, "annotations": annotations}, "spec": {}})
-
-
-@pytest.mark.parametrize("more", [{}, {"metaserver": {}}])
-async def test_pv_storing_another_clusters_filesystem_blocks_deletion(more: Any) -> None:
-    api = ApiInMemory()
-    store_claim(api, "files", "c-2")
-    spec = {
-        "csi": {"driver": "block.csi.curve.io", "volumeHandle": "1.c-1.default.1"},
-        "persistentVolumeReclaimPolicy": "Delete",
-        "claimRef": {"namespace": "a", "name": "curve-objects-shared"},
-    }
-    api.put({"kind": "PersistentVolume", "metadata": {"name": "pv"}, "spec": spec})
-    api.cluster("a", "blocks", {"storage": DIRECTORY, **more})
-    cluster = api.objects[names.KIND, "a", "blocks"] | {"status": {"clusterId": "c-1"}}
-    cluster["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
-    found = await with_dependents(api, parse_cluster(cluster, default_image=""), ObservedCluster(cluster, {}))
-    assert (found.persistent_volumes, found.stores) == (("pv",), ())
-
-
-async def test_pvc_retained_for_another_cluster_is_observed() -> None:
-    api = ApiInMemory()
-    store_claim(api, "earlier", "c-1")
-    resource = {"metadata": {"name": "shared", "namespace": "a"}, "spec": {"clusterName": "later"}}
-    seen = await observe(api, MdsConnection(), parse_filesystem(resource), resource, "")
-    assert seen.get("PersistentVolumeClaim", "curve-objects-shared") is not None
 
 
 async def test_certificate_expiry_is_exported_until_cluster_is_gone(api: ApiInMemory) -> None:

@@ -25,7 +25,7 @@ from curve_operator.status.events import transitions
 from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.fs.protocol.model import SpaceUsage
 from curve_storage.units import GiB
-from tests.support.filesystem_harness import CLAIM, EMPTY, POD, RECORD, START, FilesystemHarness
+from tests.support.filesystem_harness import EMPTY, RECORD, START, FilesystemHarness
 from tests.unit.operator.plan_view import applied
 
 PAIR = ("Deployment", "shared-objects")
@@ -55,7 +55,7 @@ def pod(number: int, node: str = "n0", **metadata: str) -> Any:
 
 @pytest.fixture
 def made() -> FilesystemHarness:
-    place = FilesystemHarness({})
+    place = FilesystemHarness()
     place.answers = replace(EMPTY, volume=VOLUME)
     place.step()
     run(place)
@@ -94,11 +94,11 @@ def test_one_ready_object_server_is_enough_and_is_reported(made: FilesystemHarne
     assert made.status.phase == "Unavailable"
 
 
-def test_cluster_without_chunkservers_suggests_storage_class_for_store() -> None:
-    place = FilesystemHarness({})
+def test_cluster_without_chunkservers_suggests_s3() -> None:
+    place = FilesystemHarness()
     place.cluster |= {"kind": names.CURVEFS_KIND, "spec": {}}
     assert not calls(place) and not place.objects
-    assert "has no chunkservers" in place.status.message and "objectServer.storageClassName" in place.status.message
+    assert "has no chunkservers" in place.status.message and "recreate it with s3" in place.status.message
 
 
 def test_store_volume_grows_and_never_shrinks(made: FilesystemHarness) -> None:
@@ -201,19 +201,6 @@ def test_older_volume_restored_at_store_path_is_not_served(made: FilesystemHarne
     assert not made.step().actions
 
 
-@pytest.mark.parametrize("record", [RECORD, None])
-def test_resource_without_storage_class_keeps_existing_pvc(record: Any) -> None:
-    earlier = FilesystemHarness()
-    earlier.step()
-    earlier.run()
-    place = FilesystemHarness({"objectServer": {"size": "1Ti"}})
-    place.objects, place.answers = {CLAIM: earlier.objects[CLAIM]}, replace(EMPTY, record=record)
-    assert not calls(place) and POD in place.objects and PAIR not in place.objects
-    assert place.objects[CLAIM]["spec"]["storageClassName"] == "curve-block"
-    del place.objects[CLAIM]
-    assert not calls(place) and CLAIM not in place.objects and PAIR not in place.objects
-
-
 @pytest.mark.parametrize("status", [True, False])
 @pytest.mark.parametrize(
     ("answers", "words"),
@@ -252,7 +239,7 @@ def test_adopted_volume_is_extended_then_labelled_before_filesystem_is_adopted(
 
 
 def test_foreign_volume_is_not_used_or_deleted_unless_annotated() -> None:
-    place = FilesystemHarness({})
+    place = FilesystemHarness()
     place.answers = replace(NOTHING, volume=StoreVolume(9, PATH, 10 * GiB))
     assert not calls(place) and not place.objects and f"{names.ANNOTATION_STORE_VOLUME}=9" in place.status.message
     place.resource["metadata"]["annotations"] = {names.ANNOTATION_STORE_VOLUME: "9"}
@@ -263,7 +250,7 @@ def test_foreign_volume_is_not_used_or_deleted_unless_annotated() -> None:
 
 
 def test_empty_filesystem_is_not_created_on_adopted_store_volume() -> None:
-    place = FilesystemHarness({})
+    place = FilesystemHarness()
     place.resource["metadata"]["annotations"] = {names.ANNOTATION_STORE_VOLUME: "7"}
     place.answers = replace(NOTHING, volume=StoreVolume(7, PATH, 10 * GiB))
     (mark,) = place.step().calls
@@ -278,7 +265,7 @@ def test_empty_filesystem_is_not_created_on_adopted_store_volume() -> None:
 
 def test_new_resource_serves_store_unknown_to_mds_and_can_delete_it() -> None:
     """Adoption queries the store, and deleting the resource is the documented way to get an empty file system."""
-    place = FilesystemHarness({})
+    place = FilesystemHarness()
     place.answers = replace(NOTHING, volume=VOLUME)
     assert not calls(place) and place.status.phase == "Failed" and PAIR in place.objects
     place.delete(confirmed=True)

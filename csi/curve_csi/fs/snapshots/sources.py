@@ -22,14 +22,7 @@ from curve_csi.server.status_codes import SourceNotFound
 from curve_csi.snapshots import claims, handles, sources
 from curve_csi.snapshots.jobs import Jobs, Report
 from curve_csi.spec import capacity
-from curve_storage.errors import (
-    AlreadyExists,
-    Corruption,
-    FailedPrecondition,
-    InvalidArgument,
-    Overloaded,
-    ResourceExhausted,
-)
+from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Overloaded, ResourceExhausted
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.snapshots import restore
 from curve_storage.proto import backups_pb2
@@ -76,21 +69,16 @@ class DirectorySources:
             Aborted: The content is still being copied.
         """
         key = str(volume)
-        try:
-            # Look for the volume first, because its source may have been deleted since the first call.
-            if key not in self._jobs and await self._backend.find_directory(volume) is None:
-                source = await self._resolve(content)
-                sources.check_fits(sources.id_of(content), source.size, sizes.limit_bytes)
-                required = max(sizes.required_bytes, source.size)
-                wanted = csi.CapacityRange(required_bytes=required, limit_bytes=sizes.limit_bytes)
-                size = capacity.choose_size(wanted, "MiB")
-                self._jobs.start(key, partial(self._fill, source, volume, class_parameters, size))
-            if key in self._jobs:
-                await self._jobs.wait(key)
-        # These errors tell the provisioner that there is nothing to delete.
-        except (FailedPrecondition, InvalidArgument, SourceNotFound):
-            await self._backend.discard_filesystem(volume)
-            raise
+        # Look for the volume first, because its source may have been deleted since the first call.
+        if key not in self._jobs and await self._backend.find_directory(volume) is None:
+            source = await self._resolve(content)
+            sources.check_fits(sources.id_of(content), source.size, sizes.limit_bytes)
+            required = max(sizes.required_bytes, source.size)
+            wanted = csi.CapacityRange(required_bytes=required, limit_bytes=sizes.limit_bytes)
+            size = capacity.choose_size(wanted, "MiB")
+            self._jobs.start(key, partial(self._fill, source, volume, class_parameters, size))
+        if key in self._jobs:
+            await self._jobs.wait(key)
         return await self._check_existing(content, volume, sizes)
 
     async def _check_existing(
@@ -126,7 +114,7 @@ class DirectorySources:
     async def _fill(
         self, source: _Source, volume: VolumeId, class_parameters: Parameters, size: int, report: Report
     ) -> None:
-        await self._backend.prepare_filesystem(volume, class_parameters)
+        await self._backend.require_filesystem(volume.filesystem)
         copy = self._restore_backup if source.kind == "backup" else self._copy
         try:
             await copy(source, volume, size, class_parameters.file_limit(size), report)

@@ -18,7 +18,6 @@ from curve_operator.kube.client import KubeClient
 from curve_operator.kube.secrets import encode
 from curve_operator.model.actions import (
     Action,
-    AnnotateClaim,
     Apply,
     ChangeEtcd,
     ConfirmDeletion,
@@ -108,8 +107,6 @@ def _describe(action: Action) -> str:
             return f"apply {manifest['kind']} {manifest['metadata']['name']}"
         case Delete(kind=kind, name=name):
             return f"delete {kind} {name}"
-        case AnnotateClaim(name=name):
-            return f"annotate PersistentVolumeClaim {name}"
         case RemoveOwners(kind=kind, name=name):
             return f"keep {kind} {name} from garbage collection"
         case ConfirmDeletion():

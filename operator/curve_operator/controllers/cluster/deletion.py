@@ -25,11 +25,8 @@ from curve_operator.planning import manifests
 
 WIPE_DEADLINE_SECONDS = 300
 """The deadline of a wipe Job, in seconds."""
-STORE_UNMOUNT_TIMEOUT = timedelta(minutes=3)
-"""How long a forced cluster deletion waits for the object servers' volumes to be unmounted.
-
-They are unmounted first, because unmounting hangs once the cluster is gone.
-"""
+FILESYSTEM_DELETION_TIMEOUT = timedelta(minutes=3)
+"""How long a forced cluster deletion waits for its empty file systems to be deleted."""
 
 
 def plan_blocked(settings: ClusterSettings, found: list[str], plan: Plan) -> None:
@@ -54,35 +51,18 @@ def plan_filesystems(settings: ClusterSettings, observed: ObservedCluster, now: 
     File systems that hold data are kept even if the deletion is confirmed, like the PVCs of other volumes.
 
     Returns:
-        True if the teardown must wait for file systems or their object stores.
+        True if the teardown must wait for file systems.
     """
     empty_filesystems = [item for item in observed.filesystems if not item.in_use]
-    leaving = [store.volume for store in observed.stores if store.leaving and not store.stranded]
     waited = now - parse_time(observed.resource["metadata"]["deletionTimestamp"])
-    if (empty_filesystems or leaving) and not (settings.confirm_deletion and waited > STORE_UNMOUNT_TIMEOUT):
-        for item in empty_filesystems:
-            if not item.deleting:
-                plan.add(
-                    Delete(
-                        names.API,
-                        names.FILESYSTEM_KIND,
-                        item.name,
-                        "the file system is empty and its cluster is being deleted",
-                    )
-                )
-        if empty_filesystems:
-            plan.wait_for(f"file systems to be deleted: {names.abbreviate([item.name for item in empty_filesystems])}")
-        else:
-            plan.wait_for(f"the CSI driver to delete the object store PersistentVolume {names.abbreviate(leaving)}")
-        return True
-    remaining = [store.volume for store in observed.stores if store.leaving]
-    if remaining:
-        text = (
-            f"object store PersistentVolume {names.abbreviate(remaining)} was not removed by its CSI driver: "
-            "delete its pod with --force, remove the volume's finalizers, and restart the node that had it mounted"
-        )
-        plan.conditions.append(ConditionUpdate("DataRemoved", False, "StoreLeft", text))
-    return False
+    if not empty_filesystems or (settings.confirm_deletion and waited > FILESYSTEM_DELETION_TIMEOUT):
+        return False
+    for item in empty_filesystems:
+        if not item.deleting:
+            reason = "the file system is empty and its cluster is being deleted"
+            plan.add(Delete(names.API, names.FILESYSTEM_KIND, item.name, reason))
+    plan.wait_for(f"file systems to be deleted: {names.abbreviate([item.name for item in empty_filesystems])}")
+    return True
 
 
 def plan_owner_removal(observed: ObservedCluster, plan: Plan) -> None:

@@ -26,15 +26,10 @@ def _volumes(observed: ObservedCluster) -> list[str]:
         if observed.status.get("poolCreated"):
             return [f"cannot check for remaining volumes because the MDS is unreachable ({mds.error})"]
         return []
-    stores = {store.volume for store in observed.stores}
-    others = mds.volumes - len(stores) - len(observed.store_volumes)
+    others = mds.volumes - len(observed.store_volumes)
     if others <= 0 or observed.persistent_volumes:
         return []
-    named = [
-        path
-        for path in mds.volume_names
-        if path.rpartition("/")[2] not in stores and path not in observed.store_volumes
-    ]
+    named = [path for path in mds.volume_names if path not in observed.store_volumes]
     return [f"{others} volume(s) exist: {abbreviate(named)}"]
 
 

@@ -1,4 +1,4 @@
-"""Observe what depends on a cluster: CurveFilesystems, their object stores, and other PersistentVolumes."""
+"""Observe what depends on a cluster: CurveFilesystems and PersistentVolumes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.kube.client import KubeClient
-from curve_operator.model.observed import FilesystemView, ObservedCluster, StoreView
+from curve_operator.model.observed import FilesystemView, ObservedCluster
 from curve_operator.model.settings import ClusterSettings
 
 
@@ -48,36 +48,8 @@ async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed:
     else:
         bound = [name for claim in claims if (name := claim["spec"].get("volumeName"))]
         volumes = [found for name in bound if (found := await kube.get("v1", "PersistentVolume", name))]
-    live_claims = {claim["metadata"]["name"] for claim in claims if not claim["metadata"].get("deletionTimestamp")}
-    kept = {names.store_claim(item.name) for item in filesystems}
-    stores, others = [], []
-    for volume in volumes:
-        if not is_in_cluster(volume, observed.cluster_id):
-            continue
-        name, spec = volume["metadata"]["name"], volume["spec"]
-        claim = spec.get("claimRef") or {}
-        store = claim.get("namespace") == settings.namespace and claim["name"].startswith(names.store_claim(""))
-        if store and claim["name"] in live_claims and claim["name"] in kept:
-            stores.append(StoreView(name))
-        elif store and spec.get("persistentVolumeReclaimPolicy") == "Delete" and await _is_claim_deleted(kube, claim):
-            driver = await kube.get("storage.k8s.io/v1", "CSIDriver", spec["csi"]["driver"])
-            stores.append(StoreView(name, leaving=True, stranded=driver is None))
-        else:
-            others.append(name)
-    self_hosted = frozenset(claim["metadata"]["name"] for claim in claims if claim["spec"].get("volumeName") in others)
+    stored = sorted(volume["metadata"]["name"] for volume in volumes if is_in_cluster(volume, observed.cluster_id))
+    self_hosted = frozenset(claim["metadata"]["name"] for claim in claims if claim["spec"].get("volumeName") in stored)
     return replace(
-        observed,
-        self_hosted_claims=self_hosted,
-        filesystems=tuple(filesystems),
-        stores=tuple(stores),
-        persistent_volumes=tuple(sorted(others)),
+        observed, self_hosted_claims=self_hosted, filesystems=tuple(filesystems), persistent_volumes=tuple(stored)
     )
-
-
-async def _is_claim_deleted(kube: KubeClient, reference: Mapping[str, Any]) -> bool:
-    """Return whether the referenced PVC is gone or being deleted.
-
-    The PVC is fetched by name, because one without this cluster's labels may belong to another cluster's file system.
-    """
-    claim = await kube.get("v1", "PersistentVolumeClaim", reference["name"], reference["namespace"])
-    return claim is None or bool(claim["metadata"].get("deletionTimestamp"))

@@ -124,9 +124,7 @@ def build_status(
             for item in mds.pools
         ],
         volumes=mds.volumes if mds.known else int(before.get("volumes") or 0),
-        store_volumes=len(observed.stores) + len(observed.store_volumes)
-        if mds.known
-        else int(before.get("storeVolumes") or 0),
+        store_volumes=len(observed.store_volumes) if mds.known else int(before.get("storeVolumes") or 0),
         filesystems=len(mds.filesystems) if mds.known else int(before.get("filesystems") or 0),
         filesystems_in_use=_count_filesystems_in_use(observed),
         cluster_id=observed.cluster_id,

@@ -21,15 +21,10 @@ class CreateFilesystem:
 
 @dataclass(frozen=True)
 class SetOptions:
-    """Change the options (such as S3 credentials) with which a file system accesses its object store.
-
-    Attributes:
-        followers: Other file systems in the same store. Each gets the new options if it has the same old ones.
-    """
+    """Change the options (such as S3 credentials) with which a file system accesses its object store."""
 
     name: str
     options: Mapping[str, str] = field(repr=False)
-    followers: tuple[str, ...]
     reason: str
 
 

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 
 from curve_operator import names
 from curve_operator.controllers.filesystem.actions import AddStore, DeleteVolume, DrainStore, FilesystemPlan
-from curve_operator.controllers.filesystem.objectserver_ha import plan_ha_store
+from curve_operator.controllers.filesystem.objectserver import plan_object_servers
 from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem
 from curve_operator.controllers.filesystem.settings import FilesystemSettings, bucket_location
 from curve_operator.model.actions import ConditionUpdate, Delete
@@ -43,10 +43,8 @@ def plan_stores(
 ) -> None:
     """Add, run, drain and delete the further stores of an existing file system, and report StoresConfigured."""
     pending = _plan_tiering(desired, observed, record, plan)
-    if observed.on_volume:
+    if desired.spec.s3 is None:
         pending += _plan_volumes(desired, observed, record, now, plan)
-    elif desired.spec.object_server.stores > 1:
-        plan.notes.append("objectServer.stores is ignored, because the first store is not a volume of the cluster")
     for store_id in record.stores.in_phase(StorePhase.DRAINING, StorePhase.MOVED):
         pending.append(f"store {store_id} is being drained: see `curve fs store list {record.name}`")
     if outage := observed.reported.cold_store_error:
@@ -140,7 +138,7 @@ def _plan_servers(
     if volume is not None and volume.store_of != settings.name and (volume.store_of or not has_data):
         return [f"volume {path} does not belong to this file system: rename it"]
     view = view_of(observed, number, volume.id if volume else 0)
-    condition = plan_ha_store(settings, observed.cluster, view, now, plan)
+    condition = plan_object_servers(settings, observed.cluster, view, now, plan)
     return [] if condition is None or condition.ok else [condition.message]
 
 

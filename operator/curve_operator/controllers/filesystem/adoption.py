@@ -28,26 +28,7 @@ def adoption_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -
     )
 
 
-def dedicated_claims_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
-    """Return instructions for recovering PVCs that have their own file system, if the MDS has lost those file systems.
-
-    This happens when a PVC was created after the metadata backup that has been restored. Return "" if there is no such
-    PVC.
-    """
-    found = observed.reported.found_filesystems
-    unknown = sorted(set(observed.dedicated) - {record.name for record in observed.reported.sharing})
-    if not found or not unknown:
-        return ""
-    # A PersistentVolume has the file system's name but not its ID, so only a single pair can be matched.
-    filesystem_id = str(found[0]) if len(found) == len(unknown) == 1 else "ID"
-    commands = "; ".join(adopt_command(desired, filesystem_id, name) for name in unknown[:5])
-    return (
-        f"{len(unknown)} dedicated claim(s) were created after the backup and must be adopted. Do not run `curve "
-        f"metadata accept` for them, which discards their data. See `curve metadata status`, then run: {commands}"
-    )
-
-
-def adopt_command(desired: FilesystemSettings, filesystem_id: str, name: str = "") -> str:
+def adopt_command(desired: FilesystemSettings, filesystem_id: str) -> str:
     """Return the CLI command that registers a file system found by a restore, with this resource's object store."""
     prefix = " --prefix PREFIX" if desired.spec.s3 else ""
-    return f"curve metadata adopt-fs {filesystem_id} {name or desired.name} --store {desired.store}{prefix}"
+    return f"curve metadata adopt-fs {filesystem_id} {desired.name} --store {desired.store}{prefix}"

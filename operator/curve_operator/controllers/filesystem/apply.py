@@ -23,7 +23,7 @@ from curve_operator.controllers.filesystem.actions import (
 from curve_operator.controllers.filesystem.observe import connect, with_timeout
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem
 from curve_operator.kube.client import KubeClient
-from curve_operator.model.actions import AnnotateClaim, Apply, Delete, SetFinalizers
+from curve_operator.model.actions import Apply, Delete, SetFinalizers
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
 from curve_storage.fs.admin import lifecycle, partitions, stores
@@ -84,10 +84,6 @@ async def apply_plan(
                 case Delete():
                     await kube.delete(action.api, action.kind, action.name, namespace, version=action.version)
                     changed = True
-                case AnnotateClaim():
-                    mark = {"metadata": {"annotations": {names.ANNOTATION_FILESYSTEM_ID: action.filesystem}}}
-                    await kube.patch("v1", "PersistentVolumeClaim", action.name, namespace, mark)
-                    changed = True
                 case SetFinalizers(finalizers=finalizers):
                     await kube.set_finalizers(names.FILESYSTEM_KIND, metadata, finalizers)
                     changed = True
@@ -97,10 +93,6 @@ async def apply_plan(
             errors.append(f"{action.reason}: {error}")
             if isinstance(action, SetFinalizers):
                 # The resource may be gone, and objects created for it now would never be deleted.
-                return errors, changed
-            if isinstance(action, AnnotateClaim) and observed.deleting:
-                # Without the annotation, the file system would later appear to have been lost by the MDS rather than
-                # deleted.
                 return errors, changed
     for call in plan.calls:
         assert observed.cluster is not None
@@ -112,9 +104,7 @@ async def apply_plan(
             reason=call.reason,
         )
         try:
-            await with_timeout(
-                TIMEOUT, "cluster and store", _call(await connect(kube, mds, observed.cluster), observed, call)
-            )
+            await with_timeout(TIMEOUT, "cluster and store", _call(await connect(kube, mds, observed.cluster), call))
         except CurveError as error:
             can_skip_store = isinstance(call, DeleteFilesystem) and not call.leave_objects
             hint = (
@@ -133,7 +123,7 @@ async def apply_plan(
     return errors, changed
 
 
-async def _call(cluster: Cluster, observed: ObservedFilesystem, call: Call) -> None:
+async def _call(cluster: Cluster, call: Call) -> None:
     service = cluster.mds.filesystems
     match call:
         case CreateFilesystem():
@@ -150,14 +140,6 @@ async def _call(cluster: Cluster, observed: ObservedFilesystem, call: Call) -> N
         case SetLimits():
             await lifecycle.usage(cluster, call.name, SetQuota(call.max_bytes, call.max_files))
         case SetOptions():
-            # Update this file system last. In case of a retry, its old options identify the other file systems in the
-            # store that still need the update.
-            for name in call.followers:
-                if (
-                    dict((await service.Administer(pb.NameRequest(name=name))).store_options)
-                    == observed.reported.options
-                ):
-                    await lifecycle.set_store_options(cluster, name, call.options)
             await lifecycle.set_store_options(cluster, call.name, call.options)
         case DeleteFilesystem():
             if call.force:

@@ -7,20 +7,14 @@ from datetime import datetime, timedelta
 from curve_operator import names
 from curve_operator.controllers.filesystem import added_stores
 from curve_operator.controllers.filesystem.actions import DeleteFilesystem, DeleteVolume, FilesystemPlan, LabelVolume
-from curve_operator.controllers.filesystem.observed import (
-    DELETED,
-    ObservedFilesystem,
-    claim_cluster_id,
-    claim_filesystem_id,
-)
+from curve_operator.controllers.filesystem.observed import DELETED, ObservedFilesystem
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
-from curve_operator.model.actions import AnnotateClaim, ConditionUpdate, Delete, SetFinalizers
+from curve_operator.model.actions import ConditionUpdate, Delete, SetFinalizers
 from curve_operator.model.observed import parse_time
 from curve_storage.units import format_size
 
 MDS_TIMEOUT = timedelta(minutes=2)
 """How long a confirmed deletion waits for an unreachable MDS."""
-CLAIM = "PersistentVolumeClaim"
 
 
 def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> list[str]:
@@ -38,18 +32,14 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
         )
     if record is not None and (snapshots := reported.snapshots):
         found.append(f"the file system has {len(snapshots)} snapshot(s): {names.abbreviate(snapshots)}")
-    if reported.sharing and (record is not None or desired.spec.s3 is None):
+    if reported.sharing:
         others = [each.name for each in reported.sharing]
         found.append(f"{len(others)} other file system(s) use the same object store: {names.abbreviate(others)}")
     if guests := sorted({name for each in reported.guests.values() for name in each}):
         found.append(f"{len(guests)} other file system(s) have data in its stores: {names.abbreviate(guests)}")
-    if observed.has_orphaned_data and desired.spec.s3 is None:
+    if observed.has_orphaned_data:
         found.append(f"{observed.store_description} may hold the file system's data, but the MDS has no record of it")
-    elif (
-        reported.found_filesystems
-        and desired.spec.s3 is None
-        and (observed.volume if observed.on_volume else observed.claim)
-    ):
+    elif reported.found_filesystems and observed.volume:
         found.append(
             f"{observed.store_description} may hold file systems that a restore has found (curve metadata status)"
         )
@@ -84,28 +74,19 @@ def plan_blocked(desired: FilesystemSettings, found: list[str], plan: Filesystem
 def plan_teardown(
     desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime, plan: FilesystemPlan
 ) -> None:
-    """Delete the file system, then its pods, then its PVC or volume, and finally remove the finalizer."""
+    """Delete the file system, then its pods, then its volume, and finally remove the finalizer."""
     reported, own_store = observed.reported, desired.spec.s3 is None
     reached = observed.cluster_resource is not None and not reported.error and not observed.is_from_other_cluster
     if reached:
         record = observed.own_record(desired.store)
-        # File systems that share an S3 bucket do not depend on this resource. Those that share its own store would lose
-        # their data, so they are deleted too.
-        to_delete = [*(reported.sharing if own_store else ()), *([record] if record else [])]
+        # File systems that share its store would lose their data, so they are deleted too.
+        to_delete = [*reported.sharing, *([record] if record else [])]
         if record and observed.volume and observed.volume.data != DELETED:
             plan.calls.append(
                 LabelVolume(desired.name, observed.volume.id, DELETED, "the file system is about to be deleted")
             )
-        elif (
-            record
-            and own_store
-            and not observed.on_volume
-            and observed.claim is not None
-            and claim_filesystem_id(observed.claim) != DELETED
-        ):
-            plan.add(AnnotateClaim(names.store_claim(desired.name), DELETED, "the file system is about to be deleted"))
         for each in to_delete:
-            # There is no need to delete objects from a PVC or volume that is deleted as a whole, and no object server
+            # There is no need to delete objects from a volume that is deleted as a whole, and no object server
             # may be running. An unfinished creation may never have reached its store.
             own = tuple(key for key, at in each.locations.items() if own_store and desired.store_number(at) is not None)
             leave = len(own) == len(each.locations) or each.state == "creating"
@@ -121,43 +102,30 @@ def plan_teardown(
     if reported.error and observed.cluster_resource is not None and waited < MDS_TIMEOUT:
         plan.wait_for(reported.error)
         return
-    kept = not reached and not desired.confirmed
     if not reached:
         text = (
             "the cluster was not reached, so the file system's metadata remains. To remove it: curve fs delete "
             f"{desired.name} --yes --leave-objects"
         )
-        if observed.on_volume:
+        if own_store:
             text += (
                 f"; {observed.store_description} also remains: use `curve volume release`, then `curve volume delete`"
             )
-        if kept and own_store:
+        if own_store and not desired.confirmed:
             text = (
                 f"the cluster is gone, so {observed.store_description} is kept. "
                 "A cluster that is recreated from the same disks will find the data there"
-            ) + ("" if observed.on_volume else "; otherwise delete it")
+            )
         plan.conditions.append(ConditionUpdate("DataRemoved", False, "NoCluster", text))
-    claim = observed.get(CLAIM, names.store_claim(desired.name))
     # This resource's file system has been deleted by now, so one that the MDS still lists under this name is another.
     name_conflict = reported.record is not None and not desired.confirmed
-    foreign = not own_store or observed.on_volume or claim_cluster_id(claim) not in ("", observed.cluster_id)
-    if claim is not None and not kept and (foreign or name_conflict):
-        kept = True
-        text = f"{CLAIM} {names.store_claim(desired.name)} is kept because it may hold the data of another file system"
-        if reached:
-            plan.conditions.append(ConditionUpdate("DataRemoved", False, "ClaimConflict", text))
-    remaining = [
-        (kind, name, item["apiVersion"])
-        for (kind, name), item in sorted(observed.objects.items(), reverse=True)
-        if kind != CLAIM or not (kept or item["metadata"].get("deletionTimestamp"))
-    ]
-    for kind, name, api in remaining:
-        plan.add(Delete(api, kind, name, "the file system is being deleted"))
+    for (kind, name), item in sorted(observed.objects.items(), reverse=True):
+        plan.add(Delete(item["apiVersion"], kind, name, "the file system is being deleted"))
     left = [
         added_stores.plan_removal(observed, number, now, plan, keep_volume=name_conflict or not reached)
         for number in sorted({*observed.added_objects, *reported.added_volumes})
     ]
-    if remaining or any(left):
+    if observed.objects or any(left):
         plan.wait_for("the object store's Kubernetes objects to be deleted")
         return
     if observed.volume is not None and name_conflict:

@@ -15,12 +15,7 @@ from curve_operator.controllers.cluster.observe import parse_node
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.reconcile import find_cluster
 from curve_operator.controllers.filesystem.added_stores import view_of
-from curve_operator.controllers.filesystem.observed import (
-    FilesystemRecord,
-    ObservedFilesystem,
-    ReportedState,
-    claim_cluster_id,
-)
+from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem, ReportedState
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
 from curve_operator.controllers.filesystem.store_volume_client import with_added_volumes, with_findings, with_volume
 from curve_operator.kube.client import KubeClient
@@ -38,8 +33,6 @@ T = TypeVar("T")
 KINDS = (
     ("v1", "ConfigMap"),
     ("v1", "Service"),
-    ("v1", "PersistentVolumeClaim"),
-    ("apps/v1", "StatefulSet"),
     ("apps/v1", "Deployment"),
     ("policy/v1", "PodDisruptionBudget"),
 )
@@ -76,11 +69,6 @@ async def observe(
     first = added.pop(0, [])
     pods = [item for item in first if item["kind"] == "Pod"]
     objects = {(item["kind"], item["metadata"]["name"]): item for item in first if item["kind"] != "Pod"}
-    key = "PersistentVolumeClaim", names.store_claim(desired.name)
-    # A PVC that was kept from a cluster with another name has other labels. Fetch it by name, because applying our
-    # manifest would take it over.
-    if key not in objects and (claim := await kube.get("v1", *key, namespace)) and claim_cluster_id(claim):
-        objects[key] = claim
     found = await find_cluster(kube, namespace, cluster_name)
     cluster = None
     if found is not None:
@@ -93,7 +81,7 @@ async def observe(
     else:
         assert cluster is not None
         observed = replace(
-            observed, reported=await _query_cluster(kube, await connect(kube, mds, cluster), desired, observed)
+            observed, reported=await _query_cluster(await connect(kube, mds, cluster), desired, observed)
         )
     reference = desired.spec.s3.secret_ref if desired.spec.s3 else None
     secret = await kube.get("v1", "Secret", reference.name, namespace) if reference else None
@@ -108,18 +96,10 @@ async def observe(
             observed = replace(observed, cold_options=desired.options(secret, tiering.s3))
         except CurveError as error:
             observed = replace(observed, cold_options_error=str(error))
-    if observed.on_volume and (observed.only_node or any(view_of(observed, number).only_node for number in added)):
+    if observed.only_node or any(view_of(observed, number).only_node for number in added):
         nodes = await kube.list("v1", "Node", keep=lambda item: {"node": parse_node(item)})
         daemons = await kube.list("apps/v1", "StatefulSet", namespace, names.selector(cluster_name), keep=_metadata)
         observed = replace(observed, nodes=[item["node"] for item in nodes], daemons=daemons)
-    if observed.reported.found_filesystems:
-        handles = (
-            item["spec"]["csi"]["volumeHandle"].split("/")
-            for item in await kube.list("v1", "PersistentVolume")
-            if is_in_filesystem(item, observed.reported.cluster_id, desired.name)
-        )
-        dedicated = {parts[1] for parts in handles if len(parts) > 1 and parts[1].startswith("csi.")}
-        observed = replace(observed, dedicated=tuple(sorted(dedicated)))
     if not observed.deleting:
         return observed
     cluster_id = str(observed.status.get("clusterId") or "")
@@ -146,10 +126,10 @@ async def _list_store_objects(kube: KubeClient, desired: FilesystemSettings) -> 
 
 def shares_store(desired: FilesystemSettings, other: FilesystemRecord) -> bool:
     """Return whether another file system was created in a store of this resource, and still reads from one."""
-    if desired.spec.s3 is not None:
-        return other.store == desired.store
-    return desired.store_number(other.store) is not None and any(
-        desired.store_number(other.locations[each]) is not None for each in other.stores.active
+    return (
+        desired.spec.s3 is None
+        and desired.store_number(other.store) is not None
+        and any(desired.store_number(other.locations[each]) is not None for each in other.stores.active)
     )
 
 
@@ -169,14 +149,15 @@ def _metadata(item: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_in_filesystem(volume: Mapping[str, Any], cluster_id: str, filesystem: str) -> bool:
-    """Return whether the PersistentVolume is stored in the file system or in its object store.
+    """Return whether the PersistentVolume is stored in the file system.
 
     A statically provisioned volume names no cluster, and is counted as this cluster's.
     """
     csi = (volume.get("spec") or {}).get("csi") or {}
     cluster, *path = str(csi.get("volumeHandle", "")).split("/")
-    named = filesystem in (*path[:1], (csi.get("volumeAttributes") or {}).get("filesystem"))
-    return named and (is_in_cluster(volume, cluster_id) or (not cluster and "curve" in csi.get("driver", "")))
+    return path[:1] == [filesystem] and (
+        is_in_cluster(volume, cluster_id) or (not cluster and "curve" in csi.get("driver", ""))
+    )
 
 
 def _cluster_unusable_reason(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
@@ -198,9 +179,7 @@ def _cluster_unusable_reason(desired: FilesystemSettings, observed: ObservedFile
     return ""
 
 
-async def _query_cluster(
-    kube: KubeClient, cluster: Cluster, desired: FilesystemSettings, observed: ObservedFilesystem
-) -> ReportedState:
+async def _query_cluster(cluster: Cluster, desired: FilesystemSettings, observed: ObservedFilesystem) -> ReportedState:
     """Query the MDS, the metaservers and the object store about the file system."""
     service = cluster.mds.filesystems
     try:
@@ -215,16 +194,12 @@ async def _query_cluster(
     records = {item.name: _record(item) for item in listed}
     record = records.pop(desired.name, None)
     sharing = [each for each in records.values() if shares_store(desired, each)]
-    # Several CurveFilesystems may share one bucket. Each manages its own file system, so leave those out.
-    if sharing and desired.spec.s3 is not None:
-        resources = await kube.list_custom(names.FILESYSTEM_KIND, desired.namespace)
-        sharing = [each for each in sharing if each.name not in {item["metadata"]["name"] for item in resources}]
     reported = ReportedState(
         cluster_id=cluster_id, record=record, sharing=tuple(sharing), guests=find_guests(desired, records.values())
     )
     try:
         reported = await with_findings(cluster.mds, reported)
-        if desired.spec.s3 is None and desired.spec.object_server.storage_class_name is None:
+        if desired.spec.s3 is None:
             reported = await with_volume(cluster.mds, reported, desired.name, int(observed.status.get("volumeId") or 0))
             reported = await with_added_volumes(cluster.mds, reported, desired.name)
     except CurveError as error:

@@ -17,23 +17,12 @@ from curve_storage.fs.protocol.requests.gc import DeletionBacklog
 from curve_storage.fs.protocol.store_table import StoreTable
 
 DELETED = "deleted"
-"""The value that replaces the file system ID on an object store's PVC or volume before the file system is deleted.
+"""The value that replaces the file system ID on an object store's volume before the file system is deleted.
 
 It distinguishes a deliberate deletion from a file system that the MDS has lost.
 """
 UNKNOWN = "unknown"
 """The value that stands in for the file system ID on an object store volume whose labels a restore has lost."""
-
-
-def claim_cluster_id(claim: Manifest | None) -> str:
-    """Return the ID of the cluster whose data the store's PVC holds, or "" if the PVC is not annotated."""
-    annotations = (claim["metadata"].get("annotations") if claim else None) or {}
-    return str(annotations.get(names.ANNOTATION_CLUSTER_ID, ""))
-
-
-def claim_filesystem_id(claim: Manifest) -> str:
-    """Return the ID of the file system whose data the store's PVC holds, DELETED, or "" if it is not annotated."""
-    return str((claim["metadata"].get("annotations") or {}).get(names.ANNOTATION_FILESYSTEM_ID, ""))
 
 
 @dataclass(frozen=True)
@@ -96,7 +85,7 @@ class ReportedState:
         error: Why the MDS could not be queried. `usage_error` and `store_error` are the same for the metaservers and
             the regular object stores, and `cold_store_error` for the cold one.
         record: The file system with this name, even if it uses another object store.
-        sharing: Other file systems in the same object store that have no CurveFilesystem.
+        sharing: Other file systems that were created in a store of this resource. Empty for S3.
         options: The object store options that the MDS holds.
         volume: The block volume at the path where the object store is expected, even if it is not this file system's.
         stray: The volume that used to be at that path, if it has been renamed or deleted.
@@ -138,7 +127,7 @@ class ObservedFilesystem(ObservedResource):
     Attributes:
         cluster_resource: The cluster that the spec names, or None if it does not exist.
         cluster: That cluster's settings, or None if it does not exist or cannot be parsed.
-        objects: The object store's Kubernetes objects, including its PVC, by (kind, name).
+        objects: The object store's Kubernetes objects, by (kind, name).
         options: The desired object store options, or None if `options_error` is set.
         persistent_volumes: The PersistentVolumes in this file system. Read only during a deletion.
         nodes: All nodes. Read only if `only_node` is set.
@@ -160,11 +149,6 @@ class ObservedFilesystem(ObservedResource):
     added_objects: Mapping[int, Sequence[Manifest]] = field(default_factory=dict)
     cold_options: Mapping[str, str] = field(default_factory=dict, repr=False)
     cold_options_error: str = ""
-    dedicated: tuple[str, ...] = ()
-    """The names of the file systems that were created for individual PVCs in this object store.
-
-    They are read only while a metadata restore has found file systems that nobody has adopted.
-    """
 
     @property
     def cluster_status(self) -> dict[str, Any]:
@@ -181,18 +165,6 @@ class ObservedFilesystem(ObservedResource):
         return str(self.status.get("clusterId") or self.reported.cluster_id)
 
     @property
-    def claim(self) -> Manifest | None:
-        """The store's PVC, or None if it is missing, being deleted or another cluster's."""
-        claim = self.get("PersistentVolumeClaim", names.store_claim(self.resource["metadata"]["name"]))
-        if (
-            claim is None
-            or claim["metadata"].get("deletionTimestamp")
-            or claim_cluster_id(claim) not in ("", self.cluster_id)
-        ):
-            return None
-        return claim
-
-    @property
     def volume(self) -> StoreVolume | None:
         """The block volume of the object store, or None if the volume at the expected path is not this file system's.
 
@@ -206,28 +178,9 @@ class ObservedFilesystem(ObservedResource):
         return volume if named or (volume.id == known if known else volume.store_of == metadata["name"]) else None
 
     @property
-    def on_volume(self) -> bool:
-        """Whether the object store is on a block volume of the cluster, rather than in S3 or on a PVC.
-
-        A resource without a storageClassName still uses an existing PVC, for example after it has been recreated.
-        """
-        name, spec = self.resource["metadata"]["name"], self.resource.get("spec") or {}
-        if spec.get("s3") or (spec.get("objectServer") or {}).get("storageClassName"):
-            return False
-        if self.volume or self.status.get("volumeId") or self.get("Deployment", names.store_name(name)):
-            return True
-        claim = self.get("PersistentVolumeClaim", names.store_claim(name))
-        return not claim and not self.get("StatefulSet", names.store_name(name))
-
-    @property
     def store_description(self) -> str:
-        """The volume or PVC of the object store, as text for messages."""
-        name = self.resource["metadata"]["name"]
-        return (
-            f"volume {names.store_volume(name)}"
-            if self.on_volume
-            else f"PersistentVolumeClaim {names.store_claim(name)}"
-        )
+        """The volume of the object store, as text for messages."""
+        return f"volume {names.store_volume(self.resource['metadata']['name'])}"
 
     @property
     def live_pods(self) -> list[Manifest]:
@@ -249,13 +202,9 @@ class ObservedFilesystem(ObservedResource):
         record = self.reported.record
         if self.reported.error or self.is_from_other_cluster or (record and record.state != "creating"):
             return False
-        if self.on_volume:
-            stray = self.reported.stray
-            volume = self.volume or (stray if stray and not stray.recycled else None)
-            mark = volume.content if volume else None
-        else:
-            mark = claim_filesystem_id(self.claim) if self.claim else None
-        return mark is not None and (mark or self.status.get("id") or DELETED) != DELETED
+        stray = self.reported.stray
+        volume = self.volume or (stray if stray and not stray.recycled else None)
+        return volume is not None and (volume.content or self.status.get("id") or DELETED) != DELETED
 
     def running_pods(self, now: datetime) -> list[str]:
         """Return the names of the pods whose grace period has not expired. A failed node never removes its pods."""

@@ -14,12 +14,11 @@ from curve_operator.controllers.filesystem.actions import (
     SetLimits,
     SetOptions,
 )
-from curve_operator.controllers.filesystem.objectserver_ha import plan_ha_store
-from curve_operator.controllers.filesystem.objectserver_on_pvc import plan_store_on_pvc
-from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem, claim_filesystem_id
+from curve_operator.controllers.filesystem.objectserver import plan_object_servers
+from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
 from curve_operator.controllers.filesystem.store_volume import recovery_advice
-from curve_operator.model.actions import AnnotateClaim, ConditionUpdate, SetFinalizers
+from curve_operator.model.actions import ConditionUpdate, SetFinalizers
 from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.units import format_size
 
@@ -44,12 +43,7 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
         observed.cluster_resource and observed.cluster_resource["metadata"].get("deletionTimestamp")
     )
     if rejection is not None:
-        own = (
-            desired.spec.s3 is None
-            and rejection.reason == "Lost"
-            and observed.has_orphaned_data
-            and (observed.volume or observed.claim)
-        )
+        own = rejection.reason == "Lost" and observed.has_orphaned_data and observed.volume
         if own and not desired.paused and (started or not cluster_deleting):
             # Keep the object store running. Adopting the file system reads from it, and deleting the resource removes
             # it.
@@ -111,9 +105,7 @@ def _plan_store(
     if names.FILESYSTEM_FINALIZER not in observed.finalizers:
         finalizers = (*observed.finalizers, names.FILESYSTEM_FINALIZER)
         plan.add(SetFinalizers(finalizers, "deletion must first check whether the file system holds data"))
-    if observed.on_volume:
-        return plan_ha_store(desired, observed.cluster, observed, now, plan)
-    return plan_store_on_pvc(desired, observed.cluster, observed, plan) if desired.spec.s3 is None else None
+    return plan_object_servers(desired, observed.cluster, observed, now, plan) if desired.spec.s3 is None else None
 
 
 def _partition_count(desired: FilesystemSettings, observed: ObservedFilesystem) -> int:
@@ -163,13 +155,13 @@ def _rejection(desired: FilesystemSettings, observed: ObservedFilesystem) -> Con
             "another name"
         )
         return ConditionUpdate("Accepted", False, "NameTaken", text)
-    if observed.has_orphaned_data and desired.spec.s3 is None:
+    if observed.has_orphaned_data:
         text = (
             "the file system was deleted in the MDS, or etcd was restored from an older backup. Its "
             f"{observed.store_description} still has its objects: adopt it (curve metadata status), restore a newer "
             f"backup, or {recreate_hint}"
         )
-        if observed.on_volume and observed.volume is None:
+        if observed.volume is None:
             text += f". Before it is adopted, {recovery_advice(desired, observed)}"
         return ConditionUpdate("Accepted", False, "Lost", text)
     if record is None and (filesystem_id := observed.status.get("id")) in observed.reported.found_filesystems:
@@ -190,8 +182,6 @@ def _plan_existing(
     """Plan the labels, quota and object store options of an existing file system, and report its conditions."""
     reported = observed.reported
     usage = reported.usage
-    if text := adoption.dedicated_claims_advice(desired, observed):
-        plan.conditions.append(ConditionUpdate("ClaimsAdopted", False, "FoundByRestore", text))
     _add_condition(
         plan,
         ConditionUpdate(
@@ -204,26 +194,14 @@ def _plan_existing(
             f"{backlog.age_seconds // 60} minutes. Check the bucket's permissions and object locks"
         )
         plan.conditions.append(ConditionUpdate("GarbageCollected", False, "DeletionRefused", text))
-    if observed.on_volume:
-        volume = observed.volume
-        if volume is not None and volume.store_of == desired.name and volume.data != str(record.id):
-            plan.calls.append(
-                LabelVolume(
-                    desired.name, volume.id, str(record.id), "recording that the volume holds the file system's data"
-                )
-            )
-    elif (
-        desired.spec.s3 is None and observed.claim is not None and claim_filesystem_id(observed.claim) != str(record.id)
-    ):
-        plan.add(
-            AnnotateClaim(
-                names.store_claim(desired.name), str(record.id), "recording that the claim holds the file system's data"
+    volume = observed.volume
+    if volume is not None and volume.store_of == desired.name and volume.data != str(record.id):
+        plan.calls.append(
+            LabelVolume(
+                desired.name, volume.id, str(record.id), "recording that the volume holds the file system's data"
             )
         )
     if usage is not None and (usage.max_bytes, usage.max_files) != desired.limits:
         plan.calls.append(SetLimits(record.name, *desired.limits, "the quota differs from spec"))
     if observed.options is not None and observed.options != reported.options:
-        followers = tuple(each.name for each in reported.sharing if each.state == "ready")
-        plan.calls.append(
-            SetOptions(record.name, observed.options, followers, "the S3 address or credentials have changed")
-        )
+        plan.calls.append(SetOptions(record.name, observed.options, "the S3 address or credentials have changed"))

@@ -74,7 +74,6 @@ def _space_condition(desired: FilesystemSettings, observed: ObservedFilesystem, 
     elif desired.spec.s3 is not None:
         reason, remedy = "NearlyFull", ". Raise the bucket's quota, or delete files"
     else:
-        field = "maxSize" if observed.on_volume else "size"
-        reason, remedy = "NearlyFull", f". Raise objectServer.{field}, or delete files"
+        reason, remedy = "NearlyFull", ". Raise objectServer.maxSize, or delete files"
     amount = f" ({format_size(report.free or 0)} of {format_size(report.capacity)} free)" if report.capacity else ""
     return ConditionUpdate("SpaceAvailable", False, reason, f"the object store is nearly full{amount}{remedy}")

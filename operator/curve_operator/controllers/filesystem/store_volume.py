@@ -24,7 +24,7 @@ def plan_volume(
     if not cluster.storage.enabled:
         text = (
             f"{cluster.kind} {cluster.name} has no chunkservers, so it cannot provide a volume for the data: delete "
-            "this resource and recreate it with s3, or with the objectServer.storageClassName of another driver"
+            "this resource and recreate it with s3"
         )
         return _store_not_ready("NoVolumes", text)
     if reported.error:
@@ -71,9 +71,8 @@ def recovery_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -
     path, stray = names.store_volume(desired.name), observed.reported.stray
     if stray is None:
         return (
-            f"volume {path} with the file system's data is gone. If the data is on a claim, restore "
-            f"PersistentVolumeClaim {names.store_claim(desired.name)}; if a restore has found it (curve metadata "
-            f"status): curve metadata adopt ID {path}; otherwise delete this resource"
+            f"volume {path} with the file system's data is gone. If a restore has found it (curve metadata status): "
+            f"curve metadata adopt ID {path}; otherwise delete this resource"
         )
     first = f"rename the other volume at {path}, then " if observed.reported.volume else ""
     if stray.recycled:

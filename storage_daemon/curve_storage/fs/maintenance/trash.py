@@ -16,10 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
-from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound
 from curve_storage.fs.admin import paths, referrals
-from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.metadata.ops.directories import decode_entry
 from curve_storage.fs.protocol.model import ROOT_INO, TrashEntry, partition_ino_of
@@ -310,12 +308,3 @@ async def purge(metadata: MetadataClient, items: list[TrashItem]) -> None:
         ids = [each.entry.id for each in items if partition_ino_of(each.entry.id) == partition_ino]
         for first in range(0, len(ids), MAX_PAGE_ITEMS):
             await metadata.execute(partition_ino, PurgeTrash(ids[first : first + MAX_PAGE_ITEMS]))
-
-
-async def is_everything_purged(cluster: Cluster, name: str) -> bool:
-    """Return whether all contents of a file system have been deleted and purged. This is False for a new one."""
-    async with admin_access(cluster, name) as (_, metadata):
-        before = [await metadata.query(each, ListTrash()) for each in metadata.partition_inos]
-        root = await paths.resolve(metadata, "/")
-        after = [await metadata.query(each, ListTrash()) for each in metadata.partition_inos]
-    return any(each.last_id for each in before) and not (root.entries or any(each.entries for each in before + after))

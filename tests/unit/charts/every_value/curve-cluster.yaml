@@ -40,7 +40,6 @@ filesystem:
     objectServer:
       size: 34Gi
       maxSize: 340Gi
-      storageClassName: for-objects
       resources: {requests: {cpu: 35m}}
       config: {log_level: warning}
       placement:
@@ -55,7 +54,7 @@ filesystem:
     volumeBindingMode: WaitForFirstConsumer
     allowVolumeExpansion: false
     mountOptions: [noexec]
-    parameters: {dedicated: "true"}
+    parameters: {maxFiles: "4321"}
 dashboardIngress:
   host: curve.example.com
   tlsSecretName: dashboard-certificate

@@ -188,7 +188,7 @@ async def test_garbage_that_is_collected_while_the_store_is_measured_purges_noth
 ) -> None:
     await create(worker, claim, "kept", remove=True)
     await create(worker, claim, "purged", remove=True)
-    await worker.do(PurgeTrash([(await worker.ask(ListTrash())).last_id]))
+    await worker.do(PurgeTrash([(await worker.ask(ListTrash())).entries[-1].id]))
 
     async def measure_then_collect() -> StoreSpace:
         await maintain(worker)

@@ -31,7 +31,6 @@ def list_page(partition: Partition, query: ListTrash) -> TrashReply:
     return TrashReply(
         entries=sorted(entries, key=lambda entry: entry.id)[:MAX_PAGE_ITEMS],
         retention_seconds=partition.state.trash_retention_ms // 1000,
-        last_id=partition.state.last_trash_id,
     )
 
 

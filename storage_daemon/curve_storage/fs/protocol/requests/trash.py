@@ -15,12 +15,10 @@ class TrashReply(Reply):
 
     Attributes:
         retention_seconds: How long removed files are kept, or 0 if they bypass the trash.
-        last_id: The ID of the newest entry that the trash has ever had, or 0.
     """
 
     entries: list[TrashEntry] = []
     retention_seconds: int = 0
-    last_id: int = 0
 
 
 class ExpireTrashReply(Reply):

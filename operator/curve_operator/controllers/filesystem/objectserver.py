@@ -1,4 +1,4 @@
-"""Plan a highly available object store: two pods, of which one attaches a block volume and the other stands by."""
+"""Plan the object servers of one store: two pods, of which one attaches a block volume and the other stands by."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ from datetime import datetime
 from typing import Any
 
 from curve_operator import names
+from curve_operator.api.cluster_spec import Daemon
 from curve_operator.components.base import SOME_MISSING
-from curve_operator.controllers.filesystem import objectserver_on_pvc
 from curve_operator.controllers.filesystem.actions import FilesystemPlan
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem
-from curve_operator.controllers.filesystem.settings import PORT, FilesystemSettings
+from curve_operator.controllers.filesystem.settings import HTTP_PORT, PORT, FilesystemSettings
 from curve_operator.controllers.filesystem.store_volume import plan_volume
+from curve_operator.model import daemon_config
 from curve_operator.model.actions import ConditionUpdate, Delete
 from curve_operator.model.observed import is_up, pod_failure, ready_replicas, ready_since
 from curve_operator.model.placement import Node
-from curve_operator.model.settings import ClusterSettings, PodOptions
+from curve_operator.model.settings import ClusterSettings, PodOptions, options_of
 from curve_operator.planning import manifests, mds_spread
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout
@@ -23,13 +24,14 @@ from curve_storage.objectstore.protocol import address_of
 from curve_storage.system.network import host_of
 from curve_storage.units import parse_size
 
+FILE = "objectserver.yaml"
 PODS = 2
 REQUESTS = {"requests": {"cpu": "100m", "memory": "128Mi"}}
 _NODE_STATE_TAINT_PREFIX = "node.kubernetes.io/"
 """The prefix of the taints with which Kubernetes marks a node's temporary state."""
 
 
-def plan_ha_store(
+def plan_object_servers(
     desired: FilesystemSettings,
     cluster: ClusterSettings,
     observed: ObservedFilesystem,
@@ -45,16 +47,19 @@ def plan_ha_store(
         return problem
     name, labels = names.store_name(desired.name), names.store_labels(cluster.name, desired.name)
     config = configuration(desired, cluster, observed.volume.id if observed.volume else observed.status["volumeId"])
+    config_map = {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": name, "labels": labels},
+        "data": {FILE: config},
+    }
     service = {
         "apiVersion": "v1",
         "kind": "Service",
         "metadata": {"name": name, "labels": labels},
         "spec": {"selector": labels, "ports": [{"name": "data", "port": PORT, "targetPort": PORT, "protocol": "TCP"}]},
     }
-    pods, gate = (
-        objectserver_on_pvc.pod_options(desired, observed),
-        objectserver_on_pvc.restart_blocker(cluster, observed),
-    )
+    pods, gate = _pod_options(desired, observed), _restart_blocker(cluster, observed)
     max_unavailable = PODS if _is_confined_to_one_node(observed, pods) else 1
     budget = manifests.render(
         cluster, "disruption.yaml.j2", name=name, labels=labels, selector={"matchLabels": labels}, away=max_unavailable
@@ -62,9 +67,7 @@ def plan_ha_store(
     # Otherwise two pods that cannot start would block every node drain.
     budget["spec"]["unhealthyPodEvictionPolicy"] = "AlwaysAllow"
     plan_objects(
-        plan,
-        [objectserver_on_pvc.config_map(desired, cluster, config), manifests.complete(cluster, service), budget],
-        observed.get,
+        plan, [manifests.complete(cluster, config_map), manifests.complete(cluster, service), budget], observed.get
     )
     workload = _workload(desired, cluster, pods, config)
     if (
@@ -100,7 +103,30 @@ def configuration(desired: FilesystemSettings, cluster: ClusterSettings, volume_
     }
     if (unit := desired.spec.object_server.allocation_unit) is not None:
         volume["allocation_unit"] = parse_size(unit)
-    return objectserver_on_pvc.configuration(desired, cluster, {"volume": volume, "advertise": f"127.0.0.1:{PORT}"})
+    config: dict[str, Any] = {
+        "name": names.store_name(desired.name),
+        "volume": volume,
+        "advertise": f"127.0.0.1:{PORT}",
+        "listen": f"0.0.0.0:{PORT}",
+        "http": f"0.0.0.0:{HTTP_PORT}",
+        "keyring": daemon_config.KEYRING,
+        "log_level": cluster.log_level,
+    }
+    if cluster.tls:
+        config["tls"] = daemon_config.TLS
+    return daemon_config.dump(daemon_config.merge(config, desired.config))
+
+
+def _restart_blocker(cluster: ClusterSettings, observed: ObservedFilesystem) -> str:
+    """Return why object servers must not be restarted now, or "" if they may be."""
+    busy = cluster.paused or observed.cluster_status.get("phase") == "Updating"
+    behind = observed.cluster_status.get("observedGeneration") != cluster.generation
+    return "the cluster's daemons must be updated first" if busy or behind else ""
+
+
+def _pod_options(desired: FilesystemSettings, observed: ObservedFilesystem) -> PodOptions:
+    common = Daemon.model_validate({"placement": (observed.cluster_resource or {}).get("spec", {}).get("placement")})
+    return options_of(desired.spec.object_server, common, desired.config)
 
 
 def _is_confined_to_one_node(observed: ObservedFilesystem, options: PodOptions) -> bool:
@@ -141,13 +167,21 @@ def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetim
 
 
 def _workload(desired: FilesystemSettings, cluster: ClusterSettings, pods: PodOptions, config: str) -> Manifest:
-    labels = names.store_labels(cluster.name, desired.name)
-    values = objectserver_on_pvc.pod_values(desired, cluster, pods, config) | {
-        "claim": "",
+    name, labels = names.store_name(desired.name), names.store_labels(cluster.name, desired.name)
+    values: dict[str, Any] = {
+        "name": name,
+        "labels": labels,
+        "pod_labels": labels,
+        "pod_annotations": {f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
+        "image": cluster.image,
         "replicas": PODS,
-        "resources": pods.resources or REQUESTS,
         # This is safe, because the MDS fences the old pod's writes when another pod attaches the volume.
         "pods": manifests.with_quick_eviction(pods),
+        "affinity": {"nodeAffinity": pods.node_affinity} if pods.node_affinity else {},
+        "resources": pods.resources or REQUESTS,
+        "port": PORT,
+        "http_port": HTTP_PORT,
+        "sources": manifests.projected_sources(cluster, name, FILE, names.OBJECT_SERVER),
     }
     # During a rollout the old pods may occupy all nodes, so a new pod must above all avoid the other new pod. The
     # operator sets its own revision label, because `matchLabelKeys` requires Kubernetes 1.31.

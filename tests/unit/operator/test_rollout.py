@@ -1,0 +1,18 @@
+"""Tests for the rollout of a StatefulSet whose pods Kubernetes replaces only when they are ready."""
+
+from __future__ import annotations
+
+import pytest
+
+from curve_operator.model.actions import Delete, Plan
+from curve_operator.planning.rollout import plan_rollout
+
+
+@pytest.mark.parametrize(("revision", "deleted"), [("bad", ["daemon-0"]), ("good", [])])
+def test_never_ready_pod_is_deleted_to_apply_corrected_image(revision: str, deleted: list[str]) -> None:
+    desired = {"kind": "StatefulSet", "metadata": {"name": "daemon"}, "spec": {"replicas": 1}}
+    live = {**desired, "status": {"currentRevision": "bad", "updateRevision": "good"}}
+    pod = {"metadata": {"name": "daemon-0", "labels": {"controller-revision-hash": revision}}}
+    plan = Plan()
+    plan_rollout(plan, "daemon", [desired], lambda _: live, gate="", pods=lambda _: [pod])
+    assert [action.name for action in plan.actions if isinstance(action, Delete)] == deleted
