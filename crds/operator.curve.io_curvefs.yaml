@@ -729,8 +729,7 @@ spec:
                 properties:
                   enabled:
                     default: false
-                    description: Whether to run the dashboard. It needs the ServiceAccount that the chart curve-cluster
-                      creates
+                    description: Whether to run the dashboard. It needs the ServiceAccount that the Helm chart creates
                     type: boolean
                   actions:
                     description: The changes that users can make in the dashboard.
@@ -1435,7 +1434,7 @@ spec:
               observedGeneration: 0
               phase: Pending
               message: 'no operator has reconciled this resource yet. If this persists, the namespace is not watched:
-                add it to value watchNamespaces of the chart curve-operator'
+                add it to the Helm value operator.watchNamespaces'
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 30
           message: a cluster's name can have at most 30 characters, because pod names are derived from it

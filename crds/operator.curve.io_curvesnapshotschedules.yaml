@@ -206,8 +206,7 @@ spec:
             default:
               observedGeneration: 0
               phase: Pending
-              message: no operator has reconciled this schedule yet. If this persists, set value snapshotSchedules.enabled
-                of the chart curve-operator
+              message: no operator has reconciled this schedule yet. If this persists, set the Helm value operator.snapshotSchedules.enabled
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 63
           message: a schedule's name can have at most 63 characters, because it is used in a label

@@ -59,8 +59,8 @@ FILES: tuple[tuple[str, str, type[BaseModel], str], ...] = (
         "Volume host",
         "volumehost",
         VolumeHostConfig,
-        "`curve-volumehost --config FILE`, by default `/etc/curve/volumehost.yaml`. On Kubernetes: value "
-        "`volumehost.config` of the chart curve-csi.",
+        "`curve-volumehost --config FILE`, by default `/etc/curve/volumehost.yaml`. On Kubernetes: the Helm "
+        "value `csi.volumehost.config`.",
     ),
     (
         "Client file",
@@ -310,7 +310,7 @@ def render_configuration() -> str:
     out = [f"{NOTE}# Configuration files\n"]
     out.append(
         "YAML, one file per daemon. Unknown keys are refused, with the name of the key. Sizes are bytes or texts like\n"
-        "`64Mi`, `10Gi`. On Kubernetes the operator and the charts write these files; keys of your own go into the\n"
+        "`64Mi`, `10Gi`. On Kubernetes the operator and the chart write these files; keys of your own go into the\n"
         'places named below, with dots for sections (`heartbeat.offline_after: "900"`). A variable `CURVE_<KEY>`, or\n'
         "`CURVE_<SECTION>__<KEY>`, overrides a key of a daemon's file.\n"
     )
@@ -353,7 +353,7 @@ def render_crds() -> str:
 def render_chart_values() -> str:
     """Return the page that shows each chart's default values with their comments."""
     out = [f"{NOTE}# Chart values\n", "These are the default values of the Helm charts. Helm rejects unknown values.\n"]
-    for chart in ("curve", "curve-operator", "curve-cluster", "curve-csi", "curve-mysql", "curve-postgres"):
+    for chart in ("curve", "curve-mysql", "curve-postgres"):
         values = (ROOT / "charts" / chart / "values.yaml").read_text()
         out.append(f"## {chart}\n\n```yaml\n# values of {chart}\n\n{values}```\n")
     return "\n".join(out)
@@ -514,7 +514,7 @@ def render_metrics() -> str:
     return "\n".join(out)
 
 
-RULES_FILE = "charts/curve-operator/monitoring/alerts.yaml"
+RULES_FILE = "charts/curve/monitoring/alerts.yaml"
 RUNBOOKS = "docs/troubleshooting/runbooks.md"
 RUNBOOKS_INTRODUCTION = """\
 This page explains each [alert](../how-to/monitor.md): what it means, what it affects, and how to diagnose and fix it.

@@ -1,4 +1,4 @@
-"""Generate the Grafana dashboards of the operator's chart."""
+"""Generate the Grafana dashboards of the Helm chart."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from grafana_foundation_sdk.models.dashboard import (
     VariableRefresh,
 )
 
-DIRECTORY = Path(__file__).resolve().parents[1] / "charts" / "curve-operator" / "monitoring"
+DIRECTORY = Path(__file__).resolve().parents[1] / "charts" / "curve" / "monitoring"
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 CLUSTER = 'curve_cluster="$curve_cluster"'
 CLAIM = "namespace, persistentvolumeclaim"

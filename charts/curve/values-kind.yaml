@@ -1,7 +1,6 @@
 # A kind cluster with three workers, as `make kind` creates it. See docs/how-to/platforms.md.
 # `kind load docker-image` puts the image on the nodes, so there is no registry.
-operator:
-  image: {pullPolicy: Never}
+image: {pullPolicy: Never}
 cluster:
   spec:
     storage:
@@ -11,5 +10,3 @@ cluster:
   filesystem:
     spec:
       objectServer: {size: 2Gi, maxSize: 4Gi}
-csi:
-  image: {pullPolicy: Never}

@@ -63,7 +63,7 @@ def main() -> None:
         cgroups.raise_cpu_weight()
         site = (
             LifecycleInstallation.from_existing
-            if Installation(box, progress).has_operator()
+            if Installation(box, progress).exists()
             else LifecycleInstallation.install_single_node
         )(box, progress)
         site.open()

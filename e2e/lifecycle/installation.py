@@ -60,9 +60,7 @@ class LifecycleInstallation:
     def install_single_node(cls, box: KubeCluster, progress: Progress) -> LifecycleInstallation:
         """Install Curve on the first node only."""
         installation = Installation(box, progress)
-        cluster = installation.values["curve-cluster"]
-        # Use the operator's default image, so that upgrades follow the documented procedure.
-        del cluster["spec"]["image"]
+        cluster = installation.values["cluster"]
         cluster["spec"]["storage"]["selectedNodes"] = [disks(box.nodes()[0].name, 0, 1, 2, size=SMALL_DISK)]
         for role, requests in REQUESTS.items():
             cluster["spec"].setdefault(role, {})["resources"] = {"requests": requests}
@@ -76,8 +74,7 @@ class LifecycleInstallation:
     def from_existing(cls, box: KubeCluster, progress: Progress) -> LifecycleInstallation:
         """Return the existing installation, with its current Helm values."""
         installation = Installation(box, progress)
-        for chart in installation.values:
-            installation.values[chart] = json.loads(box.helm("get", "values", chart, "-n", NAMESPACE, "-o", "json"))
+        installation.load_values()
         return cls(box, installation, progress)
 
     def open(self) -> None:
@@ -109,10 +106,10 @@ class LifecycleInstallation:
 
     # Administrative actions
 
-    def change(self, chart: str, changed: Mapping[str, Any]) -> None:
+    def change(self, changed: Mapping[str, Any]) -> None:
         """Run `helm upgrade` with the changed values merged in, without waiting for the rollout."""
-        self.installation.values[chart] = merged(self.installation.values[chart], changed)
-        self.installation.release(chart)
+        self.installation.values = merged(self.installation.values, changed)
+        self.installation.release()
 
     def kubectl(self, *arguments: str, timeout: float = 120.0) -> str:
         return self.kube_cluster.kubectl("-n", NAMESPACE, *arguments, timeout=timeout)

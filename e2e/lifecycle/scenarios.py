@@ -40,11 +40,11 @@ class Scenario:
 
 
 def _storage(site: LifecycleInstallation) -> list[dict[str, Any]]:
-    return list(site.installation.values["curve-cluster"]["spec"]["storage"]["selectedNodes"])
+    return list(site.installation.values["cluster"]["spec"]["storage"]["selectedNodes"])
 
 
 def _set_storage(site: LifecycleInstallation, nodes: list[dict[str, Any]]) -> None:
-    site.change("curve-cluster", {"spec": {"storage": {"selectedNodes": nodes}}})
+    site.change({"cluster": {"spec": {"storage": {"selectedNodes": nodes}}}})
 
 
 def _host_path(site: LifecycleInstallation, node: str, path: str) -> Path:
@@ -98,7 +98,7 @@ def _next_release(site: LifecycleInstallation) -> str:
 
     Upgrading to it replaces every pod. Real version skew is tested in tests/integration/versions.
     """
-    reference = f"{catalog.PRODUCT.rpartition(':')[0]}:{site.installation.values['curve-csi']['image']['tag']}-next"
+    reference = f"{catalog.PRODUCT.rpartition(':')[0]}:{site.installation.values['image']['tag']}-next"
     for node in site.kube_cluster.nodes():
         node.run(
             f"{node.programs}/ctr", "--namespace", "k8s.io", "images", "tag", "--force", catalog.PRODUCT, reference
@@ -116,17 +116,19 @@ def _await_image(site: LifecycleInstallation, reference: str, *components: str) 
 
 
 def upgrade_driver(site: LifecycleInstallation) -> None:
-    reference = _next_release(site)
-    site.change("curve-csi", {"image": split_image_reference(reference)})
+    """Upgrade the operator and the CSI drivers, while the storage daemons keep their image."""
+    values, reference = site.installation.values, _next_release(site)
+    values["cluster"]["spec"].setdefault("image", "{registry}/{repository}:{tag}".format(**values["image"]))
+    site.change({"image": split_image_reference(reference)})
     _await_image(site, reference, "node", "volumehost")
 
 
 def upgrade(site: LifecycleInstallation) -> None:
+    """Upgrade everything with one `helm upgrade`."""
     reference = _next_release(site)
-    site.change("curve-operator", {"image": split_image_reference(reference)})
-    _await_image(site, reference, "mds", "chunkserver", "metaserver", "objectserver", "fs-worker")
-    site.await_healthy()
-    upgrade_driver(site)
+    site.installation.values["cluster"]["spec"].pop("image", None)
+    site.change({"image": split_image_reference(reference)})
+    _await_image(site, reference, "mds", "chunkserver", "metaserver", "objectserver", "fs-worker", "node", "volumehost")
 
 
 def drain(site: LifecycleInstallation, number: int) -> None:
@@ -202,12 +204,12 @@ def back_up(site: LifecycleInstallation) -> None:
         {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "backups"}, "spec": kind | volume},
         {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": named, "spec": kind | wanted},
     )
-    etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
+    etcd = site.installation.values["cluster"]["spec"].setdefault("etcd", {})
 
     def until_one_is_in(where: Path, place: dict[str, Any]) -> None:
         before, earlier = site.status().get("lastBackup"), set(where.glob("*.db"))
         etcd["backup"] = {"schedule": "* * * * *", **place}
-        site.installation.release("curve-cluster")
+        site.installation.release()
         site.wait("a backup", lambda: site.status().get("lastBackup") != before and set(where.glob("*.db")) - earlier)
         newest = max(set(where.glob("*.db")) - earlier)
         assert snapshot.read(newest.read_bytes(), PREFIX.encode(), where=str(newest)), f"{newest} has no metadata"
@@ -215,7 +217,7 @@ def back_up(site: LifecycleInstallation) -> None:
     until_one_is_in(box.paths.cluster_dir / "s3" / BUCKET / "backups", _IN_BUCKET)
     until_one_is_in(directory, {"volumeClaim": "backups"})
     del etcd["backup"]
-    site.installation.release("curve-cluster")
+    site.installation.release()
     site.kubectl("delete", "pvc/backups", "pv/backups")
 
 
@@ -233,9 +235,9 @@ def restore(site: LifecycleInstallation) -> None:
 
 def restore_by_job(site: LifecycleInstallation) -> None:
     """Back up the metadata to S3, destroy etcd, and restore it, using Jobs created from the operator's CronJobs."""
-    etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
+    etcd = site.installation.values["cluster"]["spec"].setdefault("etcd", {})
     etcd["backup"] = {"schedule": "0 0 29 2 *", **_IN_BUCKET}
-    site.installation.release("curve-cluster")
+    site.installation.release()
 
     def job(kind: str) -> None:
         name = f"{kind}-now"
@@ -252,7 +254,7 @@ def restore_by_job(site: LifecycleInstallation) -> None:
     job("backup")
     _lose_etcd(site, partial(job, "restore"))
     del etcd["backup"]
-    site.installation.release("curve-cluster")
+    site.installation.release()
 
 
 def _lose_etcd(site: LifecycleInstallation, restore_backup: Callable[[], None]) -> None:
@@ -283,8 +285,8 @@ def _lose_etcd(site: LifecycleInstallation, restore_backup: Callable[[], None]) 
 
 
 def change_settings(site: LifecycleInstallation) -> None:
-    for chart, changed in settings.CHANGES:
-        site.change(chart, changed)
+    for changed in settings.CHANGES:
+        site.change(changed)
         site.await_healthy()
 
 

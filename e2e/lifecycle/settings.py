@@ -30,28 +30,19 @@ CLUSTER: dict[str, Any] = {
     "storage": _daemon("150m", {"open_chunks": "999"}, port=8300, httpPort=8301, wipeDevices=True),
     "metaserver": _daemon("160m", {"cache_size": "96Mi"}, port=6810, httpPort=6811),
 }
-CHANGES: tuple[tuple[str, dict[str, Any]], ...] = (
-    ("curve-operator", {"logLevel": "warning", "metrics": {"port": 8081}, "networkPolicy": {"enabled": True}}),
-    (
-        "curve-cluster",
-        {
-            "spec": CLUSTER,
-            "networkPolicy": {"enabled": True},
-            "filesystem": {"spec": {"quota": {"size": "900Mi", "files": 100000}}},
-        },
-    ),
-    ("curve-cluster", {"spec": {"etcd": {"count": 3}, "mds": {"count": 3}}}),
-    (
-        "curve-csi",
-        {
+CHANGES: tuple[dict[str, Any], ...] = (
+    {"operator": {"logLevel": "warning", "httpPort": 8081}, "networkPolicy": {"enabled": True}},
+    {"cluster": {"spec": CLUSTER, "filesystem": {"spec": {"quota": {"size": "900Mi", "files": 100000}}}}},
+    {"cluster": {"spec": {"etcd": {"count": 3}, "mds": {"count": 3}}}},
+    {
+        "csi": {
             "logLevel": "warning",
             "csiDriver": {"storageCapacity": True},
             "controller": {"httpPort": 9818},
             "node": {"httpPort": 9828, "maxVolumes": 20},
             "volumehost": {"httpPort": 9101, "fileCache": {"size": "1Gi"}, "resources": {"requests": {"cpu": "200m"}}},
             "nodeLoss": {"afterSeconds": 35},
-            "networkPolicy": {"enabled": True},
-        },
-    ),
+        }
+    },
 )
-"""The (chart, values) pairs to apply, in order."""
+"""The Helm values to apply, in order."""

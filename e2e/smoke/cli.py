@@ -32,7 +32,7 @@ def up(progress: Progress, disk: int, compiled: bool) -> None:
     with progress.step("make up", expected):
         box.up(extra_space=CHUNKSERVERS * disk, compiled=compiled or cached)
         installation = Installation(box, progress, disk)
-        installation.values["curve-cluster"]["spec"]["dashboard"] = {"enabled": True}
+        installation.values["cluster"]["spec"]["dashboard"] = {"enabled": True}
         installation.install()
         installation.await_filesystem()
         result, files = tools.concurrently(

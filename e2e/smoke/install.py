@@ -1,4 +1,4 @@
-"""Install Curve on the test cluster as a user would, from its three Helm charts."""
+"""Install Curve on the test cluster as a user would, from its Helm chart."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ STORAGE_CLASS = "curve-block"
 XFS_CLASS = "curve-block-xfs"
 FILES_CLASS = "curve-fs"
 FILESYSTEM = "shared"
-CHARTS = Path(__file__).resolve().parents[2] / "charts"
+RELEASE = "curve"
+CHART = Path(__file__).resolve().parents[2] / "charts" / "curve"
 LOCAL_DASHBOARD_PORT = 8480
 HEALTHY_TIMEOUT = 300.0
 DISK = 6 * GiB
@@ -35,7 +36,7 @@ POLL_INTERVAL = 0.5
 
 
 def split_image_reference(reference: str) -> dict[str, str]:
-    """Split an image reference into the charts' `registry`, `repository` and `tag` values."""
+    """Split an image reference into the chart's `registry`, `repository` and `tag` values."""
     registry, _, rest = reference.partition("/")
     repository, _, tag = rest.rpartition(":")
     return {"registry": registry, "repository": repository, "tag": tag}
@@ -61,15 +62,13 @@ def disks(node: str, *numbers: int, size: int = DISK) -> dict[str, Any]:
     }
 
 
-def values(names: dict[str, str], nodes: Sequence[str], disk: int = DISK) -> dict[str, dict[str, Any]]:
-    """Return the Helm values for each chart. `names` maps short image names to references (`catalog.references`)."""
-    product = split_image_reference(names["curve"])
+def values(names: dict[str, str], nodes: Sequence[str], disk: int = DISK) -> dict[str, Any]:
+    """Return the Helm values. `names` maps short image names to references (`catalog.references`)."""
     return {
-        "curve-operator": {"image": product},
-        "curve-cluster": {
+        "image": split_image_reference(names["curve"]),
+        "cluster": {
             "name": CLUSTER,
             "spec": {
-                "image": names["curve"],
                 "etcd": {"image": names["etcd"]},
                 "mds": {"config": {"over_provisioning": str(int(OVER_PROVISIONING) * max(DISK // disk, 1))}},
                 "storage": {
@@ -83,9 +82,7 @@ def values(names: dict[str, str], nodes: Sequence[str], disk: int = DISK) -> dic
             },
             "storageClasses": [storage_class(STORAGE_CLASS, "ext4"), storage_class(XFS_CLASS, "xfs")],
         },
-        "curve-csi": {
-            "image": product,
-            "cluster": {"name": CLUSTER},
+        "csi": {
             "otherKubeletDirs": [OTHER_KUBELET_DIR],
             "sidecars": {
                 "provisioner": {"image": split_image_reference(names["csi-provisioner"])},
@@ -99,21 +96,18 @@ def values(names: dict[str, str], nodes: Sequence[str], disk: int = DISK) -> dic
 
 
 class Installation:
-    """Manages the three Helm releases on the test cluster. Every method is idempotent."""
+    """Manages the Helm release on the test cluster. Every method is idempotent."""
 
     def __init__(self, box: KubeCluster, progress: Progress, disk: int = DISK) -> None:
         self._box = box
         self._progress = progress
         self.values = values(catalog.references(), [node.name for node in box.nodes()], disk)
-        """The Helm values that `release` passes to each chart."""
+        """The Helm values that `release` passes to the chart."""
 
     def install(self) -> None:
-        """Install or upgrade all charts, and wait until the cluster is healthy and every node can attach volumes."""
-        self.install_operator()
-        with self._progress.step("helm upgrade --install curve-cluster"):
-            self.release("curve-cluster")
-        with self._progress.step("helm upgrade --install curve-csi"):
-            self.release("curve-csi")
+        """Install or upgrade the release, and wait until the cluster is healthy and every node can attach volumes."""
+        with self._progress.step("helm upgrade --install curve"):
+            self.release()
         self._box.wait("CurveCluster healthy", self.healthy, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
         self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
 
@@ -149,31 +143,39 @@ class Installation:
             box.wait("file systems gone", lambda: not box.get("curvefilesystem", "-n", NAMESPACE)["items"], 180)
 
     def install_operator(self, *namespaces: str) -> None:
-        """Install only the operator, without waiting. It also watches `namespaces`, which must exist."""
-        self.values["curve-operator"].pop("watchNamespaces", None)
-        if namespaces:
-            self.values["curve-operator"]["watchNamespaces"] = list(namespaces)
-        with self._progress.step("helm upgrade --install curve-operator"):
-            self.release("curve-operator")
+        """Make the operator also watch `namespaces`, which must exist, without waiting for its pods.
 
-    def has_operator(self) -> bool:
-        return "curve-operator" in self._box.helm("list", "--namespace", NAMESPACE, "--short").split()
+        An existing release keeps its other values. A new one has only the operator.
+        """
+        if self.exists():
+            self.load_values()
+        else:
+            self.values["cluster"]["enabled"] = self.values["csi"]["enabled"] = False
+        self.values.setdefault("operator", {})["watchNamespaces"] = list(namespaces)
+        self.release()
 
-    def release(self, chart: str) -> None:
-        """Install or upgrade one chart without waiting for its pods."""
+    def exists(self) -> bool:
+        return RELEASE in self._box.helm("list", "--namespace", NAMESPACE, "--short").split()
+
+    def load_values(self) -> None:
+        """Replace `values` with those of the installed release."""
+        self.values = json.loads(self._box.helm("get", "values", RELEASE, "-n", NAMESPACE, "-o", "json"))
+
+    def release(self) -> None:
+        """Install or upgrade the release without waiting for its pods."""
         with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
-            json.dump(self.values[chart], file)
+            json.dump(self.values, file)
             file.flush()
             self._box.helm(
-                "upgrade", "--install", chart, CHARTS / chart, "--namespace", NAMESPACE, "--create-namespace",
+                "upgrade", "--install", RELEASE, CHART, "--namespace", NAMESPACE, "--create-namespace",
                 "--values", file.name, "--wait=false",
             )  # fmt: skip
 
-    def change(self, chart: str, **changed: Any) -> None:
-        """Upgrade one release with changed top-level values, and wait for the rollout."""
-        self.values[chart].update(changed)
-        self.release(chart)
-        self._box.wait(f"{chart} rolled out", self.rolled_out, HEALTHY_TIMEOUT)
+    def change_drivers(self, **changed: Any) -> None:
+        """Upgrade the release with changed values below `csi`, and wait for the rollout."""
+        self.values["csi"].update(changed)
+        self.release()
+        self._box.wait("CSI drivers rolled out", self.rolled_out, HEALTHY_TIMEOUT)
         self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_TIMEOUT)
 
     def rolled_out(self) -> bool:
@@ -191,30 +193,18 @@ class Installation:
         return True
 
     def uninstall(self, *, wipe: bool = False) -> None:
-        """Uninstall in the order that finalizers require: file systems, CSI driver, cluster, operator.
+        """Delete all file systems and uninstall the release.
 
         With `wipe`, the data on the nodes is deleted too. Otherwise the next installation adopts it and must have the
         same components.
         """
         self.remove_filesystems()
-        # Retry, because the chart refuses until the PersistentVolumes of deleted PVCs have been released.
-        drivers = ("uninstall", "curve-csi", "--namespace", NAMESPACE, "--ignore-not-found")
-        self._box.wait("CSI drivers uninstalled", lambda: self._box.helm(*drivers) or True, 180, every=2)
-        self._box.wait("CurveCluster reports no volumes", self._empty, HEALTHY_TIMEOUT)
         if wipe and not self._gone():
             confirmed = json.dumps({"spec": {"cleanupConfirm": "Confirm"}})
             self._box.kubectl("patch", "curvecluster", CLUSTER, "-n", NAMESPACE, "--type=merge", "-p", confirmed)
-        self._box.helm("uninstall", "curve-cluster", "--namespace", NAMESPACE, "--ignore-not-found")
-        self._box.wait("CurveCluster gone", self._gone, HEALTHY_TIMEOUT)
-        self._box.helm("uninstall", "curve-operator", "--namespace", NAMESPACE, "--ignore-not-found")
-
-    def _empty(self) -> bool:
-        """Return whether the CurveCluster's status shows no volumes.
-
-        The status can lag by half a minute, and until then the API server refuses to delete the cluster.
-        """
-        clusters = self._box.get("curvecluster", "-n", NAMESPACE)["items"]
-        return not any(item.get("status", {}).get("volumes") for item in clusters)
+        # Retry, because the chart refuses until the volumes of deleted PVCs have left the cluster's status.
+        command = ("uninstall", RELEASE, "--namespace", NAMESPACE, "--ignore-not-found")
+        self._box.wait("release uninstalled", lambda: self._box.helm(*command) or True, HEALTHY_TIMEOUT, every=2)
 
     def _gone(self) -> bool:
         return not self._box.get("curvecluster", "-n", NAMESPACE)["items"]

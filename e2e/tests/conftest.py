@@ -33,7 +33,7 @@ def box() -> Iterator[KubeCluster]:
 def installation(box: KubeCluster) -> Iterator[Installation]:
     """Provide the installation of `make up COMPILED=1 DISK_GIB=6` without the dashboard. An existing one is kept."""
     made = Installation(box, Progress())
-    was_there = made.has_operator()
+    was_there = made.exists()
     made.install()
     made.await_filesystem()
     yield made

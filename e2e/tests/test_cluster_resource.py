@@ -32,7 +32,7 @@ pytestmark = [
 def operator(box: KubeCluster) -> Iterator[None]:
     """Install the operator so that it also watches the test namespace, and restore the previous state afterwards."""
     made = Installation(box, Progress())
-    was_there = made.has_operator()
+    was_there = made.exists()
     box.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
     made.install_operator(NAMESPACE)
     box.wait("the operator's pods are the new ones", lambda: rolled_out(box), 180)

@@ -32,10 +32,10 @@ NAME = "shown"
 @pytest.fixture
 def link(box: KubeCluster, installation: Installation) -> Iterator[str]:
     """Provide the link that `make up` prints, a claim, and a ServiceAccount that may view its namespace."""
-    spec = installation.values["curve-cluster"]["spec"]
+    spec = installation.values["cluster"]["spec"]
     spec["dashboard"] = {"enabled": True}
     try:
-        installation.release("curve-cluster")
+        installation.release()
         box.apply(claim(NAME))
         box.kubectl(
             "create", "rolebinding", NAME, "-n", DEFAULT, "--clusterrole=view", "--serviceaccount=default:default"
@@ -43,7 +43,7 @@ def link(box: KubeCluster, installation: Installation) -> Iterator[str]:
         yield installation.open_dashboard()
     finally:
         del spec["dashboard"]
-        installation.release("curve-cluster")
+        installation.release()
         Workload(box).delete(f"rolebinding/{NAME}", f"pvc/{NAME}")
     objects = ("deployments,services,secrets", "-n", NAMESPACE, "-l", "app.kubernetes.io/component=dashboard")
     box.wait("dashboard removed", lambda: not box.get(*objects)["items"], every=1)

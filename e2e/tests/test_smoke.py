@@ -294,7 +294,7 @@ def test_pod_is_scheduled_when_storage_capacity_tracking_is_enabled(
 ) -> None:
     """With capacity tracking enabled, the scheduler places no pod until the driver has published its capacity."""
     box.apply(late_binding_class("late"))
-    installation.change("curve-csi", csiDriver={"storageCapacity": True})
+    installation.change_drivers(csiDriver={"storageCapacity": True})
     try:
 
         def published() -> list[str]:

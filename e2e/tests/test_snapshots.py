@@ -132,8 +132,8 @@ def configure_backups(box: KubeCluster, installation: Installation) -> None:
     secret = {"name": "volume-backups", "namespace": NAMESPACE}
     box.apply({"apiVersion": "v1", "kind": "Secret", "metadata": secret, "stringData": S3_KEYS})
     s3 = {"bucket": "backups", "path": BACKUP_PATH, "endpoint": S3_ENDPOINT, "secretRef": {"name": secret["name"]}}
-    installation.values["curve-cluster"]["spec"]["snapShotClone"] = {"s3": s3, "count": 1}
-    installation.release("curve-cluster")
+    installation.values["cluster"]["spec"]["snapShotClone"] = {"s3": s3, "count": 1}
+    installation.release()
 
 
 def await_backup_service(box: KubeCluster) -> None:

@@ -13,13 +13,8 @@ spec:
     path: charts/curve
     helm:
       valuesObject:
-        global:
-          curveImage: {registry: registry.example.com}
-        # These two guard only `helm uninstall`, which Argo CD never runs.
-        cluster:
-          deletionProtection: {enabled: false}
+        image: {registry: registry.example.com}
         csi:
-          deletionProtection: {enabled: false}
           dataDir: /var/lib/curve
           # Use "never" if the cluster already has a snapshot controller.
           snapshots:

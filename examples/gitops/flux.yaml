@@ -30,10 +30,6 @@ spec:
     spec:
       chart: charts/curve
       sourceRef: {kind: GitRepository, name: curve}
-  upgrade: {crds: CreateReplace}
   test: {enable: true}
   values:
-    global:
-      curveImage: {registry: registry.example.com}
-    # Flux upgrades the CRDs itself.
-    upgradeCrds: false
+    image: {registry: registry.example.com}

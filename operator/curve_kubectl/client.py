@@ -82,7 +82,7 @@ class Kubectl:
         return list(found.get("items", [found]))
 
     def list_driver_pods(self) -> list[dict[str, Any]]:
-        """Return the pods of the chart curve-csi."""
+        """Return the pods of the CSI drivers, the volume hosts and the keepers."""
         return self.get("pods", f"--selector={names.LABEL_NAME}=curve-csi")
 
     def choose_container(self, pods: Sequence[dict[str, Any]], node: str = "") -> tuple[str, str]:
@@ -106,7 +106,7 @@ class Kubectl:
             wanted = f"volume host on the node {node}" if node else "CSI controller"
             raise Unavailable(
                 f"the namespace {self.namespace} has no running {wanted}",
-                todo="Check the namespace, and that the chart curve-csi is installed and its pods can start",
+                todo="Check the namespace, and that the CSI drivers are installed and their pods can start",
             )
         # A pod on a failed node still counts as running, but is not ready.
         best = max(running, key=lambda pod: (inventory.is_ready(pod), "deletionTimestamp" not in pod["metadata"]))

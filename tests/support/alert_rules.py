@@ -7,9 +7,9 @@ from typing import Any
 
 import yaml
 
-from tests.support.chart_objects import CHARTS
+from tests.support.chart_objects import CHART
 
-MONITORING = CHARTS / "curve-operator" / "monitoring"
+MONITORING = CHART / "monitoring"
 RULES_FILE = MONITORING / "alerts.yaml"
 RULES = {rule["alert"]: rule for rule in yaml.load(RULES_FILE.read_text(), yaml.CSafeLoader)["groups"][0]["rules"]}
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}

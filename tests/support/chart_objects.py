@@ -12,10 +12,42 @@ import yaml
 from tests.support.control_plane import program
 
 CHARTS = Path(__file__).resolve().parents[2] / "charts"
+CHART = CHARTS / "curve"
+PARTS = ("operator", "cluster", "csi")
+REGISTRY = "registry.example.com"
 
 
-def rendered(chart: str, namespace: str, values: Any = None, *flags: str) -> list[dict[str, Any]]:
-    command = [program("helm"), "template", chart, CHARTS / chart, f"--namespace={namespace}", "--values=-", *flags]
-    done = subprocess.run(command, input=json.dumps(values or {}), capture_output=True, text=True, check=False)
+def only(*parts: str) -> str:
+    """Return the Helm flag that disables all other parts of the chart `curve`."""
+    return "--set=" + ",".join(f"{each}.enabled={str(each in parts).lower()}" for each in PARTS)
+
+
+def manifests(chart: str | Path, namespace: str, values: Any = None, *flags: str) -> str:
+    """Render a chart, given by name or path, to text. Its image comes from REGISTRY unless `values` has `image`."""
+    path = CHARTS / chart
+    command = [program("helm"), "template", path.name, path, f"--namespace={namespace}", "--values=-", *flags]
+    given = json.dumps({"image": {"registry": REGISTRY}, **(values or {})})
+    done = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    return [document for document in yaml.load_all(done.stdout, yaml.CSafeLoader) if document]
+    return done.stdout
+
+
+def objects(text: str) -> list[dict[str, Any]]:
+    return [document for document in yaml.load_all(text, yaml.CSafeLoader) if document]
+
+
+def rendered(chart: str | Path, namespace: str, values: Any = None, *flags: str) -> list[dict[str, Any]]:
+    return objects(manifests(chart, namespace, values, *flags))
+
+
+def merged(defaults: Any, own: Any) -> Any:
+    """Merge values as Helm does: maps are merged, null removes a default, and anything else replaces it."""
+    if not (isinstance(defaults, dict) and isinstance(own, dict)):
+        return own
+    result = dict(defaults)
+    for key, value in own.items():
+        if value is None:
+            result.pop(key, None)
+        else:
+            result[key] = merged(defaults.get(key), value)
+    return result

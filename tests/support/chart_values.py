@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import base64
 import json
-import re
 import shutil
 import subprocess
 import tempfile
@@ -14,55 +14,69 @@ from typing import Any
 import yaml
 
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from tests.support.chart_objects import CHARTS
+from tests.support.chart_objects import CHART, PARTS, merged
 from tests.support.cluster_edits import EDITS
 from tests.support.control_plane import program
 
-NAMES = ("curve-operator", "curve-cluster", "curve-csi")
 NAMESPACE = "curve"
 WRITTEN = Path(__file__).parents[1] / "unit" / "charts" / "every_value"
+DEFAULTS = yaml.load((CHART / "values.yaml").read_text(), yaml.CSafeLoader)
+# This template renders the others with each set of values. Its result is a comment, which Helm need not parse.
+_EACH = r"""
+{{- $texts := list }}
+{{- range $values := .Files.Get "cases.json" | fromJsonArray }}
+{{- $context := merge (dict "Values" $values) (pick $ "Release" "Chart" "Capabilities" "Files") }}
+{{- $parts := list }}
+{{- range $.Files.Lines "templates.txt" }}{{ $parts = append $parts (include . $context) }}{{ end }}
+{{- $texts = append $texts (join "\n---\n" $parts) }}
+{{- end }}
+# {{ toJson $texts | b64enc }}
+"""
 
 
-def written(chart: str) -> list[Any]:
-    """Return the hand-written values for a chart, with one case per YAML document."""
-    return list(yaml.safe_load_all((WRITTEN / f"{chart}.yaml").read_text()))
+def of_part(part: str, values: Any) -> dict[str, Any]:
+    """Return chart values that enable only `part`, and give it `values`."""
+    return {**{each: {"enabled": False} for each in PARTS}, part: values}
+
+
+def written() -> list[Any]:
+    """Return the hand-written cases, one per YAML document. A part's file holds the values below its key."""
+
+    def documents(name: str) -> list[Any]:
+        return list(yaml.load_all((WRITTEN / f"{name}.yaml").read_text(), yaml.CSafeLoader))
+
+    return [*documents("shared"), *(of_part(part, each) for part in PARTS for each in documents(part))]
 
 
 def edited() -> list[Any]:
-    """Return curve-cluster values for each entry of `cluster_edits.EDITS` that yields a valid spec."""
+    """Return chart values for each entry of `cluster_edits.EDITS` that yields a valid spec."""
     specs = [edit.applied() for edit in EDITS]
     specs = [{**spec, "storage": {"useAllNodes": False, **spec["storage"]}} for spec in specs]
     metadata = {"name": "curve", "namespace": NAMESPACE, "uid": "u"}
     sound = [
         spec for spec in specs if not parse_cluster({"metadata": metadata, "spec": spec}, default_image="i").problems
     ]
-    return [{"spec": spec, "storageClasses": [], "filesystem": {"enabled": False}} for spec in sound]
+    return [
+        of_part("cluster", {"spec": spec, "storageClasses": [], "filesystem": {"enabled": False}}) for spec in sound
+    ]
 
 
-def cases(chart: str) -> list[Any]:
-    return [*written(chart), *(edited() if chart == "curve-cluster" else ())]
+def cases() -> list[Any]:
+    return [*written(), *edited()]
 
 
-def render_each(chart: str, values: Sequence[Any]) -> list[str]:
-    """Render a chart once for each set of values, in a single Helm run that uses aliased subcharts."""
-    aliases = [f"case{number:04}" for number in range(len(values))]
+def render_each(values: Sequence[Any]) -> list[str]:
+    """Render the chart once for each set of values, in a single Helm run that does not check the schema."""
     with tempfile.TemporaryDirectory() as directory:
-        copy = Path(directory, "charts", chart)
-        shutil.copytree(CHARTS / chart, copy)
-        version = yaml.safe_load((copy / "Chart.yaml").read_text())["version"]
-        needs = [{"name": chart, "version": version, "alias": alias} for alias in aliases]
-        above = {"apiVersion": "v2", "name": "all", "version": "1.0.0", "dependencies": needs}
-        Path(directory, "Chart.yaml").write_text(json.dumps(above))
-        command = [program("helm"), "template", "release", directory, f"--namespace={NAMESPACE}", "--values=-"]
-        given = json.dumps(dict(zip(aliases, values, strict=True)))
-        done = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
+        copy = Path(shutil.copytree(CHART, Path(directory, "curve"), ignore=shutil.ignore_patterns("NOTES.txt")))
+        # Helm renders a template whose name begins with an underscore only when another one includes it.
+        hidden = [path.rename(path.with_name(f"_{path.name}")) for path in sorted(copy.glob("templates/**/*.yaml"))]
+        # The checks would refuse the default image, which has no registry.
+        names = [str(path.relative_to(directory)) for path in hidden if path.name != "_checks.yaml"]
+        (copy / "templates.txt").write_text("\n".join(names))
+        (copy / "cases.json").write_text(json.dumps([merged(DEFAULTS, each) for each in values]))
+        (copy / "templates" / "each.yaml").write_text(_EACH)
+        command = [program("helm"), "template", "release", copy, f"--namespace={NAMESPACE}"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    texts: dict[str, list[str]] = {alias: [] for alias in aliases}
-    _, *parts = re.split(r"(?m)^---\n# Source: all/charts/(case\d+)/.*\n", done.stdout)
-    for alias, text in zip(parts[::2], parts[1::2], strict=True):
-        texts[alias].append(text.replace(alias, chart).strip())
-    return ["\n---\n".join(sorted(texts[alias])) for alias in aliases]
-
-
-def objects(text: str) -> list[dict[str, Any]]:
-    return [document for document in yaml.load_all(text, yaml.CSafeLoader) if document]
+    return list(json.loads(base64.b64decode(done.stdout.split()[-1])))

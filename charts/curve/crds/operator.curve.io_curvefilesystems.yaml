@@ -486,7 +486,7 @@ spec:
               observedGeneration: 0
               phase: Pending
               message: 'no operator has reconciled this resource yet. If this persists, the namespace is not watched:
-                add it to value watchNamespaces of the chart curve-operator'
+                add it to the Helm value operator.watchNamespaces'
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 30
           message: a file system's name can have at most 30 characters, because pod names are derived from it

@@ -1,8 +1,28 @@
+{{- define "curve.chart" -}}
+curve-{{ .Chart.Version | replace "+" "_" }}
+{{- end }}
+
+{{- define "curve.image" -}}
+{{- $image := .Values.image }}
+{{- with $image.registry | default .Values.imageRegistry }}{{ . }}/{{ end }}
+{{- $image.repository }}:{{ $image.tag | default .Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}
+{{- end }}
+
+{{- /* The NetworkPolicy rule for metrics. It is omitted for an empty list, because an empty `from` would admit
+       everyone. */}}
+{{- define "curve.scrapers" -}}
+{{- with .Values.networkPolicy.metricsFrom }}
+- from: {{- toYaml . | nindent 2 }}
+  ports: [{port: http}]
+{{- end }}
+{{- end }}
+
+{{- /* The labels of the objects that belong to neither the operator, the cluster nor the drivers. */}}
 {{- define "curve.labels" -}}
 app.kubernetes.io/name: curve-hook
 app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: curve-{{ .Chart.Version | replace "+" "_" }}
+helm.sh/chart: {{ include "curve.chart" . }}
 {{- end }}
 
 {{- /* The metadata of a hook's object. Takes a dict with root, name, event and weight. Argo CD skips these objects,
@@ -22,7 +42,7 @@ annotations:
 {{- /* A Job that runs `curve-operator hook`, with its own permissions. Takes a dict with root, name, event, args, rules
        and role (Role or ClusterRole). */}}
 {{- define "curve.hookJob" -}}
-{{- $operator := .root.Subcharts.operator }}
+{{- $values := .root.Values }}
 {{- $namespace := .root.Release.Namespace }}
 {{- $namespaced := eq .role "Role" }}
 {{- $role := ternary .name (printf "%s-%s" $namespace .name) $namespaced }}
@@ -69,9 +89,9 @@ spec:
       serviceAccountName: {{ .name }}
       restartPolicy: Never
       enableServiceLinks: false
-      imagePullSecrets: {{ toJson $operator.Values.global.imagePullSecrets }}
-      nodeSelector: {{ toJson $operator.Values.nodeSelector }}
-      tolerations: {{ toJson $operator.Values.tolerations }}
+      imagePullSecrets: {{ toJson $values.imagePullSecrets }}
+      nodeSelector: {{ toJson $values.operator.nodeSelector }}
+      tolerations: {{ toJson $values.operator.tolerations }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -79,8 +99,8 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: hook
-        image: {{ include "curve-operator.image" $operator }}
-        imagePullPolicy: {{ $operator.Values.image.pullPolicy }}
+        image: {{ include "curve.image" .root }}
+        imagePullPolicy: {{ $values.image.pullPolicy }}
         command: [curve-operator, hook]
         args: {{ toJson .args }}
         resources:

@@ -130,5 +130,5 @@ async def log_until_registered(
             return
         log.error(
             "no kubelet has registered the driver: no volume can be used on this node",
-            hint="Add the --root-dir of its kubelet to otherKubeletDirs of the chart curve-csi",
+            hint="Add the --root-dir of its kubelet to the Helm value csi.otherKubeletDirs",
         )

@@ -32,7 +32,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--before", type=datetime.fromisoformat, help="ignore backups from this time on, such as 2027-01-31T12:00Z"
     )
-    parser.add_argument("--driver-name", help="the chart's driverName, if it differs from that in the lost cluster")
+    parser.add_argument("--driver-name", help="the chart's csi.driverName, if it differs from that in the lost cluster")
     return parser.parse_args(arguments)
 
 

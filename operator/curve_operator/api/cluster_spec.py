@@ -470,7 +470,7 @@ class Dashboard(ApiModel):
 
     enabled: bool = Field(
         default=False,
-        description="Whether to run the dashboard. It needs the ServiceAccount that the chart curve-cluster creates",
+        description="Whether to run the dashboard. It needs the ServiceAccount that the Helm chart creates",
     )
     actions: DashboardActions = DashboardActions()
     resources: dict[str, Any] | None = Field(

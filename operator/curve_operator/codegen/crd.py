@@ -22,14 +22,13 @@ DEFAULT_STATUS = {
     "observedGeneration": 0,
     "phase": "Pending",
     "message": "no operator has reconciled this resource yet. If this persists, the namespace is not watched: "
-    "add it to value "
-    "watchNamespaces of the chart curve-operator",
+    "add it to the Helm value operator.watchNamespaces",
 }
 """The default status. The API server supplies it, so it appears even in namespaces that no operator watches."""
 DEFAULT_SCHEDULE_STATUS = {
     **DEFAULT_STATUS,
-    "message": "no operator has reconciled this schedule yet. If this persists, set value snapshotSchedules.enabled "
-    "of the chart curve-operator",
+    "message": "no operator has reconciled this schedule yet. If this persists, set the Helm value "
+    "operator.snapshotSchedules.enabled",
 }
 
 
@@ -93,10 +92,10 @@ def render(resource: ResourceKind = CLUSTER) -> str:
 
 def files() -> dict[Path, str]:
     """Return the content of every generated file, by its path in the repository."""
-    found = {Path("charts/curve-cluster/values.schema.json"): values_schema.render()}
+    found = {Path("charts/curve/values.schema.json"): values_schema.render()}
     for resource in kinds.ALL:
         text = render(resource)
-        for directory in ("crds", "charts/curve/crds", "charts/curve-operator/files"):
+        for directory in ("crds", "charts/curve/crds"):
             found[Path(directory) / f"{names.GROUP}_{resource.plural}.yaml"] = text
     return found
 

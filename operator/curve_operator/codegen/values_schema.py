@@ -1,6 +1,6 @@
-"""Generate `values.schema.json` of the curve-cluster chart.
+"""Generate `values.schema.json` of the chart `curve`.
 
-The schema of `spec` is that of the resource, so Helm rejects a misspelled field at installation.
+The schema of `cluster.spec` is that of the resource, so Helm rejects a misspelled field at installation.
 """
 
 from __future__ import annotations
@@ -13,87 +13,197 @@ from curve_operator.api.cluster_spec import ClusterSpec
 from curve_operator.api.filesystem import FilesystemSpec
 from curve_operator.api.openapi import structural
 
-STRING: dict[str, Any] = {"type": "string"}
-STRINGS: dict[str, Any] = {"type": "object", "additionalProperties": {"type": "string"}}
-NAME: dict[str, Any] = {
-    "type": "string",
-    "maxLength": names.MAX_CLUSTER_NAME,
-    "pattern": "^[a-z]([a-z0-9-]*[a-z0-9])?$",
-}
-PEERS: dict[str, Any] = {"type": "array", "items": {"type": "object", "minProperties": 1}}
-CLASS: dict[str, Any] = {
-    "name": {"type": "string", "minLength": 1},
-    "default": {"type": "boolean"},
-    "reclaimPolicy": {"enum": ["Delete", "Retain"]},
-    "volumeBindingMode": {"enum": ["Immediate", "WaitForFirstConsumer"]},
-    "allowVolumeExpansion": {"type": "boolean"},
-    "mountOptions": {"type": "array", "items": STRING},
-    "parameters": STRINGS,
-}
+Schema = dict[str, Any]
 
 
-def cluster_chart() -> dict[str, Any]:
-    monitor = _closed({"enabled": {"type": "boolean"}, "interval": STRING, "labels": STRINGS})
-    metrics = _closed({"podMonitor": monitor})
-    return {
-        "$schema": "http://json-schema.org/draft-07/schema#",
-        "title": "Values of the curve-cluster chart",
-        **_closed(
-            {
-                # A parent chart passes these two down.
-                "enabled": {"type": "boolean"},
-                "global": {"type": "object"},
-                "name": NAME,
-                "spec": _strict(structural(ClusterSpec)),
-                "labels": STRINGS,
-                "annotations": STRINGS,
-                "driverName": STRING,
-                "storageClasses": {
-                    "type": "array",
-                    "items": _closed(
-                        {**CLASS, "allowedTopologies": {"type": "array", "items": {"type": "object"}}}, ["name"]
-                    ),
-                },
-                "xfsClass": _closed({"enabled": {"type": "boolean"}}),
-                "filesystem": _closed(
-                    {
-                        "enabled": {"type": "boolean"},
-                        "name": NAME,
-                        "spec": _strict(structural(FilesystemSpec)),
-                        "storageClass": _closed({"enabled": {"type": "boolean"}, **CLASS, "name": STRING}),
-                    }
-                ),
-                "dashboardIngress": _closed(
-                    {"host": STRING, "tlsSecretName": STRING, "className": STRING, "annotations": STRINGS}
-                ),
-                "priorityClassQuota": {"enum": ["auto", "always", "never"]},
-                "networkPolicy": _closed(
-                    {
-                        "enabled": {"type": "boolean"},
-                        "operatorNamespace": STRING,
-                        "clientsFrom": PEERS,
-                        "restFrom": PEERS,
-                        "dashboardFrom": PEERS,
-                        "metricsFrom": PEERS,
-                    }
-                ),
-                "deletionProtection": _closed({"enabled": {"type": "boolean"}}),
-                "metrics": metrics,
-                # This is the name of `metrics` in release 0.1.0.
-                "monitoring": metrics,
-            },
-            ["name", "spec"],
-        ),
-    }
+def _closed(*required: str, **properties: Schema) -> Schema:
+    """Return the schema of an object that has only `properties`, of which those named in `required` must be set."""
+    closed: Schema = {"type": "object", "properties": properties, "additionalProperties": False}
+    return {**closed, "required": list(required)} if required else closed
+
+
+def _list(items: Schema) -> Schema:
+    return {"type": "array", "items": items}
+
+
+def _integer(minimum: int, maximum: int) -> Schema:
+    return {"type": "integer", "minimum": minimum, "maximum": maximum}
+
+
+def _matching(pattern: str) -> Schema:
+    return {"type": "string", "pattern": f"^{pattern}$"}
+
+
+def _one_of(*words: str) -> Schema:
+    return {"enum": list(words)}
+
+
+BOOLEAN: Schema = {"type": "boolean"}
+OBJECT: Schema = {"type": "object"}
+STRING: Schema = {"type": "string"}
+NOT_EMPTY: Schema = {"type": "string", "minLength": 1}
+STRING_MAP: Schema = {"type": "object", "additionalProperties": STRING}
+FRACTION: Schema = {"type": "number", "minimum": 0, "maximum": 1}
+NAME: Schema = {**_matching("[a-z]([a-z0-9-]*[a-z0-9])?"), "maxLength": names.MAX_CLUSTER_NAME}
+PEERS = _list({"type": "object", "minProperties": 1})
+PORT = _integer(1, 65535)
+SWITCH = _closed(enabled=BOOLEAN)
+AUTOMATIC = _one_of("auto", "always", "never")
+LOG_LEVEL = _one_of("debug", "info", "warning", "error")
+PULL_POLICY = _one_of("Always", "IfNotPresent", "Never")
+
+# These are groups of properties that several objects have.
+IMAGE = {"registry": STRING, "repository": NOT_EMPTY, "digest": _matching("(sha256:[0-9a-f]{64})?")}
+POD = {
+    "resources": OBJECT,
+    "nodeSelector": STRING_MAP,
+    "tolerations": _list(OBJECT),
+    "affinity": OBJECT,
+    "priorityClassName": STRING,
+    "podAnnotations": STRING_MAP,
+}
+EXTRAS = dict.fromkeys(("extraEnv", "extraVolumes", "extraVolumeMounts"), _list(OBJECT))
+SIDECAR = {
+    "image": _closed("repository", "tag", **IMAGE, tag=NOT_EMPTY),
+    "extraArgs": _list(STRING),
+    "resources": OBJECT,
+}
+CLASS = {
+    "default": BOOLEAN,
+    "reclaimPolicy": _one_of("Delete", "Retain"),
+    "volumeBindingMode": _one_of("Immediate", "WaitForFirstConsumer"),
+    "allowVolumeExpansion": BOOLEAN,
+    "mountOptions": _list(STRING),
+    "parameters": STRING_MAP,
+}
 
 
 def render() -> str:
-    return json.dumps(cluster_chart(), indent=2) + "\n"
+    values = _closed(
+        image=_closed(**IMAGE, tag=STRING, pullPolicy=PULL_POLICY),
+        imageRegistry=STRING,
+        imagePullSecrets=_list(_closed("name", name=STRING)),
+        deletionProtection=SWITCH,
+        priorityClassQuota=AUTOMATIC,
+        networkPolicy=_closed(
+            enabled=BOOLEAN,
+            operatorNamespace=STRING,
+            **dict.fromkeys(("clientsFrom", "restFrom", "dashboardFrom", "metricsFrom"), PEERS),
+        ),
+        metrics=_metrics(),
+        operator=_operator(),
+        cluster=_cluster(),
+        csi=_csi(),
+        # The chart does not read these two, but a parent chart passes them down.
+        **{"enabled": BOOLEAN, "global": OBJECT},
+    )
+    header = {"$schema": "http://json-schema.org/draft-07/schema#", "title": "Values of the curve chart"}
+    return json.dumps({**header, **values}, indent=2) + "\n"
 
 
-def _closed(properties: dict[str, Any], required: list[str] | None = None) -> dict[str, Any]:
-    closed: dict[str, Any] = {"type": "object", "properties": properties, "additionalProperties": False}
-    return {**closed, "required": required} if required else closed
+def _metrics() -> Schema:
+    optional = {"enabled": BOOLEAN, "labels": STRING_MAP}
+    override = _closed(**optional, annotations=STRING_MAP, expr=STRING, **{"for": _matching("([0-9]+[smhdw])+")})
+    return _closed(
+        podMonitor=_closed(**optional, interval=STRING),
+        prometheusRule=_closed(**optional, runbookUrl=STRING, overrides={**OBJECT, "additionalProperties": override}),
+        grafanaDashboards=_closed(**optional, annotations=STRING_MAP),
+    )
+
+
+def _operator() -> Schema:
+    return _closed(
+        enabled=BOOLEAN,
+        upgradeCrds=BOOLEAN,
+        daemonImage=STRING,
+        replicas=_integer(1, 5),
+        watchNamespaces=_list({**_matching(r"(\*|[a-z0-9]([a-z0-9-]*[a-z0-9])?)"), "maxLength": 63}),
+        logLevel=LOG_LEVEL,
+        httpPort=PORT,
+        snapshotSchedules=SWITCH,
+        **POD,
+        **EXTRAS,
+        podLabels=STRING_MAP,
+        extraArgs=_list(STRING),
+        serviceAccount=_closed(create=BOOLEAN, name=STRING, annotations=STRING_MAP),
+        rbac=_closed(create=BOOLEAN),
+    )
+
+
+def _cluster() -> Schema:
+    return _closed(
+        "name",
+        "spec",
+        enabled=BOOLEAN,
+        name=NAME,
+        spec=_strict(structural(ClusterSpec)),
+        labels=STRING_MAP,
+        annotations=STRING_MAP,
+        storageClasses=_list(_closed("name", name=NOT_EMPTY, **CLASS, allowedTopologies=_list(OBJECT))),
+        xfsClass=SWITCH,
+        filesystem=_closed(
+            enabled=BOOLEAN,
+            name=NAME,
+            spec=_strict(structural(FilesystemSpec)),
+            storageClass=_closed(enabled=BOOLEAN, name=STRING, **CLASS),
+        ),
+        dashboardIngress=_closed(host=STRING, tlsSecretName=STRING, className=STRING, annotations=STRING_MAP),
+    )
+
+
+def _csi() -> Schema:
+    directory = _matching("/.*[^/]")
+    strategy = _closed(type=_one_of("RollingUpdate", "OnDelete"), rollingUpdate=OBJECT)
+    return _closed(
+        enabled=BOOLEAN,
+        drivers=_closed(block=BOOLEAN, fs=BOOLEAN),
+        driverName={**_matching("[a-z0-9]([a-z0-9.-]*[a-z0-9])?"), "maxLength": 63},
+        kubeletDir=directory,
+        otherKubeletDirs={**_list(directory), "uniqueItems": True},
+        dataDir=_matching("(/.*[^/])?"),
+        logLevel=LOG_LEVEL,
+        csiDriver=_closed(fsGroupPolicy=_one_of("File", "None", "ReadWriteOnceWithFSType"), storageCapacity=BOOLEAN),
+        nodeLoss=_closed(enabled=BOOLEAN, afterSeconds=_integer(30, 86400)),
+        controller=_closed(
+            **POD, **EXTRAS, replicas=_integer(1, 5), httpPort=PORT, serviceAccountAnnotations=STRING_MAP
+        ),
+        sidecars=_closed(
+            **dict.fromkeys(("provisioner", "attacher", "resizer", "snapshotter"), _closed(**SIDECAR)),
+            pullPolicy=PULL_POLICY,
+            timeout=_matching("[0-9]+(s|m)"),
+            logLevel=_integer(0, 10),
+        ),
+        snapshots=_closed(
+            enabled=BOOLEAN,
+            classes=_closed(enabled=BOOLEAN, prefix=STRING),
+            controller=_closed(install=AUTOMATIC, replicas={"type": "integer", "minimum": 1}, **SIDECAR),
+            metadata=_closed(
+                "tlsSecret", "caCert", enabled=BOOLEAN, tlsSecret=STRING, caCert=STRING, clientsFrom=PEERS, **SIDECAR
+            ),
+        ),
+        node=_closed(**POD, httpPort=PORT, updateStrategy=strategy, maxVolumes=_integer(0, 10000)),
+        volumehost=_closed(
+            **POD,
+            **EXTRAS,
+            httpPort=PORT,
+            updateStrategy=strategy,
+            serviceAccountAnnotations=STRING_MAP,
+            serviceAccountName=STRING,
+            fileCache=_closed(
+                size={**_matching(r"[0-9]+(\.[0-9]+)?([KMGTP]i?)?"), "type": ["string", "integer"], "minimum": 0},
+                free=FRACTION,
+                keep={"type": "number", "minimum": 0},
+                entry_timeout=FRACTION,
+                attribute_timeout=FRACTION,
+                passthrough=_one_of("never", "unwritable", "always"),
+            ),
+            writeBehind=BOOLEAN,
+            config=OBJECT,
+        ),
+        keeper=_closed(**POD, image=STRING),
+        serviceAccount=_closed(create=BOOLEAN),
+        rbac=_closed(create=BOOLEAN),
+    )
 
 
 def _strict(node: Any) -> Any:

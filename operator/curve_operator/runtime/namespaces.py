@@ -91,8 +91,7 @@ async def monitor_namespaces(
             ):
                 text = (
                     f"no operator manages cluster(s) {names.abbreviate(unmanaged)}: their daemons keep running, but "
-                    "certificates are not renewed. Add their namespaces to value watchNamespaces of the chart "
-                    "curve-operator"
+                    "certificates are not renewed. Add their namespaces to the Helm value operator.watchNamespaces"
                 )
                 log.warning(text)
                 if lease := await kube.get("coordination.k8s.io/v1", "Lease", name, namespace):

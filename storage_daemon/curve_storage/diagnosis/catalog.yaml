@@ -17,7 +17,7 @@ driver_missing:
   <<: *pending
   link: driver
   summary: The CSI driver is not installed.
-  remedy: Install the driver with the chart curve-csi, or correct the provisioner of the StorageClass.
+  remedy: Install the driver with the Helm value csi.enabled, or correct the provisioner of the StorageClass.
 controller_down:
   <<: *pending
   link: driver

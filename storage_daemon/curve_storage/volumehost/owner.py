@@ -92,6 +92,6 @@ def _refusal(config: VolumeHostConfig, recorded: Sequence[str], reason: str) -> 
     return InUse(
         f"cannot start: the directory belongs to another cluster (MDS {', '.join(recorded)}), {reason}",
         where=str(config.root),
-        todo="Give each cluster its own directory (`dataDir` of the chart curve-csi, or `root` of the volume host). "
+        todo="Give each cluster its own directory (the Helm value `csi.dataDir`, or `root` of the volume host). "
         f"If it is the same cluster and all its MDS addresses have changed, delete {config.root / FILE_NAME}",
     )

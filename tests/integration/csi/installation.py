@@ -29,7 +29,7 @@ from curve_storage.units import GiB
 from e2e.smoke.install import FILESYSTEM, NAMESPACE, STORAGE_CLASS, storage_class
 from e2e.smoke.workload import volume_snapshot
 from tests.integration.fs.cluster import FsPlayground
-from tests.support.chart_objects import CHARTS
+from tests.support.chart_objects import CHART
 from tests.support.control_plane import ControlPlane, program
 from tests.support.guides import Guides
 from tests.support.waiting import WaitTimeout
@@ -58,8 +58,8 @@ class LocalInstallation:
         self.plane = stack.enter_context(ControlPlane(directory, controllers=CONTROLLERS))
         self.guides = Guides(program("kubectl"), self.plane.kubeconfig, directory)
         classes = f"--set-json=cluster.storageClasses={json.dumps([storage_class(STORAGE_CLASS, 'ext4')])}"
-        registry = "--set=global.imageRegistry=registry.example.com"
-        assert self.helm("install", "curve", CHARTS / "curve", "--create-namespace", registry, classes) == ""
+        registry = "--set=imageRegistry=registry.example.com"
+        assert self.helm("install", "curve", CHART, "--create-namespace", registry, classes) == ""
 
         self._start_driver("block", "")
         if shared:
@@ -150,7 +150,7 @@ class LocalInstallation:
         self.plane.apply({**content, "metadata": {"name": name}, "spec": spec}, snapshot)
 
     def await_uninstall_refusal(self, reason: str) -> None:
-        probe = ("delete", "configmap/curve-csi-drivers-guard", "-n", NAMESPACE, "--dry-run=server")
+        probe = ("delete", "configmap/curve-uninstall-guard", "-n", NAMESPACE, "--dry-run=server")
         self.until("the guard gives the reason", lambda: reason in self.plane.kubectl(*probe).stderr)
         assert f"cannot uninstall curve: {reason}" in self.helm("uninstall", "curve")
 

@@ -44,6 +44,7 @@ from curve_storage.proto import filesystems_pb2 as files
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.units import GiB
 from tests.support import control_plane
+from tests.support.chart_objects import only, rendered
 from tests.support.control_plane import ControlPlane, program
 from tests.support.waiting import WaitTimeout
 
@@ -52,7 +53,6 @@ pytestmark = [
     pytest.mark.timeout(400),
     pytest.mark.slow,
 ]
-CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-csi"
 BLOCK, FS = "block.csi.curve.io", "fs.csi.curve.io"
 NODES = ("n1", "n2", "n3", "n4", "n5")
 AFTER = 4
@@ -89,8 +89,7 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
 @pytest.fixture(scope="module")
 def installed(plane: ControlPlane) -> tuple[list[str], Path]:
     """Install the chart's RBAC objects. Return the controller's arguments and a kubeconfig for its service account."""
-    text = subprocess.check_output([program("helm"), "template", "r", CHART, "--namespace=default"], text=True)
-    documents = [each for each in yaml.safe_load_all(text) if each]
+    documents = rendered("curve", "default", None, only("csi"))
     plane.apply(
         *(each for each in documents if "Role" in each["kind"] or each["kind"] in ("ServiceAccount", "CSIDriver"))
     )

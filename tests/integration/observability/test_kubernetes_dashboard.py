@@ -30,7 +30,7 @@ from curve_storage.dashboard.backend import ActionKind
 from curve_storage.diagnosis import collect
 from curve_storage.errors import FailedPrecondition, PermissionDenied
 from tests.integration.observability.site import Site
-from tests.support.chart_objects import rendered
+from tests.support.chart_objects import only, rendered
 from tests.support.control_plane import ControlPlane, program
 from tests.support.operator_pods import cluster_objects, pod_of
 
@@ -98,7 +98,7 @@ SHOWN = ("data", "pending", "pod", "database", "snapshot", "event")
 
 def chart(actions: bool) -> list[dict[str, Any]]:
     spec = {"dashboard": {"enabled": True, "actions": {"enabled": actions}}, "etcd": {"backup": {"volumeClaim": "b"}}}
-    return rendered("curve-cluster", HOME, {"spec": spec})
+    return rendered("curve", HOME, {"cluster": {"spec": spec}}, only("cluster"))
 
 
 @dataclass
@@ -144,7 +144,7 @@ def kubernetes(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         plane.apply(
             *({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in (HOME, *TENANTS)),
             *map(crd.render, kinds.ALL),
-            *rendered("curve-csi", HOME, None, "--show-only=templates/snapshot-api.yaml"),
+            *rendered("curve", HOME, None, "--show-only=templates/csi/snapshot-api.yaml"),
         )
         made.kubectl.run("wait", "--for=condition=Established", "crd", "--all", "--timeout=50s")
         plane.apply(*(TENANT.replace("NS", name) for name in TENANTS))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -22,8 +21,9 @@ from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.client import KubeClient, connect
 from curve_operator.model.observed import ObservedCluster, ready_since
+from tests.support.chart_objects import manifests
 from tests.support.cluster_edits import BASE
-from tests.support.control_plane import ControlPlane, kubelets, program, resource
+from tests.support.control_plane import ControlPlane, kubelets, resource
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
@@ -284,13 +284,9 @@ async def test_foreground_deletion_removes_no_objects_until_confirmed(
 
 
 def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: ControlPlane) -> None:
-    """Uses the admission policy of the operator's chart, scoped to one namespace."""
-    values = ("--namespace=guarded", "--show-only=templates/protection.yaml")
-    chart = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
-    rendered = subprocess.run(
-        [program("helm"), "template", "operator", chart, *values], capture_output=True, text=True, check=True
-    )
-    kubernetes.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "guarded"}}, rendered.stdout)
+    """Uses the admission policy of the chart, scoped to one namespace."""
+    policies = manifests("curve", "guarded", None, "--show-only=templates/operator/protection.yaml")
+    kubernetes.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "guarded"}}, policies)
     cluster = json.loads(resource("full", BASE))
     cluster["metadata"]["namespace"] = "guarded"
     kubernetes.apply(cluster)
@@ -339,10 +335,7 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
 async def test_operator_process_reconciles_every_kind_with_chart_rbac(
     kubernetes: ControlPlane, kube: KubeClient, tmp_path: Path
 ) -> None:
-    chart = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
-    values = ("--namespace=rights", "--show-only=templates/rbac.yaml")
-    command = [program("helm"), "template", "operator", chart, *values]
-    rendered = await asyncio.to_thread(subprocess.check_output, command, text=True)
+    rendered = await asyncio.to_thread(manifests, "curve", "rights", None, "--show-only=templates/operator/rbac.yaml")
     kubernetes.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "rights"}}, rendered)
     account = next(item for item in yaml.safe_load_all(rendered) if item["kind"] == "ServiceAccount")
     config = yaml.safe_load(kubernetes.kubeconfig.read_text())

@@ -1,16 +1,15 @@
-"""Test on a real API server that two releases of the curve-csi chart never share a host directory."""
+"""Test on a real API server that two releases of the CSI drivers never share a host directory."""
 
 from __future__ import annotations
 
 import subprocess
-from pathlib import Path
 
 import pytest
 
+from tests.support.chart_objects import CHART, only
 from tests.support.control_plane import ControlPlane, program
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.slow]
-CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-csi"
 
 
 def test_csi_release_keeps_its_data_directory_and_others_cannot_use_it(kubernetes: ControlPlane) -> None:
@@ -18,9 +17,9 @@ def test_csi_release_keeps_its_data_directory_and_others_cannot_use_it(kubernete
 
     def install(namespace: str, *settings: str) -> str:
         """Returns the error, or an empty string."""
-        command = [*helm, "upgrade", "--install", "curve-csi", CHART, "-n", namespace, "--create-namespace"]
-        command += ["--set=image.registry=registry.example.com"]
-        command += [f"--set={each}" for each in (f"driverName=block.{namespace}.example", *settings)]
+        command = [*helm, "upgrade", "--install", "curve", CHART, "-n", namespace, "--create-namespace"]
+        command += ["--skip-crds", only("csi"), "--set=image.registry=registry.example.com"]
+        command += [f"--set=csi.{each}" for each in (f"driverName=block.{namespace}.example", *settings)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
         return done.stderr if done.returncode else ""
 
@@ -30,14 +29,12 @@ def test_csi_release_keeps_its_data_directory_and_others_cannot_use_it(kubernete
 
     try:
         assert install("driver-a", "dataDir=/srv/curve") == ""
-        assert "is used by the release of curve-csi in the namespace driver-a" in install(
-            "driver-b", "dataDir=/srv//curve"
-        )
+        assert "is used by the release in the namespace driver-a" in install("driver-b", "dataDir=/srv//curve")
         assert install("driver-b") == ""
         assert directory("driver-b") == "/var/lib/curve-block.driver-b.example"
         assert install("driver-a") == ""
         assert directory("driver-a") == "/srv/curve"
     finally:
         for namespace in ("driver-a", "driver-b"):
-            command = [*helm, "uninstall", "--ignore-not-found", "curve-csi", "-n", namespace]
+            command = [*helm, "uninstall", "--ignore-not-found", "curve", "-n", namespace]
             subprocess.run(command, check=True, capture_output=True)

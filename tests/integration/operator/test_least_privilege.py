@@ -1,4 +1,4 @@
-"""Test the permissions that the charts grant, on an API server that limits priority classes as GKE does."""
+"""Test the permissions that the chart grants, on an API server that limits priority classes as GKE does."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import yaml
 
 from curve_operator import names
 from tests.support import chart_values
-from tests.support.chart_objects import CHARTS, rendered
+from tests.support.chart_objects import CHART, REGISTRY, objects, only, rendered
 from tests.support.cluster_edits import BASE
 from tests.support.control_plane import ControlPlane, program
 from tests.support.operator_pods import pod_of, role_of, workloads
@@ -72,8 +72,8 @@ def helm(plane: ControlPlane, *arguments: Any) -> str:
 
 
 def release(plane: ControlPlane, place: str, *settings: str) -> str:
-    settings = (*settings, "image.registry=registry.example.com", f"crds.enabled={str(place == 'first').lower()}")
-    where = ("operator", CHARTS / "curve-operator", f"--namespace={place}")
+    settings = (*(f"operator.{each}" for each in (*settings, "upgradeCrds=false")), f"image.registry={REGISTRY}")
+    where = ("operator", CHART, only("operator"), f"--namespace={place}")
     return helm(plane, "upgrade", "--install", *where, "--reset-values", *(f"--set={each}" for each in settings))
 
 
@@ -119,24 +119,12 @@ def test_operator_has_minimal_permissions_outside_its_namespace_by_default(kuber
 
 
 def test_cluster_in_unwatched_namespace_reports_it_and_helm_wait_times_out(kubernetes: ControlPlane) -> None:
-    install = ("install", "c", CHARTS / "curve-cluster", "--namespace=unserved", "--set=filesystem.enabled=false")
+    install = ("install", "c", CHART, only("cluster"), "--namespace=unserved", "--set=cluster.filesystem.enabled=false")
     assert "InProgress" in helm(kubernetes, *install, "--wait", "--timeout=4s")
-    assert "add it to value watchNamespaces" in run(kubernetes, "get", "curvecluster", "-n", "unserved", "-o", "wide")
+    assert "add it to the Helm value operator.watchNamespaces" in run(
+        kubernetes, "get", "curvecluster", "-n", "unserved", "-o", "wide"
+    )
     assert helm(kubernetes, "uninstall", "c", "--namespace=unserved") == ""
-
-
-def test_operator_upgrade_that_would_orphan_a_cluster_is_rejected(kubernetes: ControlPlane) -> None:
-    # This was the behavior of release 0.1.0.
-    assert release(kubernetes, "second", "currentNamespaceOnly=false") == ""
-    kubernetes.apply(cluster("team", "older"))
-    refusal = release(kubernetes, "second")
-    assert "leave CurveCluster team/older without an operator. Add --set 'watchNamespaces={team}'" in refusal
-    assert release(kubernetes, "second", "watchNamespaces={team}") == ""
-    mark = ("annotate", "curvecluster", "older", "-n", "team", "--overwrite")
-    run(kubernetes, *mark, f"{names.ANNOTATION_OPERATOR}=second/curve-operator")
-    assert "team/older" in release(kubernetes, "second")
-    run(kubernetes, *mark, f"{names.ANNOTATION_OPERATOR}=third/curve-operator")
-    assert release(kubernetes, "second") == ""
 
 
 @contextmanager
@@ -197,8 +185,8 @@ def test_only_one_of_two_operators_manages_a_cluster_until_handover(kubernetes: 
 @pytest.mark.parametrize(("kind", "count"), [(names.KIND, "volumes"), (names.CURVEFS_KIND, "filesystemsInUse")])
 def test_deleting_namespace_with_data_requires_confirmation(kubernetes: ControlPlane, kind: str, count: str) -> None:
     """Covers both a release that watches all namespaces and one that watches only its own."""
-    everywhere = ("--set=watchNamespaces={*}", "--show-only=templates/protection.yaml")
-    policies = [each for each in rendered("curve-operator", "all", None, *everywhere) if kind == names.CURVEFS_KIND]
+    everywhere = ("--set=operator.watchNamespaces={*}", "--show-only=templates/operator/protection.yaml")
+    policies = [each for each in rendered("curve", "all", None, *everywhere) if kind == names.CURVEFS_KIND]
     place = "unserved" if policies else "first"
 
     def refusal(name: str = place) -> str:
@@ -238,12 +226,12 @@ def test_pods_without_host_access_meet_restricted_policy_and_quota_admits_their_
         return [pod_of(each) for each in (*charts, *workloads(spec, "strict")) if "template" in each.get("spec", {})]
 
     gke = "--kube-version=1.33.5-gke.1"
-    charts = rendered("curve-operator", "strict", {"crds": {"enabled": False}}, gke) + rendered("curve-csi", "strict")
+    charts = rendered("curve", "strict", None, only("operator", "csi"), "--no-hooks", gke)
     kubernetes.apply(namespace("strict"), *(each for each in charts if each["kind"] == "ServiceAccount"))
     until("it has its account", lambda: "default" in run(kubernetes, "get", "serviceaccounts", "-n", "strict"))
     on_claims = pods({**BASE, "metaserver": {}, "etcd": {"volumeClaim": {}}})
     assert refused(kubernetes, on_claims, "insufficient quota") == set(map(role_of, on_claims)) - {"wipe", "backup"}
-    for chart in (charts, rendered("curve-cluster", "strict", None, gke)):
+    for chart in (charts, rendered("curve", "strict", None, only("cluster"), gke)):
         run(kubernetes, "delete", "resourcequotas", "--all", "-n", "strict")
         kubernetes.apply(*(each for each in chart if each["kind"] == "ResourceQuota"))
         until("the quota lets them in", lambda: not refused(kubernetes, on_claims, "insufficient quota"))
@@ -256,14 +244,15 @@ def test_pods_without_host_access_meet_restricted_policy_and_quota_admits_their_
 
 def test_api_server_accepts_objects_rendered_for_every_chart_value(kubernetes: ControlPlane) -> None:
     """Kinds whose CRDs come from other projects are skipped."""
-    kubernetes.apply(*rendered("curve-csi", "first", None, "--show-only=templates/snapshot-api.yaml"))
+    kubernetes.apply(*rendered("curve", "first", None, "--show-only=templates/csi/snapshot-api.yaml"))
     run(kubernetes, "wait", "--for=condition=Established", "crd", "--all")
     found = {
         json.dumps(item): item
-        for chart in chart_values.NAMES
-        for text in chart_values.render_each(chart, chart_values.cases(chart))
-        for item in chart_values.objects(text)
+        for text in chart_values.render_each(chart_values.cases())
+        for item in objects(text)
         if item["kind"] not in ("PodMonitor", "PrometheusRule", "SnapshotMetadataService", "CustomResourceDefinition")
+        # The test pod needs a service account that the controller manager creates only later.
+        and item["kind"] != "Pod"
     }
     kubernetes.apply(*map(namespace, {item["metadata"].get("namespace", "default") for item in found.values()}))
     done = kubernetes.kubectl("create", "--dry-run=server", "--validate=strict", "-f", "-", text="\n".join(found))

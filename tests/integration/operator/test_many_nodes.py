@@ -22,7 +22,7 @@ from tests.support.control_plane import ControlPlane
 from tests.support.fake_cluster import Operator, fake_cluster, settled
 
 NODES = int(os.environ.get("CURVE_TEST_NODES") or (1000 if os.environ.get("ALL") else 200))
-VALUES = Path(__file__).resolve().parents[3] / "charts" / "curve-operator" / "values.yaml"
+VALUES = Path(__file__).resolve().parents[3] / "charts" / "curve" / "values.yaml"
 MAX_ETCD_OBJECT_BYTES = 1.5 * MiB
 pytestmark = [
     pytest.mark.etcd,
@@ -101,7 +101,7 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
     )
     assert resource["metadata"]["resourceVersion"] == woken["metadata"]["resourceVersion"], "an idle round writes"
     assert each["api_requests_total"] < 25 + NODES / 20
-    assert limit < parse_size(yaml.safe_load(VALUES.read_text())["resources"]["limits"]["memory"]) * (
+    assert limit < parse_size(yaml.safe_load(VALUES.read_text())["operator"]["resources"]["limits"]["memory"]) * (
         0.3 + NODES / 2000
     )
     assert size / NODES * 1000 < MAX_ETCD_OBJECT_BYTES / 4

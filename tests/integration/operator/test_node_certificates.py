@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import subprocess
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -33,7 +32,8 @@ from curve_operator.pki import authority
 from curve_storage.client import node_certificate
 from curve_storage.errors import PermissionDenied, Unavailable
 from curve_storage.proto import filesystems_pb2 as pb
-from tests.support.control_plane import ControlPlane, program
+from tests.support.chart_objects import only, rendered
+from tests.support.control_plane import ControlPlane
 from tests.support.ports import free_ports
 
 pytestmark = [
@@ -43,7 +43,6 @@ pytestmark = [
 ]
 NAMESPACE = "certified"
 SIGNER = f"operator.curve.io/{NAMESPACE}.curve"
-CHARTS = Path(__file__).resolve().parents[3] / "charts"
 
 
 def pod(name: str, node: str, account: str = "default", **spec: Any) -> dict[str, Any]:
@@ -52,14 +51,14 @@ def pod(name: str, node: str, account: str = "default", **spec: Any) -> dict[str
 
 
 class CertificateHarness:
-    """A namespace with the charts' RBAC objects, CA Secrets and pods to which tokens can be bound."""
+    """A namespace with the chart's RBAC objects, CA Secrets and pods to which tokens can be bound."""
 
     def __init__(self, plane: ControlPlane, directory: Path) -> None:
         self.plane, self.folder = plane, directory
         self.config = yaml.safe_load(plane.kubeconfig.read_text())
         self.authority = authority.new_authority("curve", datetime.now(UTC))
         plane.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
-        self.objects = [each for chart in ("curve-operator", "curve-csi") for each in self._rendered(chart)]
+        self.objects = rendered("curve", NAMESPACE, None, only("operator", "csi"), "--no-hooks")
         plane.apply(*(each for each in self.objects if "Role" in each["kind"] or each["kind"] == "ServiceAccount"))
         metadata = {"namespace": NAMESPACE, "labels": names.labels("curve", "ca")}
         secret = {"apiVersion": "v1", "kind": "Secret", "data": encode(authority_data(self.authority))}
@@ -72,10 +71,6 @@ class CertificateHarness:
         (directory / "ca.crt").write_bytes(self.authority.bundle())
         files = {"ca": str(directory / "ca.crt"), "cert": str(directory / "tls.crt"), "key": str(directory / "tls.key")}
         (directory / "client.yaml").write_text(json.dumps({"mds": ["mds:1"], "tls": files}))
-
-    def _rendered(self, chart: str) -> list[dict[str, Any]]:
-        command = [program("helm"), "template", chart, CHARTS / chart, f"--namespace={NAMESPACE}"]
-        return [each for each in yaml.load_all(subprocess.check_output(command), yaml.CSafeLoader) if each]
 
     def token(self, account: str, bound_to: str = "") -> str:
         bound = ["--bound-object-kind=Pod", f"--bound-object-name={bound_to}"] if bound_to else []

@@ -1,27 +1,25 @@
-"""Test on a real API server who may create and change clusters under the roles of the operator's chart."""
+"""Test on a real API server who may create and change clusters under the roles of the chart."""
 
 from __future__ import annotations
 
-import subprocess
 import time
-from pathlib import Path
 
 import pytest
 
 from curve_operator import names
 from curve_operator.api import kinds
-from tests.support.control_plane import ControlPlane, program
+from tests.support.chart_objects import manifests
+from tests.support.control_plane import ControlPlane
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.slow]
-CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
 WRITING = ("create", "update", "patch", "delete")
 
 
 def test_only_storage_administrators_change_clusters(kubernetes: ControlPlane) -> None:
-    command = [program("helm"), "template", "operator", CHART, "--namespace=team", "--show-only=templates/rbac.yaml"]
+    roles = manifests("curve", "team", None, "--show-only=templates/operator/rbac.yaml")
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "team"}}
-    kubernetes.apply(namespace, subprocess.check_output(command, text=True))
+    kubernetes.apply(namespace, roles)
     # Each user is named after its role.
     for role in ("admin", "edit", "team-curve-admin"):
         done = kubernetes.kubectl(

@@ -37,7 +37,8 @@ from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.units import BLOCK_SIZE, GiB
 from tests.integration.volumehost.conftest import Node, run, until
-from tests.support.control_plane import ControlPlane, program
+from tests.support.chart_objects import manifests
+from tests.support.control_plane import ControlPlane
 from tests.support.ownership import SIZE, Contest
 from tests.unit.docs.documents import ROOT, blocks
 
@@ -235,8 +236,7 @@ async def test_commands_of_the_guide_acquire_the_volume(playground: Playground, 
 def plane(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[ControlPlane]:
     """Provide an API server, and set KUBECONFIG to the permissions that the chart gives to the node plugin."""
     with ControlPlane(tmp_path_factory.mktemp("plane")) as made:
-        chart = (ROOT / "charts/curve-csi", "--namespace=default", "--show-only=templates/rbac.yaml")
-        made.apply(subprocess.check_output([program("helm"), "template", *chart], text=True))
+        made.apply(manifests("curve", "default", None, "--show-only=templates/csi/rbac.yaml"))
         config = yaml.safe_load(made.kubeconfig.read_text())
         config["users"][0]["user"] = {"token": made.kubectl("create", "token", "curve-csi-node").stdout.strip()}
         (own := made.kubeconfig.with_name("node.conf")).write_text(json.dumps(config))

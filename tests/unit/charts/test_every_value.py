@@ -1,4 +1,4 @@
-"""Tests that render every value of every chart with a non-default setting.
+"""Tests that render every value of the chart with a non-default setting.
 
 tests/integration/operator/test_least_privilege.py checks that a real API server accepts the results.
 """
@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
+import jsonschema
 import pytest
 import yaml
 
@@ -30,8 +31,8 @@ from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.mds.config import MdsConfig
 from curve_storage.volumehost.config import VolumeHostConfig
-from tests.support.chart_objects import CHARTS, rendered
-from tests.support.chart_values import NAMES, cases, objects, render_each, written
+from tests.support.chart_objects import CHART, merged, objects, rendered
+from tests.support.chart_values import DEFAULTS, cases, render_each, written
 from tests.support.control_plane import program
 from tests.support.operator_pods import cluster_objects
 
@@ -40,13 +41,14 @@ Leaf = tuple[str, ...]
 """The path of keys to a value. "[]" stands for each item of a list."""
 
 WITHOUT_EFFECT = {
-    # Helm passes all of `global` to every subchart. test_umbrella.py checks the keys that curve-cluster uses.
+    # A parent chart passes these down.
     ("global",),
-    # Only a parent chart's condition reads this.
     ("enabled",),
     # The only value that is allowed here is the chart's own `name`.
-    ("filesystem", "spec", "clusterName"),
+    ("cluster", "filesystem", "spec", "clusterName"),
 }
+SPEC = ("cluster", "spec")
+SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 FILES: dict[str, Any] = {
     "mds.yaml": MdsConfig,
     "chunkserver.yaml": ChunkServerConfig,
@@ -86,70 +88,78 @@ def holders(node: Any, leaf: Leaf) -> list[dict[str, Any]]:
 
 
 @cache
-def leaves(chart: str) -> dict[Leaf, tuple[list[Any], bool]]:
+def leaves() -> dict[Leaf, tuple[list[Any], bool]]:
     """Map each leaf of the schema and of values.yaml to its defaults and whether it is required."""
-    defaults = yaml.safe_load((CHARTS / chart / "values.yaml").read_text())
-    schema = json.loads((CHARTS / chart / "values.schema.json").read_text())
-    found = {leaf: (None, False) for leaf in inner(defaults)} | {leaf: (*rest,) for leaf, *rest in described(schema)}
+    found = {leaf: (None, False) for leaf in inner(DEFAULTS)} | {leaf: (*rest,) for leaf, *rest in described(SCHEMA)}
     return {
-        leaf: ([each[leaf[-1]] for each in holders(defaults, leaf)] or [default], required)
+        leaf: ([each[leaf[-1]] for each in holders(DEFAULTS, leaf)] or [default], required)
         for leaf, (default, required) in found.items()
         if leaf not in WITHOUT_EFFECT
     }
 
 
-def changes(chart: str, case: Any, leaf: Leaf) -> bool:
-    return any(each[leaf[-1]] not in leaves(chart)[leaf][0] for each in holders(case, leaf))
+def changes(case: Any, leaf: Leaf) -> bool:
+    return any(each[leaf[-1]] not in leaves()[leaf][0] for each in holders(case, leaf))
 
 
 @cache
-def results(chart: str) -> list[tuple[Any, list[dict[str, Any]]]]:
+def results() -> list[tuple[Any, list[dict[str, Any]]]]:
     """Return each test case, and the defaults, with the rendered objects."""
-    given = [{}, *cases(chart)]
-    return list(zip(given, map(objects, render_each(chart, given)), strict=True))
+    given = [{}, *cases()]
+    return list(zip(given, map(objects, render_each(given)), strict=True))
 
 
-def containers(chart: str) -> list[dict[str, Any]]:
-    workloads = [item for _, items in results(chart) for item in items if "template" in item.get("spec", {})]
+def with_cluster() -> list[tuple[Any, list[dict[str, Any]]]]:
+    return [(case, items) for case, items in results() if case.get("cluster", {}).get("enabled", True)]
+
+
+def containers() -> list[dict[str, Any]]:
+    workloads = [item for _, items in results() for item in items if "template" in item.get("spec", {})]
     found = [each for item in workloads for each in item["spec"]["template"]["spec"]["containers"]]
     return list({json.dumps(each): each for each in found}.values())
 
 
-@pytest.mark.parametrize("chart", NAMES)
-def test_every_chart_value_has_a_non_default_test_case(chart: str) -> None:
-    given = cases(chart)
-    missing = [".".join(leaf) for leaf in leaves(chart) if not any(changes(chart, case, leaf) for case in given)]
-    assert not missing, f"give these something other than their default in every_value/{chart}.yaml"
+def test_every_chart_value_has_a_non_default_test_case() -> None:
+    given = cases()
+    missing = [".".join(leaf) for leaf in leaves() if not any(changes(case, leaf) for case in given)]
+    assert not missing, "give these something other than their default in a file of every_value/"
 
 
-@pytest.mark.parametrize("chart", NAMES)
-def test_every_chart_value_changes_rendered_manifests(chart: str) -> None:
+def test_schema_accepts_every_case() -> None:
+    validator = jsonschema.Draft7Validator(SCHEMA)
+    for case in cases():
+        validator.validate(merged(DEFAULTS, case))
+
+
+def test_every_chart_value_changes_rendered_manifests() -> None:
     """Removing the value from its test case must change the manifests. A cluster's `spec` is passed through whole."""
-    given = written(chart)
+    given = written()
     tried: list[tuple[Leaf, int, Any]] = []
-    for leaf, (_, required) in leaves(chart).items():
+    for leaf, (_, required) in leaves().items():
         for number, case in enumerate(given):
-            if leaf[0] != "spec" and changes(chart, case, leaf):
+            if leaf[:2] != SPEC and changes(case, leaf):
                 other = copy.deepcopy(case)
                 for each in holders(other, leaf):
                     each.update({leaf[-1]: f"{each[leaf[-1]]}x"}) if required else each.pop(leaf[-1])
                 tried.append((leaf, number, other))
-    texts = render_each(chart, [*given, *(other for _, _, other in tried)])
+                if leaf[-1] == "enabled" and len(leaf) == 2:
+                    break  # Most cases disable two of the three parts.
+    texts = render_each([*given, *(other for _, _, other in tried)])
     felt = {leaf for (leaf, number, _), text in zip(tried, texts[len(given) :], strict=True) if text != texts[number]}
-    assert not [".".join(leaf) for leaf in leaves(chart) if leaf[0] != "spec" and leaf not in felt]
+    assert not [".".join(leaf) for leaf in leaves() if leaf[:2] != SPEC and leaf not in felt]
 
 
 def test_every_spec_value_is_passed_to_curvecluster_resource() -> None:
-    for case, items in results("curve-cluster"):
+    for case, items in with_cluster():
         (cluster,) = [item for item in items if item["kind"] == "CurveCluster"]
-        for leaf in leaves("curve-cluster"):
-            if leaf[0] == "spec" and (given := holders(case, leaf)):
-                assert [each[leaf[-1]] for each in holders(cluster, leaf)] == [each[leaf[-1]] for each in given]
+        for leaf in leaves():
+            if leaf[:2] == SPEC and (given := holders(case, leaf)):
+                assert [each[leaf[-1]] for each in holders(cluster, leaf[1:])] == [each[leaf[-1]] for each in given]
 
 
 def test_chart_rejects_filesystem_that_names_another_cluster() -> None:
     with pytest.raises(AssertionError, match="the file system belongs to this chart's cluster, curve"):
-        rendered("curve-cluster", "curve", {"filesystem": {"spec": {"clusterName": "other"}}})
+        rendered("curve", "curve", {"cluster": {"filesystem": {"spec": {"clusterName": "other"}}}})
 
 
 def read_files(items: list[dict[str, Any]]) -> set[str]:
@@ -166,7 +176,7 @@ def read_files(items: list[dict[str, Any]]) -> set[str]:
 
 def test_operator_daemons_and_drivers_accept_rendered_cluster_settings() -> None:
     made = []
-    for _, items in results("curve-cluster"):
+    for _, items in with_cluster():
         for item in items:
             item["metadata"]["uid"] = "u"
         (cluster,) = [item for item in items if item["kind"] == "CurveCluster"]
@@ -181,15 +191,14 @@ def test_operator_daemons_and_drivers_accept_rendered_cluster_settings() -> None
                 driver = fs_parameters if item["provisioner"].startswith("fs.") else block_parameters
                 driver.parse(item.get("parameters", {}))
     # The worker is created only after the MDS has become ready, which takes more than one reconcile.
-    (default,) = [item for item in results("curve-cluster")[0][1] if item["kind"] == "CurveCluster"]
+    (default,) = [item for item in results()[0][1] if item["kind"] == "CurveCluster"]
     made += cluster_objects(default["spec"], "curve")
     assert read_files(made) == FILES.keys() - {"volumehost.yaml"}
 
 
-@pytest.mark.parametrize("chart", ["curve-operator", "curve-csi"])
-def test_containers_get_valid_config_and_required_environment(chart: str) -> None:
-    assert bool(read_files([item for _, items in results(chart) for item in items])) == (chart == "curve-csi")
-    for container in containers(chart):
+def test_containers_get_valid_config_and_required_environment() -> None:
+    assert read_files([item for _, items in results() for item in items]) == {"volumehost.yaml"}
+    for container in containers():
         command, arguments = container.get("command", [""]), container.get("args", [])
         known = {variable["name"] for variable in container.get("env", [])}
         asked = set(re.findall(r"\$\((\w+)\)", " ".join([*command, *arguments])))
@@ -198,13 +207,13 @@ def test_containers_get_valid_config_and_required_environment(chart: str) -> Non
             assert option not in arguments or variables <= known, f"{option} needs {variables}"
         if command[0] == "curve-csi":
             options.parse([*command[1:], *arguments])
-        elif command[0] == "curve-operator":
+        elif command == ["curve-operator"]:
             _parser().parse_args(arguments)
 
 
 def test_sidecars_accept_their_rendered_options() -> None:
     """Sidecars parse all options before printing their version, and fail on an unknown one."""
-    commands = {(each["name"], *each["args"]) for each in containers("curve-csi") if "command" not in each}
+    commands = {(each["name"], *each["args"]) for each in containers() if "command" not in each}
     assert commands
     for name, *arguments in commands:
         # The test cluster does not build this sidecar.

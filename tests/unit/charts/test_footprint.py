@@ -9,13 +9,12 @@ from typing import Any
 from bench.pod_memory import requests_of, table
 from curve_storage.units import GiB, MiB
 from tests.support.chart_objects import CHARTS, rendered
-from tests.support.chart_values import NAMES
 from tests.support.operator_pods import NODES, pod_of, role_of, workloads
 
 
 def default_pods() -> list[dict[str, Any]]:
     """Return every long-running pod of an installation with the default values on three nodes."""
-    objects = [item for chart in NAMES for item in rendered(chart, "storage")]
+    objects = rendered("curve", "storage")
     (cluster,) = [item for item in objects if item["kind"] == "CurveCluster"]
     objects += workloads(cluster["spec"], "storage")
     return [

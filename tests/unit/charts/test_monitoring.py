@@ -1,4 +1,4 @@
-"""The alert rules and Grafana dashboards are complete and current, and the operator's chart installs them."""
+"""The alert rules and Grafana dashboards are complete and current, and the chart installs them."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def rules_in(objects: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def render_rules(**settings: Any) -> dict[str, Any]:
-    values = {"crds": {"enabled": False}, "metrics": {"prometheusRule": {"enabled": True, **settings}}}
-    return rules_in(rendered("curve-operator", "curve", values))
+    values = {"metrics": {"prometheusRule": {"enabled": True, **settings}}}
+    return rules_in(rendered("curve", "curve", values))
 
 
 def test_every_alert_links_to_a_complete_runbook_of_its_severity() -> None:
@@ -49,7 +49,7 @@ def test_grafana_dashboards_are_current() -> None:
 
 def test_example_installs_the_rules_and_dashboards_unchanged() -> None:
     values = yaml.safe_load((ROOT / "examples/monitoring/curve.yaml").read_text())
-    objects = rendered("curve", "curve", values, "--set=global.curveImage.registry=example.com")
+    objects = rendered("curve", "curve", values)
     assert rules_in(objects) == RULES
     maps = [item["data"] for item in objects if item["metadata"].get("labels", {}).get("grafana_dashboard") == "1"]
     assert len(maps) == 4

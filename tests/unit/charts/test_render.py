@@ -1,59 +1,32 @@
-"""Tests for the charts' value schemas and, if Helm is installed, for the objects that they render."""
+"""Tests for the chart's values schema and for the objects that each of its parts renders."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
-import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import jsonschema
 import pytest
 import yaml
 
-ROOT = Path(__file__).resolve().parents[3]
-CHARTS = ROOT / "charts"
-NAMES = ("curve-operator", "curve-cluster", "curve-csi")
+from tests.support import chart_objects
+from tests.support.chart_objects import CHART, CHARTS, PARTS, merged, objects, only
+
+NO_SNAPSHOT_CONTROLLER = "csi.snapshots.controller.install=never"
+VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
+SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 
 
-PROGRAMS = Path(os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve") / "bin"
-NO_SNAPSHOT_CONTROLLER = "snapshots.controller.install=never"
+def manifests(part: str, *settings: str, given: Any = None, flags: tuple[str, ...] = ()) -> str:
+    """Render one part of the chart to text. `settings` are for `--set`, and `given` is like a values file."""
+    options = (only(part), *flags, *(f"--set={each}" for each in settings))
+    return chart_objects.manifests("curve", "curve", given, "--no-hooks", *options)
 
 
-def helm() -> str:
-    for candidate in (os.environ.get("CURVE_HELM", ""), str(PROGRAMS / "helm"), shutil.which("helm") or ""):
-        if candidate and Path(candidate).exists():
-            return candidate
-    pytest.skip("helm is not built: `python -m e2e.testcluster tools`")
-
-
-def values(chart: str) -> Any:
-    return yaml.safe_load((CHARTS / chart / "values.yaml").read_text())
-
-
-def schema(chart: str) -> Any:
-    return json.loads((CHARTS / chart / "values.schema.json").read_text())
-
-
-def manifests(chart: str, *settings: str, given: Any = None, flags: tuple[str, ...] = ()) -> str:
-    """Render a chart to text. `given` holds values as in a values file."""
-    command = [helm(), "template", "release", str(CHARTS / chart), "--namespace", "curve", "--values", "-", *flags]
-    for setting in settings:
-        command += ["--set", setting]
-    done = subprocess.run(
-        command, input=json.dumps(given or {}), capture_output=True, text=True, timeout=60, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
-def render(chart: str, *settings: str, given: Any = None, flags: tuple[str, ...] = ()) -> list[dict[str, Any]]:
-    text = manifests(chart, *settings, given=given, flags=flags)
-    return [document for document in yaml.safe_load_all(text) if document]
+def render(part: str, *settings: str, given: Any = None, flags: tuple[str, ...] = ()) -> list[dict[str, Any]]:
+    return objects(manifests(part, *settings, given=given, flags=flags))
 
 
 def pods(documents: list[dict[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
@@ -64,80 +37,40 @@ def pods(documents: list[dict[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
     ]
 
 
-@pytest.mark.parametrize("chart", NAMES)
-def test_default_values_match_chart_schema(chart: str) -> None:
-    jsonschema.Draft7Validator.check_schema(schema(chart))
-    jsonschema.validate(values(chart), schema(chart))
-
-
-@pytest.mark.parametrize("chart", NAMES)
-def test_every_value_is_described_by_the_schema(chart: str) -> None:
-    def check(node: Any, described: Any, path: str) -> None:
-        if not isinstance(node, dict) or not described.get("properties"):
-            return
-        for key, value in node.items():
-            assert key in described["properties"], f"{path}.{key} is missing in values.schema.json"
-            check(value, described["properties"][key], f"{path}.{key}")
-
-    check(values(chart), schema(chart), chart)
+def test_default_values_match_chart_schema() -> None:
+    jsonschema.validate(VALUES, SCHEMA)
 
 
 @pytest.mark.parametrize(
-    ("chart", "wrong"),
+    "wrong",
     [
-        ("curve-operator", {"replica": 1}),
-        ("curve-operator", {"replicas": 0}),
-        ("curve-operator", {"image": {"repo": "x"}}),
-        ("curve-cluster", {"spec": {"storge": {}}}),
-        ("curve-cluster", {"spec": {"storage": {"pool": {"replicas": "three"}}}}),
-        ("curve-cluster", {"storageClasses": [{"name": "x", "reclaimPolicy": "Keep"}]}),
-        ("curve-csi", {"kubeletDir": "relative"}),
-        ("curve-csi", {"keeper": {"updateStrategy": {"type": "RollingUpdate"}}}),
-        ("curve-csi", {"csiDriver": {"fsGroupPolicy": "Always"}}),
+        {"spec": {}},
+        {"image": {"repo": "x"}},
+        {"operator": {"replica": 1}},
+        {"operator": {"replicas": 0}},
+        {"operator": {"image": {"tag": "1"}}},
+        {"cluster": {"spec": {"storge": {}}}},
+        {"cluster": {"spec": {"storage": {"pool": {"replicas": "three"}}}}},
+        {"cluster": {"storageClasses": [{"name": "x", "reclaimPolicy": "Keep"}]}},
+        {"csi": {"kubeletDir": "relative"}},
+        {"csi": {"keeper": {"updateStrategy": {"type": "RollingUpdate"}}}},
+        {"csi": {"csiDriver": {"fsGroupPolicy": "Always"}}},
     ],
+    ids=str,
 )
-def test_chart_schema_rejects_misspelled_or_invalid_values(chart: str, wrong: dict[str, Any]) -> None:
+def test_chart_schema_rejects_misspelled_or_invalid_values(wrong: dict[str, Any]) -> None:
     with pytest.raises(jsonschema.ValidationError):
-        jsonschema.validate({**values(chart), **wrong}, schema(chart))
+        jsonschema.Draft7Validator(SCHEMA).validate(merged(VALUES, wrong))
 
 
-@pytest.mark.parametrize("chart", NAMES)
-def test_charts_pass_helm_lint(chart: str) -> None:
-    done = subprocess.run(
-        [helm(), "lint", "--strict", str(CHARTS / chart)], capture_output=True, text=True, timeout=60, check=False
-    )
-    assert done.returncode == 0, done.stdout
-
-
-@pytest.mark.parametrize("chart", NAMES)
-def test_values_of_previous_release_still_render(chart: str, tmp_path: Path) -> None:
-    """`helm upgrade --reuse-values` applies the old chart's defaults, so all new values are missing."""
-    before = Path(__file__).with_name("values_of_0.1.0") / f"{chart}.yaml"
-    reused = tmp_path / chart
-    shutil.copytree(CHARTS / chart, reused)
-    shutil.copyfile(before, reused / "values.yaml")
-    assert manifests(str(reused)) == manifests(chart, given=yaml.safe_load(before.read_text()))
-
-
-@pytest.mark.parametrize("chart", NAMES)
-def test_images_can_come_from_another_registry(chart: str) -> None:
-    for _, spec in pods(render(chart, "global.imageRegistry=registry.local:5000")):
-        for container in spec["containers"]:
-            assert container["image"].startswith("registry.local:5000/"), container["image"]
-            assert container["resources"]["requests"]
-            assert container["imagePullPolicy"] == "IfNotPresent"
-
-
-def test_operator_chart_has_optional_crds_that_survive_uninstall() -> None:
-    found = [item for item in render("curve-operator") if item["kind"] == "CustomResourceDefinition"]
-    assert [item["metadata"]["annotations"]["helm.sh/resource-policy"] for item in found] == ["keep"] * 4
-    assert not [
-        item for item in render("curve-operator", "crds.enabled=false") if item["kind"] == "CustomResourceDefinition"
-    ]
+@pytest.mark.parametrize("part", ["operator", "csi"])
+def test_every_container_has_requests_and_a_pull_policy(part: str) -> None:
+    for name, container in containers(render(part)):
+        assert container["resources"]["requests"] and container["imagePullPolicy"] == "IfNotPresent", name
 
 
 def test_operator_is_restricted_and_has_required_rbac() -> None:
-    documents = render("curve-operator", "watchNamespaces={*}")
+    documents = render("operator", "operator.watchNamespaces={*}")
     ((_, spec),) = pods(documents)
     assert spec["securityContext"]["runAsNonRoot"]
     assert spec["containers"][0]["securityContext"]["readOnlyRootFilesystem"]
@@ -189,9 +122,9 @@ def test_operator_is_restricted_and_has_required_rbac() -> None:
     ],
 )
 def test_deletion_protection_uses_available_admission_policy_version(flags: tuple[str, ...], version: str) -> None:
-    found = [item for item in render("curve-operator", flags=flags) if "AdmissionPolicy" in item["kind"]]
-    assert [item["apiVersion"] for item in found] == [f"admissionregistration.k8s.io/{version}"] * 8 * bool(version)
-    without = render("curve-operator", "deletionProtection.enabled=false", flags=flags)
+    found = [item for item in render("operator", flags=flags) if "AdmissionPolicy" in item["kind"]]
+    assert [item["apiVersion"] for item in found] == [f"admissionregistration.k8s.io/{version}"] * 6 * bool(version)
+    without = render("operator", "deletionProtection.enabled=false", flags=flags)
     assert not [item for item in without if "AdmissionPolicy" in item["kind"]]
 
 
@@ -201,15 +134,12 @@ def test_deletion_protection_uses_available_admission_policy_version(flags: tupl
         ({}, ["curve"]),
         ({"watchNamespaces": ["a", "curve", "a"]}, ["curve", "a"]),
         ({"watchNamespaces": ["a", "*"]}, []),
-        ({"currentNamespaceOnly": True}, ["curve"]),
-        ({"currentNamespaceOnly": False}, []),
-        ({"currentNamespaceOnly": False, "watchNamespaces": ["a"]}, ["curve", "a"]),
     ],
 )
 def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) -> None:
     from curve_operator.main import _parser
 
-    documents = render("curve-operator", "crds.enabled=false", given=given)
+    documents = render("operator", given={"operator": given})
     ((_, spec),) = pods(documents)
     assert _parser().parse_args(spec["containers"][0]["args"]).namespace == served
     roles = [item for item in documents if item["kind"].endswith("Role") and "'secrets'" in str(item["rules"])]
@@ -230,17 +160,17 @@ def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) 
         }, "all that it may do outside of them"
 
 
-@pytest.mark.parametrize("chart", ["curve-operator", "curve-cluster"])
-def test_priority_class_quota_is_enabled_automatically_only_on_gke(chart: str) -> None:
+@pytest.mark.parametrize("part", ["operator", "cluster"])
+def test_priority_class_quota_is_enabled_automatically_only_on_gke(part: str) -> None:
     def quotas(flag: str, *settings: str) -> bool:
-        return "kind: ResourceQuota" in manifests(chart, *settings, flags=(flag,))
+        return "kind: ResourceQuota" in manifests(part, *settings, flags=(flag,))
 
     assert quotas("--kube-version=1.33.5-gke.1") and quotas("--api-versions=networking.gke.io/v1")
     assert not quotas("--kube-version=1.33.5") and not quotas("--kube-version=1.33.5-gke.1", "priorityClassQuota=never")
 
 
 def test_node_daemonsets_have_expected_settings() -> None:
-    documents = render("curve-csi")
+    documents = render("csi")
     sets = {item["metadata"]["name"]: item for item in documents if item["kind"] == "DaemonSet"}
     assert set(sets) == {"curve-csi-node", "curve-volumehost", "curve-keeper"}
     assert sets["curve-keeper"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
@@ -261,7 +191,7 @@ def test_node_daemonsets_have_expected_settings() -> None:
 
 
 def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None:
-    spec = dict(pods(render("curve-csi")))["curve-csi-controller"]
+    spec = dict(pods(render("csi")))["curve-csi-controller"]
     assert spec["securityContext"]["runAsUser"] == 10001
     sockets = {each["name"]: each["volumeMounts"][0]["name"] for each in spec["containers"]}
     assert sockets == {
@@ -281,14 +211,14 @@ def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None
     [("fs", {"curve-snapshot", "curve-backup", "curve-group"}), ("block", {"curve-fs-snapshot", "curve-fs-backup"})],
 )
 def test_snapshot_classes_do_not_refer_to_a_disabled_driver(off: str, names: set[str]) -> None:
-    documents = render("curve-csi", f"drivers.{off}=false")
+    documents = render("csi", f"csi.drivers.{off}=false")
     classes = [each["metadata"] for each in documents if each["kind"].endswith("SnapshotClass")]
     assert {each["name"] for each in classes} == names
     assert not [each for each in classes if "operator.curve.io/companion-class" in each["annotations"]]
 
 
 def test_csidriver_object_has_expected_settings() -> None:
-    driver, shared = [item for item in render("curve-csi") if item["kind"] == "CSIDriver"]
+    driver, shared = [item for item in render("csi") if item["kind"] == "CSIDriver"]
     assert driver["metadata"]["name"] == "block.csi.curve.io"
     assert driver["spec"]["attachRequired"] is True
     assert driver["spec"]["fsGroupPolicy"] == "File"
@@ -299,7 +229,7 @@ def test_csidriver_object_has_expected_settings() -> None:
 def test_each_csi_driver_can_be_disabled(off: str, on: str, sidecars: int) -> None:
     from curve_csi.options import parse
 
-    documents = render("curve-csi", f"drivers.{off}=false", "driverName=block.second.example", NO_SNAPSHOT_CONTROLLER)
+    documents = render("csi", f"csi.drivers.{off}=false", "csi.driverName=block.second.example", NO_SNAPSHOT_CONTROLLER)
     name = f"{on}.second.example"
     assert [item["metadata"]["name"] for item in documents if item["kind"] == "CSIDriver"] == [name]
     found = [one for _, one in containers(documents)]
@@ -311,7 +241,7 @@ def test_each_csi_driver_can_be_disabled(off: str, on: str, sidecars: int) -> No
 
 
 def test_cli_in_volume_host_pod_finds_socket_in_custom_data_dir() -> None:
-    (host,) = dict(pods(render("curve-csi", "dataDir=/srv/other")))["curve-volumehost"]["containers"]
+    (host,) = dict(pods(render("csi", "csi.dataDir=/srv/other")))["curve-volumehost"]["containers"]
     assert {"name": "CURVE_VOLUMEHOST", "value": "/srv/other/volumehost/host.sock"} in host["env"]
 
 
@@ -320,22 +250,20 @@ def test_cli_in_volume_host_pod_finds_socket_in_custom_data_dir() -> None:
     [("block.csi.curve.io", "/var/lib/curve"), ("block.team-a.curve.io", "/var/lib/curve-block.team-a.curve.io")],
 )
 def test_each_driver_name_has_its_own_directory_on_the_nodes(driver: str, directory: str) -> None:
-    text = manifests("curve-csi", f"driverName={driver}")
+    text = manifests("csi", f"csi.driverName={driver}")
     assert set(re.findall(r"/var/lib/curve[\w.-]*", text)) == {directory}
 
 
 def test_second_cluster_example_shares_no_cluster_scoped_name_with_defaults() -> None:
-    example = ROOT / "examples" / "second-cluster"
-    first, second = [], []
-    for chart in ("curve-cluster", "curve-csi"):
-        first += render(chart)
-        second += render(chart, given=yaml.safe_load((example / f"{chart}.yaml").read_text()))
+    example = yaml.safe_load((CHARTS.parent / "examples" / "second-cluster" / "curve.yaml").read_text())
+    first, second = chart_objects.rendered("curve", "curve"), chart_objects.rendered("curve", "team-a", example)
 
     def names(documents: list[dict[str, Any]], kind: str) -> set[str]:
         return {each["metadata"]["name"] for each in documents if each["kind"] == kind}
 
     for kind in ("StorageClass", "CSIDriver", "VolumeSnapshotClass", "VolumeGroupSnapshotClass"):
         assert names(second, kind) and names(first, kind).isdisjoint(names(second, kind))
+    assert "curve-operator" not in names(second, "Deployment") and not names(second, "Job")
     assert {each["provisioner"] for each in second if each["kind"] == "StorageClass"} == names(second, "CSIDriver")
 
 
@@ -344,7 +272,7 @@ def test_rendered_volume_host_config_is_valid() -> None:
     from curve_storage.volumehost.config import VolumeHostConfig
 
     def made(**given: Any) -> tuple[VolumeHostConfig, Any]:
-        documents = render("curve-csi", given={"volumehost": given})
+        documents = render("csi", given={"csi": {"volumehost": given}})
         own = {item["kind"]: item for item in documents if item["metadata"]["name"] == "curve-volumehost"}
         text = own["ConfigMap"]["data"]["volumehost.yaml"]
         return parse(VolumeHostConfig, yaml.safe_load(text), where="chart"), own["DaemonSet"]
@@ -360,15 +288,15 @@ def test_rendered_volume_host_config_is_valid() -> None:
 @pytest.mark.parametrize(
     ("setting", "kinds", "after"),
     [
-        ("nodeLoss=null", {"block", "fs"}, 30),
-        ("nodeLoss.enabled=false", {"block", "fs"}, 0),
-        ("drivers.block=false", {"fs"}, 30),
+        ("csi.nodeLoss.enabled=true", {"block", "fs"}, 30),
+        ("csi.nodeLoss.enabled=false", {"block", "fs"}, 0),
+        ("csi.drivers.block=false", {"fs"}, 30),
     ],
 )
 def test_exactly_one_controller_runs_node_recovery(setting: str, kinds: set[str], after: int) -> None:
     from curve_csi.options import parse
 
-    documents = render("curve-csi", setting)
+    documents = render("csi", setting)
     found = {name: one["args"] for name, one in containers(documents) if "controller" in one.get("command", ())}
     options = parse(["controller", *found.pop("curve-csi-controller/driver")])
     assert (set(options.recover), options.node_loss_after) == (kinds, after)
@@ -381,14 +309,14 @@ def test_exactly_one_controller_runs_node_recovery(setting: str, kinds: set[str]
 def test_rendered_driver_arguments_are_valid(role: str) -> None:
     from curve_csi.options import parse
 
-    spec = dict(pods(render("curve-csi")))[f"curve-csi-{role}"]
+    spec = dict(pods(render("csi")))[f"curve-csi-{role}"]
     options = parse([role, *spec["containers"][0]["args"]])
     assert options.driver == "block.csi.curve.io"
     assert options.endpoint == "unix:///csi/csi.sock"
 
 
 def test_cluster_chart_renders_default_storage_class_and_valid_cluster() -> None:
-    documents = render("curve-cluster", "storageClasses[0].default=true", "storageClasses[0].name=fast")
+    documents = render("cluster", "cluster.storageClasses[0].default=true", "cluster.storageClasses[0].name=fast")
     classes = [item for item in documents if item.get("provisioner") == "block.csi.curve.io"]
     assert classes[0]["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true"
     assert classes[0]["allowVolumeExpansion"] is True
@@ -401,9 +329,9 @@ def test_cluster_chart_renders_default_storage_class_and_valid_cluster() -> None
 
 def test_shared_filesystem_is_rendered_by_default_and_can_be_disabled() -> None:
     def parts(*settings: str) -> dict[str, Any]:
-        return {item.get("provisioner", item["kind"]): item for item in render("curve-cluster", *settings)}
+        return {item.get("provisioner", item["kind"]): item for item in render("cluster", *settings)}
 
-    found = parts("name=mine")
+    found = parts("cluster.name=mine")
     assert found["CurveCluster"]["spec"]["metaserver"] == {}
     assert (found["CurveFilesystem"]["metadata"]["name"], found["CurveFilesystem"]["spec"]) == (
         "shared",
@@ -412,18 +340,22 @@ def test_shared_filesystem_is_rendered_by_default_and_can_be_disabled() -> None:
     files = found["fs.csi.curve.io"]
     assert (files["metadata"]["name"], files["parameters"]) == ("curve-fs", {"filesystem": "shared"})
     assert files["allowVolumeExpansion"] is True
-    found = parts("storageClasses[0].name=fast", "spec.metaserver.count=5", "filesystem.spec.objectServer.size=1Ti")
+    found = parts(
+        "cluster.storageClasses[0].name=fast",
+        "cluster.spec.metaserver.count=5",
+        "cluster.filesystem.spec.objectServer.size=1Ti",
+    )
     assert found["CurveFilesystem"]["spec"]["objectServer"] == {"size": "1Ti"}
     assert found["CurveCluster"]["spec"]["metaserver"] == {"count": 5}
     assert found["fs.csi.curve.io"]["metadata"]["name"] == "fast-fs"
-    assert "fs.csi.curve.io" not in parts("filesystem.storageClass.enabled=false")
-    found = parts("filesystem.enabled=false", "deletionProtection.enabled=false")
+    assert "fs.csi.curve.io" not in parts("cluster.filesystem.storageClass.enabled=false")
+    found = parts("cluster.filesystem.enabled=false")
     assert set(found) == {"CurveCluster", "block.csi.curve.io"} and "metaserver" not in found["CurveCluster"]["spec"]
 
 
-@pytest.mark.parametrize("chart", NAMES)
-def test_network_policy_and_pod_monitor_are_rendered_when_enabled(chart: str) -> None:
-    kinds = {item["kind"] for item in render(chart, "networkPolicy.enabled=true", "metrics.podMonitor.enabled=true")}
+@pytest.mark.parametrize("part", PARTS)
+def test_network_policy_and_pod_monitor_are_rendered_when_enabled(part: str) -> None:
+    kinds = {item["kind"] for item in render(part, "networkPolicy.enabled=true", "metrics.podMonitor.enabled=true")}
     assert {"NetworkPolicy", "PodMonitor"} <= kinds
 
 
@@ -434,9 +366,9 @@ def containers(documents: list[dict[str, Any]]) -> Iterator[tuple[str, dict[str,
 
 
 def test_sidecar_arguments_can_reference_pod_variables() -> None:
-    """All variable names from earlier releases must work, because Kubernetes leaves unknown references unexpanded."""
-    named = {"POD_NAME": "metadata.name", "POD_NAMESPACE": "metadata.namespace", "NAMESPACE": "metadata.namespace"}
-    sidecars = [one for _, one in containers(render("curve-csi", NO_SNAPSHOT_CONTROLLER)) if "command" not in one]
+    """Kubernetes leaves references to unknown variables unexpanded."""
+    named = {"POD_NAME": "metadata.name", "NAMESPACE": "metadata.namespace"}
+    sidecars = [one for _, one in containers(render("csi", NO_SNAPSHOT_CONTROLLER)) if "command" not in one]
     assert len(sidecars) == 7
     for container in sidecars:
         known = {entry["name"]: entry["valueFrom"]["fieldRef"]["fieldPath"] for entry in container["env"]}
@@ -444,7 +376,7 @@ def test_sidecar_arguments_can_reference_pod_variables() -> None:
 
 
 def test_storage_capacity_setting_configures_driver_provisioner_and_rbac() -> None:
-    documents = render("curve-csi", "csiDriver.storageCapacity=true", NO_SNAPSHOT_CONTROLLER)
+    documents = render("csi", "csi.csiDriver.storageCapacity=true", NO_SNAPSHOT_CONTROLLER)
     driver, _ = [item for item in documents if item["kind"] == "CSIDriver"]
     assert driver["spec"]["storageCapacity"] is True
     provisioner = dict(containers(documents))["curve-csi-controller/provisioner"]

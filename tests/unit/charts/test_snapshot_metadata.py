@@ -10,21 +10,23 @@ import pytest
 from tests.unit.charts.test_render import manifests, render
 
 NAME = "curve-snapshot-metadata"
-ENABLED = tuple(f"snapshots.metadata.{each}" for each in ("enabled=true", "tlsSecret=own-tls", "caCert=issuer"))
+ENABLED = tuple(f"csi.snapshots.metadata.{each}" for each in ("enabled=true", "tlsSecret=own-tls", "caCert=issuer"))
 
 
 def objects(*settings: str) -> dict[tuple[str, str], Any]:
-    return {(each["kind"], each["metadata"]["name"]): each for each in render("curve-csi", *ENABLED, *settings)}
+    return {(each["kind"], each["metadata"]["name"]): each for each in render("csi", *ENABLED, *settings)}
 
 
-@pytest.mark.parametrize("settings", [(), (*ENABLED, "snapshots.enabled=false"), (*ENABLED, "drivers.block=false")])
+@pytest.mark.parametrize(
+    "settings", [(), (*ENABLED, "csi.snapshots.enabled=false"), (*ENABLED, "csi.drivers.block=false")]
+)
 def test_nothing_is_installed_by_default_or_without_snapshots(settings: tuple[str, ...]) -> None:
-    text = manifests("curve-csi", *settings)
+    text = manifests("csi", *settings)
     assert not [word for word in ("snapshot-metadata", "metadata-tls", "subjectaccessreviews") if word in text]
 
 
 def test_advertised_address_leads_to_the_sidecar_of_the_block_driver() -> None:
-    found = objects("driverName=block.example")
+    found = objects("csi.driverName=block.example")
     advertised, service = found["SnapshotMetadataService", "block.example"]["spec"], found["Service", NAME]["spec"]
     (port,) = service["ports"]
     assert advertised["address"] == f"{NAME}.curve.svc:{port['port']}"
@@ -54,12 +56,12 @@ def test_sidecar_may_check_callers_and_look_up_snapshots() -> None:
 
 @pytest.mark.parametrize("value", ["tlsSecret", "caCert"])
 def test_missing_certificate_is_named(value: str) -> None:
-    with pytest.raises(AssertionError, match=f"set snapshots.metadata.{value} to"):
-        objects(f"snapshots.metadata.{value}=")
+    with pytest.raises(AssertionError, match=f"set csi.snapshots.metadata.{value} to"):
+        objects(f"csi.snapshots.metadata.{value}=")
 
 
 def test_network_policy_admits_only_the_listed_clients() -> None:
     assert ("NetworkPolicy", NAME) not in objects("networkPolicy.enabled=true")
-    found = objects("networkPolicy.enabled=true", "snapshots.metadata.clientsFrom[0].ipBlock.cidr=10.0.0.0/8")
+    found = objects("networkPolicy.enabled=true", "csi.snapshots.metadata.clientsFrom[0].ipBlock.cidr=10.0.0.0/8")
     (rule,) = found["NetworkPolicy", NAME]["spec"]["ingress"]
     assert rule == {"from": [{"ipBlock": {"cidr": "10.0.0.0/8"}}], "ports": [{"port": "metadata"}]}

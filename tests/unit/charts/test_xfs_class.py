@@ -1,33 +1,25 @@
-"""Tests for the XFS StorageClass that the curve-cluster chart creates next to the ext4 one."""
+"""Tests for the XFS StorageClass that the chart creates next to the ext4 one."""
 
 from __future__ import annotations
 
-import json
-import subprocess
-from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
-from tests.support.control_plane import program
+from tests.support.chart_objects import rendered
 
-CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-cluster"
 FSTYPE = "csi.storage.k8s.io/fstype"
 
 
 def classes(**given: Any) -> list[dict[str, Any]]:
-    command = [program("helm"), "template", str(CHART), "--values", "-"]
-    text = subprocess.run(command, input=json.dumps(given), stdout=subprocess.PIPE, text=True, check=True).stdout
-    return [item for item in yaml.safe_load_all(text) if item and item.get("provisioner") == "block.csi.curve.io"]
+    found = rendered("curve", "curve", {"cluster": given})
+    return [item for item in found if item.get("provisioner") == "block.csi.curve.io"]
 
 
 @pytest.mark.parametrize(
     ("given", "made"),
     [
         ({}, ["curve-block", "curve-block-xfs"]),
-        # With `--reuse-values`, an upgrade from an earlier release has no `xfsClass` value.
-        ({"xfsClass": None}, ["curve-block", "curve-block-xfs"]),
         ({"xfsClass": {"enabled": False}}, ["curve-block"]),
         ({"storageClasses": []}, []),
         ({"storageClasses": [{"name": "a"}, {"name": "curve-block"}]}, ["a", "curve-block", "curve-block-xfs"]),

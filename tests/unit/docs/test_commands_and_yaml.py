@@ -18,6 +18,7 @@ from curve_kubectl import main as plugin
 from curve_kubectl import options as plugin_options
 from curve_storage import config
 from curve_storage.cli import main as cli
+from tests.support.chart_objects import merged
 from tests.unit.docs import documents
 from tests.unit.docs.documents import PAGES, ROOT, Command
 
@@ -226,7 +227,7 @@ def test_code_map_lists_exactly_the_top_level_packages(source: str) -> None:
 def chart_objects() -> dict[str, set[str]]:
     """Return the names, by kind, of the objects that the charts, the operator and the examples create by default."""
     found: dict[str, set[str]] = {}
-    for template in ROOT.glob("charts/*/templates/*.yaml"):
+    for template in ROOT.glob("charts/*/templates/**/*.yaml"):
         text = template.read_text()
         for kind, name in re.findall(r"^kind: (\w+)\nmetadata:\n  name: ([\w-]+)$", text, re.M):
             found.setdefault(kind.lower(), set()).add(name)
@@ -299,7 +300,7 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         if slash and kind in objects:
             assert name in objects[kind], f"no {kind} {name} in the charts"
     if options.container:
-        manifests = [*ROOT.glob("charts/curve-csi/templates/*"), *ROOT.glob("examples/*.yaml")]
+        manifests = [*ROOT.glob("charts/curve/templates/csi/*"), *ROOT.glob("examples/*.yaml")]
         charts = "".join(path.read_text() for path in manifests)
         assert f"name: {options.container}" in charts or f'"{options.container}"' in charts
     annotations = [word for word in options.rest if "operator.curve.io/" in word]
@@ -329,16 +330,8 @@ def deep(values: dict[str, Any], key: str) -> bool:
     return True
 
 
-def subcharts(chart: Path) -> dict[str, Path]:
-    """Return the directories of a chart's dependencies by alias. Library charts have neither alias nor values."""
-    dependencies = yaml.safe_load((chart / "Chart.yaml").read_text()).get("dependencies", [])
-    return {each["alias"]: chart.with_name(each["name"]) for each in dependencies if "alias" in each}
-
-
 def chart_values(chart: Path) -> dict[str, Any]:
     found: dict[str, Any] = yaml.load((chart / "values.yaml").read_text(), yaml.CSafeLoader)
-    for alias, subchart in subcharts(chart).items():
-        found[alias] = merged(chart_values(subchart), found[alias])
     return found
 
 
@@ -362,7 +355,7 @@ def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
     parser.add_argument("--values", action="append", default=[])
     parser.add_argument("--timeout")
     parser.add_argument("-s")
-    for flag in ("--install", "--create-namespace", "--reset-then-reuse-values"):
+    for flag in ("--install", "--create-namespace", "--reset-then-reuse-values", "--skip-crds"):
         parser.add_argument(flag, action="store_true")
     options = parser.parse_args(words)
     if options.verb not in ("install", "template", "upgrade"):
@@ -380,16 +373,14 @@ def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
 
 # Values that the text names, without the rest of their context.
 @pytest.mark.parametrize(
-    ("chart", "key"),
+    "key",
     [
-        ("curve-csi", "keeper.image"), ("curve-csi", "volumehost.config"), ("curve-csi", "metrics.podMonitor.enabled"),
-        ("curve-cluster", "metrics.podMonitor.enabled"), ("curve-cluster", "storageClasses"),
-        ("curve-operator", "metrics.podMonitor.enabled"), ("curve-operator", "daemonImage"),
-        ("curve-operator", "global.imagePullSecrets"), ("curve-csi", "global.imageRegistry"),
+        "csi.keeper.image", "csi.volumehost.config", "metrics.podMonitor.enabled", "cluster.storageClasses",
+        "operator.daemonImage", "imagePullSecrets", "imageRegistry",
     ],
 )  # fmt: skip
-def test_values_named_in_the_text_exist(chart: str, key: str) -> None:
-    assert deep(chart_values(ROOT / "charts" / chart), key)
+def test_values_named_in_the_text_exist(key: str) -> None:
+    assert deep(chart_values(ROOT / "charts" / "curve"), key)
     assert any(f"`{key}" in page.read_text() or f"{key}`" in page.read_text() for page in PAGES)
 
 
@@ -447,19 +438,6 @@ def test_cluster_schema_rejects_unknown_fields() -> None:
         jsonschema.validate(wrong, cluster_schema())
 
 
-def merged(defaults: Any, own: Any) -> Any:
-    """Merge values as Helm does: maps are merged, null removes a default, and anything else replaces it."""
-    if not (isinstance(defaults, dict) and isinstance(own, dict)):
-        return own
-    result = dict(defaults)
-    for key, value in own.items():
-        if value is None:
-            result.pop(key, None)
-        else:
-            result[key] = merged(defaults.get(key), value)
-    return result
-
-
 def test_documented_chart_values_match_the_chart_schemas() -> None:
     import json
 
@@ -477,12 +455,9 @@ def test_documented_chart_values_match_the_chart_schemas() -> None:
         chart = ROOT / "charts" / named.group(1)
         values = merged(chart_values(chart), yaml.safe_load(block.text))
         validator(chart).validate(values)
-        for alias, subchart in subcharts(chart).items():
-            validator(subchart).validate(values[alias])
-        if chart.name == "curve":
-            values = values["cluster"]
-        elif chart.name != "curve-cluster":
+        if chart.name != "curve":
             continue
+        values = values["cluster"]
         storage = values["spec"]["storage"]
         if storage.get("directories") == [] and not storage.keys() & {"devices", "volumeClaimSets"}:
             # The template supplies this default.

@@ -17,8 +17,9 @@ from curve_csi.fs import volume_id
 from curve_csi.fs.parameters import KNOWN as FS_PARAMETERS
 from curve_operator.api.kinds import ALL
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
+from tests.support.chart_objects import merged
 from tests.unit.docs.documents import ROOT
-from tests.unit.docs.test_commands_and_yaml import chart_values, cluster_schema, merged
+from tests.unit.docs.test_commands_and_yaml import chart_values, cluster_schema
 
 EXAMPLES = ROOT / "examples"
 # test_systemd_units.py checks the daemons' configuration files.
@@ -26,7 +27,7 @@ FILES = sorted(path for path in EXAMPLES.rglob("*.yaml") if path.parent.name != 
 HELM_VALUES = [
     path for path in FILES if path.parent.name in ("dashboard", "monitoring", "read-leases", "second-cluster")
 ]
-# These belong to other tools. tests/unit/charts/test_umbrella.py renders the Helm values in them, and
+# These belong to other tools. tests/unit/charts/test_release.py renders the Helm values in them, and
 # e2e/tests/cloudnative_pg.py applies those of CloudNativePG.
 FOREIGN = [path for path in FILES if path.parent.name in ("gitops", "kind", "cloudnative-pg", "prometheus")]
 MANIFESTS = [path for path in FILES if path not in HELM_VALUES + FOREIGN]

@@ -28,7 +28,7 @@ def backup(night: int, class_name: str) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def classes() -> dict[str, Any]:
-    found = rendered("curve-csi", "curve", None, "--show-only=templates/snapshot-classes.yaml")
+    found = rendered("curve", "curve", None, "--show-only=templates/csi/snapshot-classes.yaml")
     return {each["metadata"]["name"]: each for each in found}
 
 

@@ -89,5 +89,5 @@ def test_backup_request_starts_one_job_and_is_then_deleted(world: Any) -> None:
 
 def test_ingress_uses_tls_even_if_no_secret_is_named() -> None:
     values = {"spec": {"dashboard": {"enabled": True}}, "dashboardIngress": {"host": "curve.example.com"}}
-    (ingress,) = [each for each in rendered("curve-cluster", "storage", values) if each["kind"] == "Ingress"]
+    (ingress,) = [each for each in rendered("curve", "storage", {"cluster": values}) if each["kind"] == "Ingress"]
     assert ingress["spec"]["tls"] == [{"hosts": ["curve.example.com"], "secretName": "curve-dashboard-ingress"}]

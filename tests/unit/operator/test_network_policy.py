@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from curve_operator import names
-from tests.support.chart_objects import rendered
+from tests.support.chart_objects import only, rendered
 from tests.support.operator_pods import pod_of, role_of, workloads
 
 Manifest = dict[str, Any]
@@ -69,16 +69,16 @@ def admitted(policies: list[Manifest], source: Manifest, target: Manifest, port:
 def connections(policy: Manifest, cluster: Manifest, operator: str = "storage") -> dict[str, set[str]]:
     """Map each ROLE:PORT to the peers that may connect.
 
-    `policy` holds values for all charts, `cluster` extra values for curve-cluster, and `operator` the operator's
-    namespace.
+    `policy` holds the values below `networkPolicy`, `cluster` extra ones for the cluster's release, and `operator` the
+    namespace of the operator's release.
     """
     on = {"enabled": True, **policy}
     ports = {"controller": {"httpPort": 1}, "node": {"httpPort": 2}, "volumehost": {"httpPort": 4}}
+    values = {"networkPolicy": {**on, **cluster}, "cluster": {"spec": SPEC}, "csi": ports}
     documents = [
-        *rendered("curve-cluster", "storage", {"spec": SPEC, "networkPolicy": {**on, **cluster}}),
-        *rendered("curve-csi", "storage", {"networkPolicy": on, **ports}),
+        *rendered("curve", "storage", values, only("cluster", "csi"), "--no-hooks"),
         *rendered(
-            "curve-operator", operator, {"networkPolicy": on, "metrics": {"port": 5}, "crds": {"enabled": False}}
+            "curve", operator, {"networkPolicy": on, "operator": {"httpPort": 5}}, only("operator"), "--no-hooks"
         ),
         *workloads(SPEC, "storage"),
     ]

@@ -7,7 +7,7 @@ from typing import Any
 from curve_operator import names
 from curve_operator.model.actions import Apply
 from curve_operator.planning import manifests
-from tests.support.chart_objects import rendered
+from tests.support.chart_objects import only, rendered
 from tests.support.operator_pods import pod_of, role_of, workloads
 
 DIRECTORY = {"storage": {"useAllNodes": True, "directories": [{"path": "/d0"}]}, "metaserver": {}}
@@ -46,7 +46,7 @@ def test_no_daemon_is_privileged_when_storage_uses_directories() -> None:
 
 def test_only_pods_that_mount_file_systems_are_privileged() -> None:
     spec = {"storage": {"useAllNodes": True, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
-    assert rights([*workloads(spec, "storage"), *rendered("curve-csi", "storage")]) == {
+    assert rights([*workloads(spec, "storage"), *rendered("curve", "storage", None, only("csi"))]) == {
         **{role: {"privileged", "/dev"} for role in ("chunkserver", "wipe")},
         **{role: set() for role in ("etcd", "mds", "objectserver", "backup")},
         "controller": {"token"},

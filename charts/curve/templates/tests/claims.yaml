@@ -1,5 +1,5 @@
-{{- if and .Subcharts.cluster .Subcharts.csi }}
-{{- with include "curve-cluster.storageClassNames" .Subcharts.cluster | splitList " " | compact }}
+{{- if and .Values.cluster.enabled .Values.csi.enabled }}
+{{- with include "curve.cluster.storageClassNames" . | splitList " " | compact }}
 # `helm test` runs this pod. Its PVCs are ephemeral, so they are deleted with it.
 apiVersion: v1
 kind: Pod
@@ -11,13 +11,13 @@ spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   terminationGracePeriodSeconds: 1
-  imagePullSecrets: {{ toJson $.Values.global.imagePullSecrets }}
+  imagePullSecrets: {{ toJson $.Values.imagePullSecrets }}
   nodeSelector: {{ toJson $.Values.csi.node.nodeSelector }}
   tolerations: {{ toJson $.Values.csi.controller.tolerations }}
   containers:
   - name: test
-    image: {{ include "curve-csi.image" $.Subcharts.csi }}
-    imagePullPolicy: {{ $.Values.csi.image.pullPolicy }}
+    image: {{ include "curve.image" $ }}
+    imagePullPolicy: {{ $.Values.image.pullPolicy }}
     command:
     - sh
     - -ec

@@ -1,0 +1,113 @@
+{{- if .Values.cluster.enabled }}
+{{- if .Values.networkPolicy.enabled }}
+{{- $namespace := .Values.networkPolicy.operatorNamespace }}
+{{- if and (not $namespace) (.Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster") }}
+{{- $found := lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.cluster.name }}
+{{- $namespace = dig "metadata" "annotations" "operator.curve.io/operator" "" $found | splitList "/" | first }}
+{{- end }}
+{{- /* Anyone who can create pods can give them any label, so each peer is also restricted to a namespace. */}}
+{{- $place := dict "matchLabels" (dict "kubernetes.io/metadata.name" ($namespace | default .Release.Namespace)) }}
+{{- $operator := dict "namespaceSelector" $place "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-operator")) }}
+{{- $driver := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-csi")) }}
+{{- $clients := concat (list $operator $driver) (.Values.networkPolicy.clientsFrom | default list) }}
+{{- $stores := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-objectserver" "operator.curve.io/cluster" .Values.cluster.name)) }}
+{{- $clients = append $clients $stores }}
+{{- $own := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.cluster.name }}
+{{- $dashboard := dict "podSelector" (dict "matchLabels" (merge (dict "app.kubernetes.io/component" "dashboard") $own)) }}
+# Ports are referenced by name, because the CurveCluster sets their numbers.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Values.cluster.name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve.cluster.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{ toJson $own }}
+  policyTypes: [Ingress]
+  ingress:
+  # These are the ports of the MDS, the chunkservers, the metaservers and the snapshotclone service.
+  - ports: [{port: rpc}, {port: data}]
+    from:
+    - podSelector:
+        matchLabels: {{ toJson $own }}
+        matchExpressions:
+        - {key: app.kubernetes.io/component, operator: NotIn, values: [etcd, wipe]}
+    {{- toYaml $clients | nindent 4 }}
+  {{- with .Values.networkPolicy.restFrom }}
+  - ports: [{port: rest}]
+    from: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- with .Values.networkPolicy.dashboardFrom }}
+  - ports: [{port: web}]
+    from: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  # The etcd client port is closed to the CSI pods and to the pods that run on storage disks.
+  - ports: [{port: client}]
+    from:
+    - podSelector:
+        matchLabels: {{ toJson $own }}
+        matchExpressions:
+        - {key: app.kubernetes.io/component, operator: NotIn, values: [backup, chunkserver, dashboard, fs-worker, metaserver, wipe]}
+    - {{ toJson $operator }}
+  - ports: [{port: peer}]
+    from:
+    - podSelector:
+        matchLabels: {{ merge (dict "app.kubernetes.io/component" "etcd") $own | toJson }}
+  # The operator queries /readyz to learn why a daemon is not ready, and the dashboard reads /metrics.
+  - ports: [{port: http}]
+    from: [{{ toJson $operator }}, {{ toJson $dashboard }}]
+  {{- include "curve.scrapers" . | trim | nindent 2 }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Values.cluster.name }}-objects
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve.cluster.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: curve-objectserver
+      operator.curve.io/cluster: {{ .Values.cluster.name }}
+  policyTypes: [Ingress]
+  ingress:
+  - ports: [{port: data}]
+    from: {{- toYaml $clients | nindent 4 }}
+    - podSelector:
+        matchLabels: {{ toJson $own }}
+        matchExpressions:
+        - {key: app.kubernetes.io/component, operator: In, values: [fs-worker, snapshotclone]}
+  - ports: [{port: http}]
+    from: [{{ toJson $dashboard }}]
+  {{- include "curve.scrapers" . | trim | nindent 2 }}
+{{- end }}
+{{- $monitor := .Values.metrics.podMonitor }}
+{{- if $monitor.enabled }}
+{{- $daemons := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.cluster.name }}
+{{- $stores := dict "app.kubernetes.io/name" "curve-objectserver" "operator.curve.io/cluster" .Values.cluster.name }}
+{{- range $suffix, $selector := dict "" $daemons "-objects" $stores }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ $.Values.cluster.name }}{{ $suffix }}
+  namespace: {{ $.Release.Namespace }}
+  labels:
+    {{- include "curve.cluster.labels" $ | nindent 4 }}
+    {{- with $monitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  selector:
+    matchLabels: {{- toYaml $selector | nindent 6 }}
+  podMetricsEndpoints:
+  - port: http
+    interval: {{ $monitor.interval }}
+    # The labels namespace and node of a series describe a PVC or a disk, not the pod that reports on it.
+    honorLabels: true
+    relabelings:
+    - {targetLabel: curve_cluster, replacement: "{{ $.Release.Namespace }}/{{ $.Values.cluster.name }}"}
+    - {targetLabel: component, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]}
+    - {targetLabel: node, sourceLabels: [__meta_kubernetes_pod_node_name]}
+{{- end }}
+{{- end }}
+{{- end }}

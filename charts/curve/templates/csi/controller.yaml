@@ -1,0 +1,192 @@
+{{- if .Values.csi.enabled }}
+# The CSI controllers, with one container and one set of sidecars for each driver.
+{{- $drivers := include "curve.csi.drivers" . | fromYaml }}
+{{- $snapshots := include "curve.csi.snapshots" . | fromYaml }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: curve-csi-controller
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- include "curve.csi.labels" $ | nindent 4 }}
+spec:
+  replicas: {{ $.Values.csi.controller.replicas }}
+  selector:
+    matchLabels:
+      {{- include "curve.csi.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: controller
+  template:
+    metadata:
+      labels:
+        {{- include "curve.csi.selector" $ | nindent 8 }}
+        app.kubernetes.io/component: controller
+      {{- with $.Values.csi.controller.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      serviceAccountName: curve-csi-controller
+      {{- include "curve.csi.podCommon" (dict "root" $ "part" (omit $.Values.csi.controller "affinity")) | nindent 6 }}
+      affinity:
+        {{- if $.Values.csi.controller.affinity }}
+        {{- toYaml $.Values.csi.controller.affinity | nindent 8 }}
+        {{- else }}
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            podAffinityTerm:
+              topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  {{- include "curve.csi.selector" $ | nindent 18 }}
+                  app.kubernetes.io/component: controller
+        {{- end }}
+      # All containers run as the same user, because only the socket's owner can use it.
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+      {{- range $kind, $name := $drivers }}
+      {{- $prefix := and (eq $kind "fs") (hasKey $drivers "block") | ternary "fs-" "" }}
+      {{- $port := add $.Values.csi.controller.httpPort (empty $prefix | ternary 0 1) }}
+      - name: {{ $prefix }}driver
+        image: {{ include "curve.image" $ }}
+        imagePullPolicy: {{ $.Values.image.pullPolicy }}
+        command: [curve-csi, controller]
+        args:
+        - --endpoint=unix:///csi/csi.sock
+        {{- if eq $kind "fs" }}
+        - --kind=fs
+        - --publish-to-nodes
+        {{- end }}
+        - --driver-name={{ $name }}
+        - --client=/etc/curve/client.yaml
+        {{- /* One controller runs the recovery for both drivers, because a pod may have PVCs of both. */}}
+        {{- if or (eq $kind "block") (not $drivers.block) }}
+        {{- range $each, $driver := $drivers }}
+        - --recover={{ $each }}={{ $driver }}
+        {{- end }}
+        - --mounts-dir={{ include "curve.csi.dataDir" $ }}/filesystems
+        - --node-loss-after={{ $.Values.csi.nodeLoss.enabled | ternary (int $.Values.csi.nodeLoss.afterSeconds) 0 }}
+        {{- end }}
+        - --http=0.0.0.0:{{ $port }}
+        - --log-level={{ $.Values.csi.logLevel }}
+        {{- with $.Values.csi.controller.extraEnv }}
+        env: {{- toYaml . | nindent 8 }}
+        {{- end }}
+        ports:
+        - {name: {{ $prefix }}http, containerPort: {{ $port }}}
+        startupProbe:
+          httpGet: {path: /healthz, port: {{ $prefix }}http}
+          periodSeconds: 1
+          failureThreshold: 300
+        livenessProbe:
+          httpGet: {path: /healthz, port: {{ $prefix }}http}
+          periodSeconds: 10
+          timeoutSeconds: 5
+          failureThreshold: 6
+        readinessProbe:
+          httpGet: {path: /readyz, port: {{ $prefix }}http}
+          periodSeconds: 5
+          timeoutSeconds: 5
+        resources: {{- toYaml $.Values.csi.controller.resources | nindent 10 }}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities: {drop: [ALL]}
+        volumeMounts:
+        - {name: {{ $prefix }}socket, mountPath: /csi}
+        - {name: config, mountPath: /etc/curve, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
+        {{- with $.Values.csi.controller.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- $provisioner := list "--extra-create-metadata" }}
+      {{- if $snapshots }}
+      {{- /* After a restore that was abandoned, the VolumeSnapshot cannot be deleted until the next sweep. */}}
+      {{- $provisioner = append $provisioner "--snapshot-orphan-sweep-interval=15s" }}
+      {{- end }}
+      {{- if eq $kind "block" }}
+      {{- /* Immediate topology is off. Otherwise the provisioner would take the topology of an arbitrary node,
+             cache it for the PVC, and fail forever if that node loses its zone label. */}}
+      {{- $provisioner = concat $provisioner (list "--default-fstype=ext4" "--feature-gates=Topology=true" "--immediate-topology=false") }}
+      {{- if $.Values.csi.csiDriver.storageCapacity }}
+      {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=2") }}
+      {{- end }}
+      {{- end }}
+      {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" $provisioner) | nindent 6 }}
+      {{- if eq $kind "block" }}
+      {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
+      {{- end }}
+      {{- with $snapshots }}
+      {{- $groups := printf "--feature-gates=CSIVolumeGroupSnapshot=%t" (and .groups (eq $kind "block")) }}
+      {{- $snapshotter := list "--extra-create-metadata" "--kube-api-qps=50" "--kube-api-burst=100" $groups }}
+      {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "snapshotter" "args" $snapshotter) | nindent 6 }}
+      {{- end }}
+      {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
+      {{- end }}
+      {{- if $snapshots.metadata }}
+      {{- $metadata := $.Values.csi.snapshots.metadata }}
+      # This sidecar has no leader election, because every replica can answer.
+      - name: snapshot-metadata
+        image: {{ include "curve.csi.imageName" (dict "root" $ "image" $metadata.image) }}
+        imagePullPolicy: {{ $.Values.csi.sidecars.pullPolicy }}
+        args:
+        - --csi-address=/csi/csi.sock
+        - --v={{ $.Values.csi.sidecars.logLevel }}
+        - --timeout={{ $.Values.csi.sidecars.timeout }}
+        - --port=9820
+        - --http-endpoint=:9821
+        - --tls-cert=/etc/tls/tls.crt
+        - --tls-key=/etc/tls/tls.key
+        {{- range $metadata.extraArgs }}
+        - {{ . | quote }}
+        {{- end }}
+        ports:
+        - {name: metadata, containerPort: 9820}
+        readinessProbe:
+          httpGet: {path: /health, port: 9821}
+          periodSeconds: 5
+          timeoutSeconds: 5
+        resources: {{- toYaml $metadata.resources | nindent 10 }}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities: {drop: [ALL]}
+        volumeMounts:
+        - {name: socket, mountPath: /csi}
+        - {name: metadata-tls, mountPath: /etc/tls, readOnly: true}
+      {{- end }}
+      volumes:
+      {{- if $snapshots.metadata }}
+      - name: metadata-tls
+        secret:
+          secretName: {{ required "set csi.snapshots.metadata.tlsSecret to the Secret with the service's certificate" $.Values.csi.snapshots.metadata.tlsSecret | quote }}
+          defaultMode: 0440
+      {{- end }}
+      - {name: socket, emptyDir: {}}
+      {{- if eq (len $drivers) 2 }}
+      - {name: fs-socket, emptyDir: {}}
+      {{- end }}
+      - {name: tmp, emptyDir: {}}
+      {{- with $.Values.csi.controller.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}
+      - name: config
+        projected:
+          defaultMode: 0440
+          sources:
+          {{- include "curve.csi.clientSources" (dict "root" $ "secret" "admin") | nindent 10 }}
+{{- if gt (int $.Values.csi.controller.replicas) 1 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: curve-csi-controller
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- include "curve.csi.labels" $ | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "curve.csi.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: controller
+{{- end }}
+{{- end }}

@@ -1,0 +1,124 @@
+{{- if .Values.csi.enabled }}
+{{- $snapshots := include "curve.csi.snapshots" . | fromYaml }}
+{{- if $snapshots.controller }}
+{{- $controller := .Values.csi.snapshots.controller }}
+{{- $name := "curve-snapshot-controller" }}
+# The snapshot controller of the Kubernetes project, which serves all CSI drivers of the cluster.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+spec:
+  replicas: {{ $controller.replicas }}
+  selector:
+    matchLabels:
+      {{- include "curve.csi.selector" . | nindent 6 }}
+      app.kubernetes.io/component: snapshot-controller
+  template:
+    metadata:
+      labels:
+        {{- include "curve.csi.selector" . | nindent 8 }}
+        app.kubernetes.io/component: snapshot-controller
+    spec:
+      serviceAccountName: {{ $name }}
+      {{- include "curve.csi.podCommon" (dict "root" . "part" (omit .Values.csi.controller "affinity")) | nindent 6 }}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+      - name: snapshot-controller
+        image: {{ include "curve.csi.imageName" (dict "root" . "image" $controller.image) }}
+        imagePullPolicy: {{ .Values.csi.sidecars.pullPolicy }}
+        args:
+        - --v={{ .Values.csi.sidecars.logLevel }}
+        - --leader-election
+        - --leader-election-namespace={{ .Release.Namespace }}
+        - --retry-interval-start=100ms
+        - --retry-interval-max=30s
+        # The default of five requests per second would delay every snapshot.
+        - --kube-api-qps=50
+        - --kube-api-burst=100
+        - --feature-gates=CSIVolumeGroupSnapshot={{ $snapshots.groups }}
+        {{- range $controller.extraArgs }}
+        - {{ . | quote }}
+        {{- end }}
+        resources: {{- toYaml $controller.resources | nindent 10 }}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities: {drop: [ALL]}
+{{- if .Values.csi.serviceAccount.create }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+{{- end }}
+{{- if .Values.csi.rbac.create }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ .Release.Namespace }}-{{ $name }}
+  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+rules:
+- apiGroups: [""]
+  resources: [persistentvolumes, persistentvolumeclaims]
+  verbs: [get, list, watch]
+# A finalizer keeps a PVC while its snapshot is being taken.
+- apiGroups: [""]
+  resources: [persistentvolumeclaims]
+  verbs: [update]
+- apiGroups: [""]
+  resources: [events]
+  verbs: [create, patch]
+{{- range list "snapshot" "groupsnapshot" }}
+- apiGroups: [{{ . }}.storage.k8s.io]
+  resources: [volume{{ . }}classes]
+  verbs: [get, list, watch]
+- apiGroups: [{{ . }}.storage.k8s.io]
+  resources: [volume{{ . }}s, volume{{ . }}contents]
+  verbs: [get, list, watch, create, patch, update, delete]
+- apiGroups: [{{ . }}.storage.k8s.io]
+  resources: [volume{{ . }}s/status, volume{{ . }}contents/status]
+  verbs: [patch, update]
+{{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ .Release.Namespace }}-{{ $name }}
+  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ .Release.Namespace }}-{{ $name }}}
+subjects:
+- {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+rules:
+- apiGroups: [coordination.k8s.io]
+  resources: [leases]
+  verbs: [get, create, update]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve.csi.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+- {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}
+{{- end }}
+{{- end }}
+{{- end }}

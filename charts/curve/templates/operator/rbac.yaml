@@ -1,0 +1,199 @@
+{{- if .Values.operator.enabled }}
+{{- if .Values.operator.serviceAccount.create }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ include "curve.operator.serviceAccount" . }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve.operator.labels" . | nindent 4 }}
+  {{- with .Values.operator.serviceAccount.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+{{- end }}
+{{- if .Values.operator.rbac.create }}
+{{- $served := include "curve.operator.namespaces" . | splitList "," | compact }}
+{{- $rules := `
+- apiGroups: [operator.curve.io]
+  resources: [curveclusters, curvefs]
+  verbs: [get, list, watch, patch, update]
+- apiGroups: [operator.curve.io]
+  resources: [curvefilesystems]
+  verbs: [get, list, watch, patch, update, delete]
+- apiGroups: [operator.curve.io]
+  resources: [curveclusters/status, curveclusters/finalizers, curvefs/status, curvefs/finalizers, curvefilesystems/status]
+  verbs: [get, patch, update]
+- apiGroups: [""]
+  resources: [configmaps, secrets, services]
+  verbs: [get, list, watch, create, patch, update, delete]
+- apiGroups: [apps]
+  resources: [deployments, statefulsets]
+  verbs: [get, list, watch, create, patch, update, delete]
+- apiGroups: [policy]
+  resources: [poddisruptionbudgets]
+  verbs: [get, list, watch, create, patch, update, delete]
+- apiGroups: [batch]
+  resources: [cronjobs, jobs]
+  verbs: [get, list, watch, create, patch, update, delete]
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [get, list, watch, delete]
+- apiGroups: [""]
+  resources: [persistentvolumeclaims]
+  verbs: [get, list, delete]
+- apiGroups: [""]
+  resources: [events]
+  verbs: [create, patch]
+` }}
+---
+# Cluster-scoped resources: the nodes for placing disks, and the PersistentVolumes that block the deletion of a cluster.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ .Release.Namespace }}-curve-operator
+  labels: {{- include "curve.operator.labels" . | nindent 4 }}
+rules:
+- apiGroups: [""]
+  resources: [nodes, persistentvolumes]
+  verbs: [get, list, watch]
+# Issue node certificates. The operator can approve and sign only requests for its own signers.
+- apiGroups: [certificates.k8s.io]
+  resources: [certificatesigningrequests]
+  verbs: [get, watch]
+- apiGroups: [certificates.k8s.io]
+  resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
+  verbs: [patch]
+- apiGroups: [certificates.k8s.io]
+  resources: [signers]
+  resourceNames: [operator.curve.io/*]
+  verbs: [approve, sign]
+{{- if .Values.operator.snapshotSchedules.enabled }}
+# Snapshot schedules are in the namespaces of applications.
+- apiGroups: [operator.curve.io]
+  resources: [curvesnapshotschedules]
+  verbs: [list]
+- apiGroups: [operator.curve.io]
+  resources: [curvesnapshotschedules/status]
+  verbs: [patch]
+- apiGroups: [""]
+  resources: [persistentvolumeclaims]
+  verbs: [list]
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshotclasses]
+  verbs: [get]
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshots]
+  verbs: [list, create, delete]
+# The deletion policy of an expired backup changes from Retain to Delete.
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshotcontents]
+  verbs: [get, patch]
+{{- end }}
+{{- if $served }}
+# All namespaces share the nodes' disks, so the operator must see which disks other clusters use.
+- apiGroups: [operator.curve.io]
+  resources: [curveclusters, curvefs]
+  verbs: [list]
+{{- else }}
+- apiGroups: [""]
+  resources: [namespaces]
+  verbs: [get, list, watch]
+{{ $rules | trim }}
+{{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ .Release.Namespace }}-curve-operator
+  labels: {{- include "curve.operator.labels" . | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ .Release.Namespace }}-curve-operator
+subjects:
+- kind: ServiceAccount
+  name: {{ include "curve.operator.serviceAccount" . }}
+  namespace: {{ .Release.Namespace }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: curve-operator
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve.operator.labels" . | nindent 4 }}
+rules:
+- apiGroups: [coordination.k8s.io]
+  resources: [leases]
+  verbs: [get, create, update, patch]
+{{- if $served }}
+{{ $rules | trim }}
+{{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: curve-operator
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve.operator.labels" . | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: curve-operator
+subjects:
+- kind: ServiceAccount
+  name: {{ include "curve.operator.serviceAccount" . }}
+  namespace: {{ .Release.Namespace }}
+{{- range without $served .Release.Namespace }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $.Release.Namespace }}-curve-operator
+  namespace: {{ . | quote }}
+  labels: {{- include "curve.operator.labels" $ | nindent 4 }}
+rules:
+{{ $rules | trim }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $.Release.Namespace }}-curve-operator
+  namespace: {{ . | quote }}
+  labels: {{- include "curve.operator.labels" $ | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ $.Release.Namespace }}-curve-operator
+subjects:
+- kind: ServiceAccount
+  name: {{ include "curve.operator.serviceAccount" $ }}
+  namespace: {{ $.Release.Namespace }}
+{{- end }}
+---
+# Users who can view a namespace can also view its clusters.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ .Release.Namespace }}-curve-view
+  labels:
+    {{- include "curve.operator.labels" . | nindent 4 }}
+    rbac.authorization.k8s.io/aggregate-to-view: "true"
+    rbac.authorization.k8s.io/aggregate-to-edit: "true"
+    rbac.authorization.k8s.io/aggregate-to-admin: "true"
+rules:
+- apiGroups: [operator.curve.io]
+  resources: [curveclusters, curveclusters/status, curvefs, curvefs/status, curvefilesystems, curvefilesystems/status, curvesnapshotschedules]
+  verbs: [get, list, watch]
+---
+# This role is for storage administrators. It is not aggregated into the built-in roles, because whoever creates a
+# cluster can run any image on the disks of any node.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ .Release.Namespace }}-curve-admin
+  labels: {{- include "curve.operator.labels" . | nindent 4 }}
+rules:
+- apiGroups: [operator.curve.io]
+  resources: [curveclusters, curvefs, curvefilesystems, curvesnapshotschedules]
+  verbs: [get, list, watch, create, update, patch, delete]
+{{- end }}
+{{- end }}

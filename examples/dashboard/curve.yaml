@@ -1,0 +1,15 @@
+# Values of the chart curve: the dashboard with actions, behind an Ingress. See docs/how-to/dashboard-on-kubernetes.md.
+cluster:
+  spec:
+    dashboard:
+      enabled: true
+      actions: {enabled: true}
+  dashboardIngress:
+    host: curve.example.com
+    tlsSecretName: curve-example-com
+    className: traefik
+networkPolicy:
+  # This applies if you have enabled the network policies.
+  dashboardFrom:
+  - namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: traefik}
