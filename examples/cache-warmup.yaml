@@ -22,7 +22,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   initContainers:
   - name: warmup
-    image: curve:0.2.0  # Use the image from which you installed Curve.
+    image: registry.example.com/curve:VERSION  # Use the image from which you installed Curve.
     command: [curve, fs, warmup, /models]
     terminationMessagePolicy: FallbackToLogsOnError
     securityContext:

@@ -7,4 +7,4 @@ appVersion: "10.11"
 kubeVersion: ">=1.29.0-0"
 keywords: [database, mysql, curve]
 dependencies:
-- {name: curve-database, version: 0.2.0, repository: "file://../curve-database"}
+- {name: curve-database, version: "*", repository: "file://../curve-database"}

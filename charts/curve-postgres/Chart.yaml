@@ -7,4 +7,4 @@ appVersion: "15"
 kubeVersion: ">=1.29.0-0"
 keywords: [database, postgres, curve]
 dependencies:
-- {name: curve-database, version: 0.2.0, repository: "file://../curve-database"}
+- {name: curve-database, version: "*", repository: "file://../curve-database"}

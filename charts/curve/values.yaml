@@ -1,5 +1,5 @@
-# The Curve image, which contains the operator, the storage daemons and the CSI drivers. It is not published, so build
-# it and set its registry.
+# The Curve image, which contains the operator, the storage daemons and the CSI drivers. To install from a checkout,
+# build it and set its registry.
 image:
   registry: ""
   repository: curve

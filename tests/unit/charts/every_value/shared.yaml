@@ -6,9 +6,9 @@ priorityClassQuota: always
 networkPolicy:
   enabled: true
   operatorNamespace: operators
-  restFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
-  dashboardFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
-  clientsFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
+  restFrom: [{ipBlock: {cidr: 198.51.100.0/24}}]
+  dashboardFrom: [{ipBlock: {cidr: 198.51.100.0/24}}]
+  clientsFrom: [{ipBlock: {cidr: 198.51.100.0/24}}]
   metricsFrom: [{podSelector: {matchLabels: {app: scraper}}}]
 metrics:
   podMonitor: {enabled: true, interval: 31s, labels: {release: prometheus}}
