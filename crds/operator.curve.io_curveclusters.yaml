@@ -91,7 +91,7 @@ spec:
                   type: string
                 maxItems: 1000
                 type: array
-                description: Nodes for etcd and the MDS, and for chunkservers if storage lists no nodes
+                description: Nodes for etcd and the MDS, and for the metaservers of a cluster without storage nodes
               dataDir:
                 maxLength: 512
                 pattern: ^/[^\s:]*$
@@ -209,7 +209,7 @@ spec:
                             type: string
                             description: CA certificates of the server in PEM format, if its CA is private
                           addressingStyle:
-                            enum:
+                            enum: &id001
                             - virtual
                             - path
                             type: string
@@ -220,7 +220,7 @@ spec:
                             type: string
                             description: URL of an HTTP proxy
                           serverSideEncryption:
-                            enum:
+                            enum: &id002
                             - AES256
                             - aws:kms
                             type: string
@@ -234,6 +234,11 @@ spec:
                             minimum: 1
                             type: integer
                             description: Request timeout; the default is 30
+                          bucket:
+                            description: Name of an existing bucket
+                            maxLength: 255
+                            pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
+                            type: string
                           path:
                             maxLength: 512
                             pattern: ^\S*$
@@ -256,15 +261,10 @@ spec:
                                 maxLength: 253
                                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                                 type: string
-                            required: &id001
+                            required: &id003
                             - name
                             type: object
-                          bucket:
-                            description: Name of an existing bucket
-                            maxLength: 255
-                            pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
-                            type: string
-                        required:
+                        required: &id004
                         - bucket
                         type: object
                     type: object
@@ -281,16 +281,6 @@ spec:
                     maximum: 65535
                     minimum: 1
                     type: integer
-                  port:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                    description: Deprecated alias of peerPort
-                  listenPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                    description: Deprecated alias of clientPort
                 type: object
                 x-kubernetes-validations:
                 - message: 'etcd.endpoints selects an external etcd: remove etcd.volumeClaim, or remove the endpoints'
@@ -301,20 +291,21 @@ spec:
                     > 0)
                 - message: etcd.peerPort cannot change because members store their peers' addresses with their data.
                     Revert the change
-                  rule: '(has(self.port) ? self.port : self.peerPort) == (has(oldSelf.port) ? oldSelf.port : oldSelf.peerPort)'
+                  rule: has(self.peerPort) == has(oldSelf.peerPort) && (!has(self.peerPort) || self.peerPort ==
+                    oldSelf.peerPort)
                 - message: etcd.clientPort cannot change because every MDS would lose its connection to etcd. Revert
                     the change
-                  rule: '(has(self.listenPort) ? self.listenPort : self.clientPort) == (has(oldSelf.listenPort)
-                    ? oldSelf.listenPort : oldSelf.clientPort)'
+                  rule: has(self.clientPort) == has(oldSelf.clientPort) && (!has(self.clientPort) || self.clientPort
+                    == oldSelf.clientPort)
                 - message: 'etcd.volumeClaim cannot change: the members'' data would be left behind. Revert the
                     change; a cluster without volumes can be deleted and recreated'
                   rule: has(self.volumeClaim) == has(oldSelf.volumeClaim) && (!has(self.volumeClaim) || self.volumeClaim
                     == oldSelf.volumeClaim)
                 - message: 'etcd.config: flags that set the members'' names, addresses or data directory cannot
                     change. Revert the change'
-                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
+                  rule: (!has(self.config) || self.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
-                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
+                    (!has(oldSelf.config) || oldSelf.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
                     || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
                 default:
                   count: 3
@@ -370,20 +361,10 @@ spec:
                     minimum: 1
                     type: integer
                   httpPort:
+                    default: 6701
                     maximum: 65535
                     minimum: 1
                     type: integer
-                    description: Port for metrics and health checks. Defaults to 6701
-                  dummyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                    description: Deprecated alias of httpPort
-                  instances:
-                    maximum: 7
-                    minimum: 1
-                    type: integer
-                    description: Deprecated alias of count
                 type: object
                 x-kubernetes-validations:
                 - message: mds.port cannot change because chunkservers and attached volumes connect to it. Revert
@@ -391,13 +372,14 @@ spec:
                   rule: has(self.port) == has(oldSelf.port) && (!has(self.port) || self.port == oldSelf.port)
                 - message: 'mds.config: the name, addresses, cluster ID and etcd location of the MDS cannot change.
                     Revert the change'
-                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
+                  rule: (!has(self.config) || self.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
-                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
+                    (!has(oldSelf.config) || oldSelf.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
                     || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
                 default:
                   count: 3
                   port: 6700
+                  httpPort: 6701
               tls:
                 description: Encryption and authentication of the cluster's traffic.
                 properties:
@@ -409,11 +391,6 @@ spec:
                     x-kubernetes-validations:
                     - message: tls.enabled cannot change on a running cluster
                       rule: self == oldSelf
-                  sharedCertificate:
-                    type: boolean
-                    description: Whether Secret <name>-client-tls holds a certificate with full access, which drivers
-                      before 0.2.0 need on every node. If unset, a cluster that has one keeps it until the driver
-                      is upgraded and the feature level is 2
                 type: object
                 default:
                   enabled: true
@@ -449,48 +426,10 @@ spec:
               cleanupConfirm:
                 enum:
                 - Confirm
-                - confirm
                 - ''
                 type: string
                 description: If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the
                   daemons' data from the nodes
-              curveVersion:
-                description: 'Deprecated: use image and imagePullPolicy.'
-                properties:
-                  image:
-                    maxLength: 512
-                    minLength: 1
-                    pattern: ^\S+$
-                    type: string
-                    description: Deprecated alias of spec.image
-                  imagePullPolicy:
-                    enum:
-                    - IfNotPresent
-                    - Always
-                    - Never
-                    - ''
-                    type: string
-                type: object
-              hostDataDir:
-                maxLength: 512
-                pattern: ^/[^\s:]*$
-                type: string
-                description: Deprecated alias of dataDir
-              dataDirHostPath:
-                maxLength: 512
-                pattern: ^/[^\s:]*$
-                type: string
-                description: Deprecated alias of dataDir
-              logDir:
-                maxLength: 512
-                pattern: ^/[^\s:]*$
-                type: string
-                description: 'Ignored: daemons log to standard error'
-              logDirHostPath:
-                maxLength: 512
-                pattern: ^/[^\s:]*$
-                type: string
-                description: 'Ignored: daemons log to standard error'
               snapShotClone:
                 description: The service that makes backups and copies volumes. It does not run by default
                 properties:
@@ -529,7 +468,7 @@ spec:
                       type: string
                   enable:
                     type: boolean
-                    description: Whether to run the service. Defaults to true if s3.bucket is set
+                    description: Whether to run the service. Defaults to true if s3 is set
                   count:
                     default: 2
                     description: Number of pods, of which one is active
@@ -544,9 +483,7 @@ spec:
                         type: string
                         description: CA certificates of the server in PEM format, if its CA is private
                       addressingStyle:
-                        enum:
-                        - virtual
-                        - path
+                        enum: *id001
                         type: string
                         description: Whether the bucket is named in the host name or in the path (the default)
                       proxy:
@@ -555,9 +492,7 @@ spec:
                         type: string
                         description: URL of an HTTP proxy
                       serverSideEncryption:
-                        enum:
-                        - AES256
-                        - aws:kms
+                        enum: *id002
                         type: string
                         description: The encryption to request for every upload
                       kmsKeyId:
@@ -569,6 +504,11 @@ spec:
                         minimum: 1
                         type: integer
                         description: Request timeout; the default is 30
+                      bucket:
+                        description: Name of an existing bucket
+                        maxLength: 255
+                        pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
+                        type: string
                       path:
                         maxLength: 512
                         pattern: ^\S*$
@@ -591,29 +531,9 @@ spec:
                             maxLength: 253
                             pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                             type: string
-                        required: *id001
+                        required: *id003
                         type: object
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: 'Deprecated: use s3.secretRef'
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: 'Deprecated: use s3.secretRef'
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                        description: Deprecated alias of s3.endpoint
-                      bucketName:
-                        maxLength: 256
-                        type: string
-                        description: Deprecated alias of s3.bucket
-                      bucket:
-                        maxLength: 255
-                        pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
-                        type: string
-                        description: Name of an existing bucket
+                    required: *id004
                     type: object
                   bytesPerSecond:
                     maxLength: 32
@@ -632,104 +552,16 @@ spec:
                     description: Secret whose keys are user names and whose values are passwords. It enables the
                       REST interface
                   port:
+                    default: 5555
+                    description: Port of the REST interface
                     maximum: 65535
                     minimum: 1
                     type: integer
-                    description: Port of the REST interface. Defaults to 5555
-                  dummyPort:
+                  httpPort:
+                    default: 5557
                     maximum: 65535
                     minimum: 1
                     type: integer
-                    description: Port for metrics and health checks. Defaults to 5557
-                  proxyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                    description: 'Ignored: every pod serves the REST interface'
-                  s3Config:
-                    description: 'Deprecated: use s3'
-                    properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: 'Deprecated: use s3.secretRef'
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: 'Deprecated: use s3.secretRef'
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                        description: Deprecated alias of s3.endpoint
-                      bucketName:
-                        maxLength: 256
-                        type: string
-                        description: Deprecated alias of s3.bucket
-                    type: object
-                type: object
-              snapshotclone:
-                description: 'Deprecated: use snapShotClone.'
-                properties:
-                  enable:
-                    default: false
-                    type: boolean
-                  port:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  dummyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  proxyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  s3Config:
-                    description: 'Deprecated: use bucket, endpoint and secretRef of snapShotClone.s3.'
-                    properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: 'Deprecated: use s3.secretRef'
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: 'Deprecated: use s3.secretRef'
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                        description: Deprecated alias of s3.endpoint
-                      bucketName:
-                        maxLength: 256
-                        type: string
-                        description: Deprecated alias of s3.bucket
-                    type: object
-                  s3:
-                    description: 'Deprecated: use bucket, endpoint and secretRef of snapShotClone.s3.'
-                    properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: 'Deprecated: use s3.secretRef'
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: 'Deprecated: use s3.secretRef'
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                        description: Deprecated alias of s3.endpoint
-                      bucketName:
-                        maxLength: 256
-                        type: string
-                        description: Deprecated alias of s3.bucket
-                    type: object
-                  config:
-                    type: object
-                    additionalProperties:
-                      type: string
-                    maxProperties: 100
                 type: object
               dashboard:
                 description: The web dashboard. It does not run by default
@@ -775,75 +607,8 @@ spec:
                         type: string
                     type: object
                 type: object
-              monitor:
-                description: 'Deprecated and ignored: use the charts'' PodMonitors for monitoring.'
-                properties:
-                  enable:
-                    default: false
-                    type: boolean
-                  monitorHost:
-                    maxLength: 253
-                    type: string
-                  prometheus:
-                    description: 'Deprecated and ignored: the operator does not deploy Prometheus.'
-                    properties:
-                      containerImage:
-                        maxLength: 512
-                        minLength: 1
-                        pattern: ^\S+$
-                        type: string
-                      dataDir:
-                        maxLength: 512
-                        type: string
-                      listenPort:
-                        maximum: 65535
-                        minimum: 1
-                        type: integer
-                      retentionTime:
-                        maxLength: 32
-                        type: string
-                      retentionSize:
-                        maxLength: 32
-                        type: string
-                    type: object
-                  grafana:
-                    description: 'Deprecated and ignored: the operator does not deploy Grafana.'
-                    properties:
-                      containerImage:
-                        maxLength: 512
-                        minLength: 1
-                        pattern: ^\S+$
-                        type: string
-                      dataDir:
-                        maxLength: 512
-                        type: string
-                      listenPort:
-                        maximum: 65535
-                        minimum: 1
-                        type: integer
-                      userName:
-                        maxLength: 128
-                        type: string
-                      passWord:
-                        maxLength: 128
-                        type: string
-                    type: object
-                  nodeExporter:
-                    description: 'Deprecated and ignored: the operator does not deploy the node exporter.'
-                    properties:
-                      containerImage:
-                        maxLength: 512
-                        minLength: 1
-                        pattern: ^\S+$
-                        type: string
-                      listenPort:
-                        maximum: 65535
-                        minimum: 1
-                        type: integer
-                    type: object
-                type: object
               storage:
-                description: The chunkservers, which store block volumes, and their disks.
+                description: Disks and their chunkservers. Without it, the cluster has only file systems in S3
                 properties:
                   resources:
                     type: object
@@ -878,32 +643,20 @@ spec:
                     additionalProperties:
                       maxLength: 4096
                       type: string
-                  useAllNodes:
-                    default: false
-                    description: Use every node that matches nodeSelector and whose taints are tolerated
-                    type: boolean
                   nodeSelector:
                     type: object
-                    description: Restricts useAllNodes to nodes with these labels
+                    description: Use every node that has these labels and whose taints are tolerated. {} selects
+                      all nodes
                     additionalProperties:
                       type: string
                     maxProperties: 100
                   nodes:
                     items:
-                      maxLength: 253
-                      pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
-                      type: string
-                    maxItems: 1000
-                    type: array
-                    description: Storage nodes, all of which use the same devices and directories
-                  useSelectedNodes:
-                    default: false
-                    type: boolean
-                  selectedNodes:
-                    items:
-                      description: The zone and disks of one storage node.
+                      description: One storage node. If it has no devices or directories of its own, it uses those
+                        of storage.
                       properties:
-                        node:
+                        name:
+                          description: Name of the Kubernetes node
                           maxLength: 253
                           pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                           type: string
@@ -920,18 +673,13 @@ spec:
                                 maxLength: 512
                                 pattern: ^[^\s]+$
                                 type: string
-                              mountPath:
-                                maxLength: 512
-                                pattern: ^/[^\s:]*$
-                                type: string
-                                description: 'Deprecated and ignored: the device is mounted only inside the pod'
                               percentage:
                                 default: 90
                                 description: Percentage of the disk to preallocate as chunk files
                                 maximum: 100
                                 minimum: 1
                                 type: integer
-                            required: &id002
+                            required: &id005
                             - name
                             type: object
                           maxItems: 64
@@ -958,16 +706,18 @@ spec:
                                 description: Percentage of the free space to preallocate, instead of a size
                             type: object
                             x-kubernetes-validations:
-                            - &id003
+                            - &id006
                               message: set either size or percentage of a directory, not both
                               rule: '!(has(self.size) && has(self.percentage))'
                           maxItems: 64
                           type: array
                       required:
-                      - node
+                      - name
                       type: object
                     maxItems: 1000
                     type: array
+                    description: Storage nodes by name, in addition to those that nodeSelector selects. An entry
+                      can give its node a zone and its own disks
                   devices:
                     items:
                       description: A block device that one chunkserver formats and uses.
@@ -977,18 +727,13 @@ spec:
                           maxLength: 512
                           pattern: ^[^\s]+$
                           type: string
-                        mountPath:
-                          maxLength: 512
-                          pattern: ^/[^\s:]*$
-                          type: string
-                          description: 'Deprecated and ignored: the device is mounted only inside the pod'
                         percentage:
                           default: 90
                           description: Percentage of the disk to preallocate as chunk files
                           maximum: 100
                           minimum: 1
                           type: integer
-                      required: *id002
+                      required: *id005
                       type: object
                     maxItems: 64
                     type: array
@@ -1014,7 +759,7 @@ spec:
                           description: Percentage of the free space to preallocate, instead of a size
                       type: object
                       x-kubernetes-validations:
-                      - *id003
+                      - *id006
                     maxItems: 64
                     type: array
                   volumeClaimSets:
@@ -1084,16 +829,6 @@ spec:
                     maximum: 65535
                     minimum: 1
                     type: integer
-                  copySets:
-                    maximum: 1000
-                    minimum: 1
-                    type: integer
-                    description: Number of copysets per chunkserver
-                  copysets:
-                    maximum: 1000
-                    minimum: 1
-                    type: integer
-                    description: Deprecated alias of copySets
                   wipeDevices:
                     default: false
                     description: Format devices that hold other data. THAT DATA IS LOST. By default such devices
@@ -1127,28 +862,19 @@ spec:
                         minimum: 0
                         type: integer
                     type: object
-                    default: &id004
+                    default:
                       name: default
                       replicas: 3
                 type: object
                 x-kubernetes-validations:
-                - message: 'useSelectedNodes needs selectedNodes: list each node with its devices or directories'
-                  rule: '!self.useSelectedNodes || (has(self.selectedNodes) && size(self.selectedNodes) > 0)'
-                - message: choose one of useAllNodes and useSelectedNodes
-                  rule: '!(self.useAllNodes && self.useSelectedNodes)'
+                - message: 'storage selects no nodes: set nodeSelector ({} selects all nodes), nodes or volumeClaimSets'
+                  rule: has(self.nodeSelector) || has(self.nodes) || has(self.volumeClaimSets)
                 - message: 'storage.config: a chunkserver''s name, addresses, topology and data directory cannot
                     change. Revert the change'
-                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                  rule: (!has(self.config) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
-                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    (!has(oldSelf.config) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
                     || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
-                default:
-                  useAllNodes: false
-                  useSelectedNodes: false
-                  port: 8200
-                  httpPort: 8201
-                  wipeDevices: false
-                  pool: *id004
               metaserver:
                 description: Metaservers for shared file systems. None run by default; {} enables them with default
                   settings
@@ -1275,7 +1001,7 @@ spec:
                         maximum: 7
                         minimum: 1
                         type: integer
-                        description: Number of replicas. Defaults to storage.pool.replicas
+                        description: Number of replicas. Defaults to storage.pool.replicas, or 3 without storage
                       zones:
                         maximum: 7
                         minimum: 1
@@ -1336,73 +1062,26 @@ spec:
                     - message: metaserver.worker.config must not set http or mds, which the operator manages. Remove
                         those keys
                       rule: '!has(self.config) || !(''http'' in self.config || ''mds'' in self.config)'
-                  externalPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                    description: 'Ignored: all clients connect to port'
-                  copySets:
-                    maximum: 1000
-                    minimum: 1
-                    type: integer
-                    description: 'Ignored: use pool.copysets'
-                  instances:
-                    maximum: 64
-                    minimum: 1
-                    type: integer
-                    description: 'Ignored: use count'
                 type: object
                 x-kubernetes-validations:
                 - message: 'metaserver.config: a metaserver''s name, addresses, topology and data directory cannot
                     change. Revert the change'
-                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                  rule: (!has(self.config) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
-                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    (!has(oldSelf.config) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
                     || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
-              copysets:
-                maximum: 1000
-                minimum: 1
-                type: integer
-                description: Deprecated alias of storage.copySets
-              chunkserver:
-                description: 'Deprecated: use storage.'
-                properties:
-                  port:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                    description: Deprecated alias of storage.port
-                  instances:
-                    maximum: 64
-                    minimum: 1
-                    type: integer
-                    description: Number of chunkservers per node, each in its own directory
-                  config:
-                    type: object
-                    description: Deprecated alias of storage.config
-                    additionalProperties:
-                      maxLength: 4096
-                      type: string
-                    maxProperties: 100
-                type: object
             type: object
             x-kubernetes-validations:
-            - message: 'hostDataDir is an alias of dataDir: set only one of them'
-              rule: '!(has(self.dataDir) && has(self.hostDataDir)) || self.dataDir == self.hostDataDir'
+            - message: 'the cluster would store nothing: set storage for block volumes, metaserver for file systems,
+                or both'
+              rule: has(self.storage) || has(self.metaserver)
+            - message: storage cannot be added to or removed from an existing cluster. Revert the change; a cluster
+                without data can be deleted and recreated
+              rule: has(self.storage) == has(oldSelf.storage)
             - message: 'the data directory cannot change: the daemons'' data would be left behind. Revert the change
-                to dataDir'
-              rule: '(has(self.dataDir) ? self.dataDir : has(self.hostDataDir) ? self.hostDataDir : has(self.dataDirHostPath)
-                ? self.dataDirHostPath : ''/var/lib/curve'') == (has(oldSelf.dataDir) ? oldSelf.dataDir : has(oldSelf.hostDataDir)
-                ? oldSelf.hostDataDir : has(oldSelf.dataDirHostPath) ? oldSelf.dataDirHostPath : ''/var/lib/curve'')'
-            - message: 'chunkserver.config: a chunkserver''s name, addresses, topology and data directory cannot
-                change. Revert the change'
-              rule: (!(has(self.chunkserver) && has(self.chunkserver.config)) || self.chunkserver.config.all(k,
-                !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$') || (has(oldSelf.chunkserver)
-                && has(oldSelf.chunkserver.config) && k in oldSelf.chunkserver.config && oldSelf.chunkserver.config[k]
-                == self.chunkserver.config[k]))) && (!(has(oldSelf.chunkserver) && has(oldSelf.chunkserver.config))
-                || oldSelf.chunkserver.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
-                || (has(self.chunkserver) && has(self.chunkserver.config) && k in self.chunkserver.config && self.chunkserver.config[k]
-                == oldSelf.chunkserver.config[k])))
+                to dataDir; a cluster without data can be deleted and recreated'
+              rule: '(has(self.dataDir) ? self.dataDir : ''/var/lib/curve'') == (has(oldSelf.dataDir) ? oldSelf.dataDir
+                : ''/var/lib/curve'')'
           status:
             description: The observed state of a Curve cluster.
             properties:
@@ -1517,7 +1196,7 @@ spec:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
-                      enum: &id005
+                      enum: &id007
                       - Waiting
                       - Preparing
                       - Formatting
@@ -1541,7 +1220,7 @@ spec:
                     removedAt:
                       description: Time at which the disk was removed from spec
                       type: string
-                  required: &id006
+                  required: &id008
                   - name
                   - node
                   - path
@@ -1569,7 +1248,7 @@ spec:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
-                      enum: *id005
+                      enum: *id007
                       type: string
                     progress:
                       description: Percentage of the chunk files that have been preallocated
@@ -1587,7 +1266,7 @@ spec:
                     removedAt:
                       description: Time at which the disk was removed from spec
                       type: string
-                  required: *id006
+                  required: *id008
                   type: object
                 type: array
               metaserversReleased:
@@ -1608,13 +1287,13 @@ spec:
                     state:
                       description: For a former member, Removed means that its data will be deleted, and Kept that
                         it will not
-                      enum: &id007
+                      enum: &id009
                       - Voter
                       - Learner
                       - Removed
                       - Kept
                       type: string
-                  required: &id008
+                  required: &id010
                   - name
                   - node
                   type: object
@@ -1633,9 +1312,9 @@ spec:
                     state:
                       description: For a former member, Removed means that its data will be deleted, and Kept that
                         it will not
-                      enum: *id007
+                      enum: *id009
                       type: string
-                  required: *id008
+                  required: *id010
                   type: object
                 type: array
               copysets:
@@ -1779,14 +1458,14 @@ spec:
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 30
           message: a cluster's name can have at most 30 characters, because pod names are derived from it
-        - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || (has(self.spec.storage.pool.name)
-            == has(oldSelf.spec.storage.pool.name) && (!has(self.spec.storage.pool.name) || self.spec.storage.pool.name
-            == oldSelf.spec.storage.pool.name) && has(self.spec.storage.pool.replicas) == has(oldSelf.spec.storage.pool.replicas)
-            && (!has(self.spec.storage.pool.replicas) || self.spec.storage.pool.replicas == oldSelf.spec.storage.pool.replicas)
-            && has(self.spec.storage.pool.zones) == has(oldSelf.spec.storage.pool.zones) && (!has(self.spec.storage.pool.zones)
-            || self.spec.storage.pool.zones == oldSelf.spec.storage.pool.zones) && has(self.spec.storage.pool.copysets)
-            == has(oldSelf.spec.storage.pool.copysets) && (!has(self.spec.storage.pool.copysets) || self.spec.storage.pool.copysets
-            == oldSelf.spec.storage.pool.copysets))'
+        - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || !has(self.spec.storage)
+            || !has(oldSelf.spec.storage) || (has(self.spec.storage.pool.name) == has(oldSelf.spec.storage.pool.name)
+            && (!has(self.spec.storage.pool.name) || self.spec.storage.pool.name == oldSelf.spec.storage.pool.name)
+            && has(self.spec.storage.pool.replicas) == has(oldSelf.spec.storage.pool.replicas) && (!has(self.spec.storage.pool.replicas)
+            || self.spec.storage.pool.replicas == oldSelf.spec.storage.pool.replicas) && has(self.spec.storage.pool.zones)
+            == has(oldSelf.spec.storage.pool.zones) && (!has(self.spec.storage.pool.zones) || self.spec.storage.pool.zones
+            == oldSelf.spec.storage.pool.zones) && has(self.spec.storage.pool.copysets) == has(oldSelf.spec.storage.pool.copysets)
+            && (!has(self.spec.storage.pool.copysets) || self.spec.storage.pool.copysets == oldSelf.spec.storage.pool.copysets))'
           message: name, replicas, zones and copysets of storage.pool cannot change after the pool is created. Revert
             the change
         - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || !has(self.spec.etcd.endpoints)

@@ -71,7 +71,7 @@ spec:
             properties:
               clusterName:
                 default: curve
-                description: Name of the CurveCluster or Curvefs in this namespace
+                description: Name of the CurveCluster in this namespace
                 maxLength: 30
                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                 type: string

@@ -367,8 +367,6 @@ def _resource(title: str) -> str:
     def walk(node: dict[str, Any], path: str) -> None:
         for name, child in node.get("properties", {}).items():
             text = str(child.get("description", "")) or SPEC_TEXTS.get(name, "")
-            if text.startswith(("Deprecated", "Ignored")) or name in LEGACY:
-                continue
             if not text:
                 raise SystemExit(f"spec {path}.{name} has no description: add it to the model, or to SPEC_TEXTS")
             here = f"{path}.{name}" if path else name
@@ -395,7 +393,6 @@ SPEC_TEXTS = {
     "imagePullSecrets": "Secrets with access to the registry, each `{name: NAME}` or `NAME`",
     "etcd": "The etcd cluster that stores the metadata",
     "mds": "Metadata servers",
-    "storage": "Disks and their chunkservers",
     "placement": "Where the pods may run",
     "nodeSelector": "Labels a node must have",
     "tolerations": "As in a pod",
@@ -407,9 +404,6 @@ SPEC_TEXTS = {
     "peerPort": "Port between the members",
     "port": "Service port of the daemon",
     "httpPort": "Port for metrics and health checks",
-    "useSelectedNodes": "Use only the nodes in selectedNodes",
-    "selectedNodes": "Nodes that each have their own list of disks",
-    "node": "Name of the Kubernetes node",
     "zone": "Failure zone; the label topology.kubernetes.io/zone unless given",
     "devices": "Block devices, each for one chunkserver",
     "directories": "Directories, each for one chunkserver",
@@ -421,9 +415,6 @@ SPEC_TEXTS = {
     "region": "Region of the bucket",
     "logLevel": "debug, info, warning or error",
 }
-
-# Parts of resources written for earlier operators: accepted, described by the notes in the status of such a resource.
-LEGACY = {"curveVersion", "chunkserver", "s3Config", "snapshotclone", "monitor"}
 
 
 METRIC_SECTIONS = {

@@ -112,7 +112,7 @@ cluster:
   # endpoint and secretRef in snapShotClone.s3. To run the web dashboard, set dashboard.enabled.
   spec:
     storage:
-      useAllNodes: true
+      # All nodes are used unless you set nodeSelector, nodes or volumeClaimSets.
       # If you name no storage, each node uses half of the free space in /var/lib/curve/<namespace>_<name>/disk0. In
       # production, list your own devices instead.
       directories: []

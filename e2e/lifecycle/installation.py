@@ -61,7 +61,7 @@ class LifecycleInstallation:
         """Install Curve on the first node only."""
         installation = Installation(box, progress)
         cluster = installation.values["cluster"]
-        cluster["spec"]["storage"]["selectedNodes"] = [disks(box.nodes()[0].name, 0, 1, 2, size=SMALL_DISK)]
+        cluster["spec"]["storage"]["nodes"] = [disks(box.nodes()[0].name, 0, 1, 2, size=SMALL_DISK)]
         for role, requests in REQUESTS.items():
             cluster["spec"].setdefault(role, {})["resources"] = {"requests": requests}
         worker_requests = fs_worker.REQUESTS["requests"] | {"cpu": "10m"}

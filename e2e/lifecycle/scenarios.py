@@ -40,11 +40,11 @@ class Scenario:
 
 
 def _storage(site: LifecycleInstallation) -> list[dict[str, Any]]:
-    return list(site.installation.values["cluster"]["spec"]["storage"]["selectedNodes"])
+    return list(site.installation.values["cluster"]["spec"]["storage"]["nodes"])
 
 
 def _set_storage(site: LifecycleInstallation, nodes: list[dict[str, Any]]) -> None:
-    site.change({"cluster": {"spec": {"storage": {"selectedNodes": nodes}}}})
+    site.change({"cluster": {"spec": {"storage": {"nodes": nodes}}}})
 
 
 def _host_path(site: LifecycleInstallation, node: str, path: str) -> Path:

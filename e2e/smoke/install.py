@@ -55,9 +55,9 @@ def storage_class(name: str, filesystem: str) -> dict[str, Any]:
 
 
 def disks(node: str, *numbers: int, size: int = DISK) -> dict[str, Any]:
-    """Return an entry for `storage.selectedNodes`, with one directory of `size` bytes per number."""
+    """Return an entry for `storage.nodes`, with one directory of `size` bytes per number."""
     return {
-        "node": node,
+        "name": node,
         "directories": [{"path": f"/var/lib/curve/disk{number}", "size": f"{size // GiB}Gi"} for number in numbers],
     }
 
@@ -72,9 +72,7 @@ def values(names: dict[str, str], nodes: Sequence[str], disk: int = DISK) -> dic
                 "etcd": {"image": names["etcd"]},
                 "mds": {"config": {"over_provisioning": str(int(OVER_PROVISIONING) * max(DISK // disk, 1))}},
                 "storage": {
-                    "useAllNodes": False,
-                    "useSelectedNodes": True,
-                    "selectedNodes": [
+                    "nodes": [
                         disks(nodes[0], 0, 1, size=disk),
                         *(disks(node, 0, size=disk) for node in nodes[1:]),
                     ],

@@ -73,7 +73,7 @@ class SmallCluster:
             "etcd": {"count": 1, "image": names["etcd"]},
             "mds": {"count": 1},
             "storage": {
-                "nodes": [self.node],
+                "nodes": [{"name": self.node}],
                 "directories": [{"path": f"{inside}/disk", "size": "2Gi"}],
                 "pool": {"replicas": 1, "copysets": 4},
             },

@@ -13,6 +13,6 @@ spec:
     tlsSecretName: etcd-client  # Contains ca.crt, tls.crt and tls.key.
   metaserver: {}  # Needed only for shared file systems.
   storage:
-    useAllNodes: true
+    nodeSelector: {}  # Selects all nodes.
     directories:
     - percentage: 50

@@ -1,11 +1,12 @@
 # A cluster without block volumes that can back up its shared files to S3. See docs/how-to/back-up-shared-files.md.
 apiVersion: operator.curve.io/v1
-kind: Curvefs
+kind: CurveCluster
 metadata:
   name: curve
   namespace: curve-system
 spec:
   nodes: [node-1, node-2, node-3]
+  metaserver: {}
   snapShotClone:
     # This ServiceAccount has a workload identity for the bucket below and for the buckets of the file systems.
     serviceAccountName: backups

@@ -7,19 +7,18 @@ metadata:
 spec:
   metaserver: {}  # Needed only for shared file systems.
   storage:
-    useSelectedNodes: true
-    selectedNodes:
-    - node: node-1
+    nodes:
+    - name: node-1
       zone: rack-1
       devices:
       - name: /dev/disk/by-id/nvme-serial-1a
       - name: /dev/disk/by-id/nvme-serial-1b
-    - node: node-2
+    - name: node-2
       zone: rack-2
       devices:
       - name: /dev/disk/by-id/nvme-serial-2a
       - name: /dev/disk/by-id/nvme-serial-2b
-    - node: node-3
+    - name: node-3
       zone: rack-3
       devices:
       - name: /dev/disk/by-id/nvme-serial-3a

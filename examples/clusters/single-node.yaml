@@ -12,7 +12,7 @@ spec:
   metaserver:
     resources: {requests: {cpu: 60m}}
   storage:
-    useAllNodes: true
+    nodeSelector: {}  # Selects all nodes.
     resources: {requests: {cpu: 100m}}
     directories:
     - {path: /var/lib/curve/disk0, size: 20Gi}

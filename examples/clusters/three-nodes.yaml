@@ -7,7 +7,7 @@ metadata:
 spec:
   metaserver: {}  # Needed only for shared file systems.
   storage:
-    nodes: [node-1, node-2, node-3]
+    nodes: [{name: node-1}, {name: node-2}, {name: node-3}]
     directories:
     - path: /srv/curve
       size: 200Gi

@@ -14,6 +14,6 @@ spec:
       secretRef: {name: backup-keys}  # Contains AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   metaserver: {}  # Needed only for shared file systems.
   storage:
-    useAllNodes: true
+    nodeSelector: {}  # Selects all nodes.
     directories:
     - percentage: 50

@@ -5,7 +5,6 @@ cluster:
   spec:
     storage:
       # The directory's default path contains the namespace, so it differs from that of the first cluster.
-      useAllNodes: true
       directories:
       - percentage: 20
   # The chart also creates the classes team-a-block-xfs and team-a-block-fs.

@@ -1,4 +1,4 @@
-"""The Kubernetes operator of Curve, which manages `CurveCluster`, `Curvefs` and `CurveFilesystem` resources.
+"""The Kubernetes operator of Curve, which manages `CurveCluster` and `CurveFilesystem` resources.
 
 The operator is level-triggered. Watch events only wake a resource's worker, and each reconcile observes the full state,
 computes a plan without I/O, applies it and publishes the status. All progress is stored in Kubernetes, the MDS or etcd,

@@ -36,7 +36,7 @@ def check_unused(cluster: Mapping[str, Any]) -> None:
     metadata, status = cluster["metadata"], cluster.get("status") or {}
     name = metadata["name"]
     confirmed = (metadata.get("annotations") or {}).get(names.ANNOTATION_CONFIRM) == name
-    if confirmed or cluster["spec"].get("cleanupConfirm") in ("Confirm", "confirm"):
+    if confirmed or cluster["spec"].get("cleanupConfirm") == "Confirm":
         return
     volumes = max(status.get("volumes", 0) - status.get("storeVolumes", 0), 0)
     filesystems = status.get("filesystemsInUse", 0)

@@ -36,7 +36,6 @@ _FIELDS = {
     Resource("storage.k8s.io/v1", "VolumeAttachment", "volumeattachments"): "attachments",
     Resource(names.SNAPSHOT_API, "VolumeSnapshot", "volumesnapshots"): "snapshots",
     Resource(names.API, names.KIND, names.PLURAL): "conditions",
-    Resource(names.API, names.CURVEFS_KIND, "curvefs"): "conditions",
     Resource(names.API, names.FILESYSTEM_KIND, "curvefilesystems"): "conditions",
     Resource(names.API, names.SCHEDULE_KIND, "curvesnapshotschedules"): "conditions",
 }
@@ -72,7 +71,7 @@ def convert(objects: Iterable[Object], namespace: str, failures: Mapping[str, st
     pods = [_pod(each, namespace) for each in unfinished]
     pods = [pod for pod in pods if pod.component or any((pod.namespace, name) in keys for name in pod.claims)]
     snapshots = [each for each in map(_snapshot, by_kind["VolumeSnapshot"]) if (each.namespace, each.claim) in keys]
-    own = [each for kind in (names.KIND, names.CURVEFS_KIND, names.FILESYSTEM_KIND) for each in by_kind[kind]]
+    own = [each for kind in (names.KIND, names.FILESYSTEM_KIND) for each in by_kind[kind]]
     own = [each for each in own if each["metadata"]["namespace"] == namespace] + by_kind[names.SCHEDULE_KIND]
     records = kube.Kubernetes(
         claims=claims,

@@ -51,7 +51,6 @@ def written() -> list[Any]:
 def edited() -> list[Any]:
     """Return chart values for each entry of `cluster_edits.EDITS` that yields a valid spec."""
     specs = [edit.applied() for edit in EDITS]
-    specs = [{**spec, "storage": {"useAllNodes": False, **spec["storage"]}} for spec in specs]
     metadata = {"name": "curve", "namespace": NAMESPACE, "uid": "u"}
     sound = [
         spec for spec in specs if not parse_cluster({"metadata": metadata, "spec": spec}, default_image="i").problems

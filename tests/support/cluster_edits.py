@@ -12,9 +12,8 @@ from typing import Any
 
 BASE: dict[str, Any] = {
     "storage": {
-        "nodes": ["n0", "n1", "n2"],
+        "nodes": [{"name": "n0", "zone": "a"}, {"name": "n1"}, {"name": "n2"}],
         "directories": [{"path": "/d0", "size": "4Gi"}],
-        "selectedNodes": [{"node": "n0", "zone": "a"}],
     }
 }
 CLAIM_SET = {"name": "ssd", "storageClassName": "fast", "size": "100Gi"}
@@ -63,7 +62,6 @@ def _safe(why: str, **fields: Any) -> Iterator[Edit]:
 ROLLED = "rolled out one failure domain at a time, stopping at the first daemon that does not become ready"
 MORE = "added disks are prepared; removed disks keep running because they still hold data"
 ONCE = "read only when the pool is created"
-UNUSED = "the field has no effect"
 PROBLEM = "the operator reports that it conflicts with the rest of the spec and changes nothing"
 PLACEMENT = {
     "nodeSelector": {"disk": "yes"},
@@ -71,8 +69,7 @@ PLACEMENT = {
     "nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []},
     "priorityClassName": "high",
 }
-ONE_NODE: dict[str, Any] = {"node": "n0", "zone": "a"}
-OLD_CONFIG = "chunkserver.config: a chunkserver's name"
+ONE_NODE: dict[str, Any] = {"name": "n0", "zone": "a"}
 
 BACKUP = "the CronJob is updated and existing backups are kept"
 S3_CONNECTION = {
@@ -97,8 +94,6 @@ EDITS = (
         image="curve:2",
         imagePullPolicy="Always",
         imagePullSecrets=["s", {"name": "t"}],
-        curveVersion__image="curve:2",
-        curveVersion__imagePullPolicy="Always",
         logLevel="debug",
         placement=PLACEMENT,
         etcd__resources={"requests": {"cpu": "1"}},
@@ -109,19 +104,17 @@ EDITS = (
         mds__placement=PLACEMENT,
         mds__config={"heartbeat.offline_after": "900"},
         mds__httpPort=7001,
-        mds__dummyPort=7001,
         storage__resources={"requests": {"cpu": "1"}},
         storage__placement=PLACEMENT,
         storage__config={"open_chunks": "99"},
         storage__httpPort=8301,
-        chunkserver__config={"open_chunks": "99"},
         metaserver__resources={"requests": {"cpu": "1"}},
         metaserver__placement=PLACEMENT,
         metaserver__config={"cache_size": "1Gi"},
         metaserver__httpPort=6811,
     ),
     *_safe("chunkservers report their address at every start, as they do after a change of their pod's",
-           storage__port=8300, chunkserver__port=8300),
+           storage__port=8300),
     *_safe("the worker has no state", metaserver__worker__resources={"requests": {"cpu": "1"}},
            metaserver__worker__placement=PLACEMENT, metaserver__worker__config={"log_level": "debug"},
            metaserver__worker__serviceAccountName="default"),
@@ -130,27 +123,24 @@ EDITS = (
     *_safe("metaservers report their address at every start", metaserver__port=6810),
     *_safe("new metaservers follow it; those that are no longer wanted run until they are drained",
            metaserver__count=5, metaserver__nodes=["n0"], metaserver__directory="/srv/meta"),
-    *_safe(UNUSED, metaserver__externalPort=1, metaserver__copySets=9, metaserver__instances=2),
     *(Edit(f"metaserver.pool.{key}", 2, "metaserver.pool cannot change") for key in ("replicas", "zones", "copysets")),
     Edit("metaserver.config", {"data": "/data/other"}, "metaserver.config: a metaserver's name"),
-    *_safe("the first MDS stays, and names the leader to those who know fewer or more", mds__count=1, mds__instances=1),
-    *_safe("members of etcd move one by one; chunkservers as with storage.nodes", nodes=["n0"]),
-    *_safe(MORE, storage__useAllNodes=True, storage__nodeSelector={"disk": "yes"}, storage__nodes=["n0", "n1"],
-           storage__useSelectedNodes=True, chunkserver__instances=2),
-    Edit("storage.selectedNodes[].node", [{"node": "n1"}], why=MORE),
-    Edit("storage.selectedNodes[].zone", [{"node": "n0", "zone": "b"}], why="a node keeps its first zone"),
+    *_safe("the first MDS stays, and names the leader to those who know fewer or more", mds__count=1),
+    *_safe("members of etcd move one by one", nodes=["n0"]),
+    *_safe(MORE, storage__nodeSelector={"disk": "yes"}),
+    Edit("storage.nodes[].name", [{"name": "n1"}], why=MORE),
+    Edit("storage.nodes[].zone", [{"name": "n0", "zone": "b"}], why="a node keeps its first zone"),
     *(
         Edit(f"storage.{where}devices[].{key}", [{**ONE_NODE, "devices": value}] if where else value, why=why)
-        for where in ("", "selectedNodes[].")
+        for where in ("", "nodes[].")
         for key, value, why in (
             ("name", [{"name": "vdc"}], MORE),
-            ("mountPath", [{"name": "vdc", "mountPath": "/x"}], UNUSED),
             ("percentage", [{"name": "vdc", "percentage": 50}], ROLLED),
         )
     ),
     *(
         Edit(f"storage.{where}directories[].{key}", [{**ONE_NODE, "directories": value}] if where else value, why=why)
-        for where in ("", "selectedNodes[].")
+        for where in ("", "nodes[].")
         for key, value, why in (
             ("path", [{"path": "/d1", "size": "4Gi"}], MORE),
             ("size", [{"path": "/d0", "size": "8Gi"}], ROLLED),
@@ -171,12 +161,11 @@ EDITS = (
         if (section, key) != ("metaserver", "percentage")
     ),
     *_safe("a disk with this cluster's own label is never cleared", storage__wipeDevices=True),
-    *_safe(ONCE, storage__copySets=50, storage__copysets=50, copysets=50, storage__pool__scatterWidth=5),
+    *_safe(ONCE, storage__pool__scatterWidth=5),
     *_safe(PROBLEM, etcd__tlsSecretName="s"),
     *_safe("read when the cluster is deleted", cleanupConfirm="Confirm"),
-    *_safe(UNUSED, logDir="/x", logDirHostPath="/x", monitor={"enable": True, "grafana": {"listenPort": 1}}),
     *_safe("the service keeps no data in its pods, and its tasks resume",
-           snapShotClone={"enable": True, "port": 1}, snapshotclone={"enable": True, "port": 1}),
+           snapShotClone={"enable": True, "port": 1}),
     *(Edit("etcd.count", count, why="members join and leave one by one") for count in (1, 5)),
     Edit("etcd.replaceAfter", 20, why="no member is removed unless the others have a majority"),
     Edit("etcd.endpoints", ["a:2379"], "cannot move between its own etcd"),
@@ -186,28 +175,21 @@ EDITS = (
     Edit("etcd.volumeClaim.size", "8Gi", "etcd.volumeClaim cannot change"),
     Edit("etcd.volumeClaim.storageClassName", "fast", "etcd.volumeClaim cannot change"),
     Edit("etcd.peerPort", 2390, "etcd.peerPort cannot change"),
-    Edit("etcd.port", 2390, "etcd.peerPort cannot change"),
-    Edit("etcd.port", 2380, why="another spelling of what it is"),
     Edit("etcd.clientPort", 2389, "etcd.clientPort cannot change"),
-    Edit("etcd.listenPort", 2389, "etcd.clientPort cannot change"),
     Edit("etcd.config", {"listen-peer-urls": "http://0.0.0.0:1"}, "etcd.config: flags"),
     Edit("etcd.config", {"--Initial_Cluster_Token": "x"}, "etcd.config: flags"),
-    Edit("etcd.config", {"initial-cluster-state": "existing"}, why="ignored: the operator says how a member starts"),
+    Edit("etcd.config", {"initial-cluster-state": "existing"}, why=PROBLEM),
     Edit("mds.port", 6800, "mds.port cannot change"),
     Edit("mds.config", {"listen": "0.0.0.0:1"}, "mds.config: the name, addresses"),
     Edit("mds.config", {"etcd.prefix": "/other/"}, "mds.config: the name, addresses"),
     Edit("storage.config", {"data": "/data/other"}, "storage.config: a chunkserver's name"),
-    Edit("chunkserver.config", {"data": "/data/other"}, OLD_CONFIG),
     Edit("storage.pool.name", "other", "cannot change after the pool is created"),
     Edit("storage.pool.replicas", 2, "cannot change after the pool is created"),
     Edit("storage.pool.zones", 2, "cannot change after the pool is created"),
     Edit("storage.pool.copysets", 9, "cannot change after the pool is created"),
-    Edit("tls.sharedCertificate", True, why=ROLLED),
     Edit("tls.enabled", False, "tls.enabled cannot change"),
     Edit("dataDir", "/srv/curve", "the data directory cannot change"),
     Edit("dataDir", "/var/lib/curve", why="what it is when none is given"),
-    Edit("hostDataDir", "/srv/curve", "the data directory cannot change"),
-    Edit("dataDirHostPath", "/srv/curve", "the data directory cannot change"),
 )  # fmt: skip
 
 _S3 = {"bucket": "b", "endpoint": "http://one", "secretRef": {"name": "a"}}

@@ -33,7 +33,7 @@ class FilesystemHarness:
         self.given = given or {}
         self.cluster: Any = {
             "metadata": {"name": "curve", "namespace": "curve", "uid": "u", "generation": 1},
-            "spec": {"metaserver": {}},
+            "spec": {"storage": {"nodeSelector": {}}, "metaserver": {}},
             "status": {"phase": "Ready", "observedGeneration": 1, "poolCreated": True},
         }
         self.answers = ReportedState(cluster_id="c-1")

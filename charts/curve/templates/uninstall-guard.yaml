@@ -67,7 +67,7 @@ metadata:
     expression: params.?status.?filesystemsInUse.orValue(0)
   - name: confirmed
     expression: >-
-      params.spec.?cleanupConfirm.orValue('') in ['Confirm', 'confirm']
+      params.spec.?cleanupConfirm.orValue('') == 'Confirm'
       || params.metadata.?annotations[?'operator.curve.io/confirm-deletion'].orValue('') == params.metadata.name
   validations:
   - expression: >-

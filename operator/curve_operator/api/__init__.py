@@ -1,7 +1,7 @@
 """The pydantic models of the custom resources, from which `codegen` generates the CRDs.
 
-`kinds` lists the resources. `cluster_spec`, `cluster_status` and `filesystem` define their fields, `legacy` has the
-fields of the earlier Go operator, and `openapi` converts a model to a CRD schema.
+`kinds` lists the resources. `cluster_spec`, `cluster_status` and `filesystem` define their fields, and `openapi`
+converts a model to a CRD schema.
 
 Field descriptions, class docstrings and validation messages appear in the CRDs, so run `make crds` after changing them.
 Field names are a public API.

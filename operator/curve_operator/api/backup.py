@@ -5,11 +5,8 @@ from __future__ import annotations
 from pydantic import ConfigDict, Field
 
 from curve_operator.api.base import CRON_SCHEDULE, ApiModel, rule, rules
-from curve_operator.api.legacy import S3Config
 from curve_operator.api.s3 import S3Connection
 
-_BUCKET = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
-_BUCKET = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
 _NAME = r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
 
 
@@ -23,7 +20,12 @@ class BackupSecret(ApiModel):
     )
 
 
-class _BackupLocation(S3Connection):
+class BackupS3(S3Connection):
+    """An S3 bucket for backups."""
+
+    bucket: str = Field(
+        max_length=255, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", description="Name of an existing bucket"
+    )
     path: str | None = Field(default=None, max_length=512, pattern=r"^\S*$", description="Key prefix within the bucket")
     endpoint: str | None = Field(
         default=None,
@@ -35,18 +37,6 @@ class _BackupLocation(S3Connection):
     secret_ref: BackupSecret | None = Field(
         default=None, description="S3 credentials. If unset, the node's IAM role is used"
     )
-
-
-class BackupS3(_BackupLocation):
-    """An S3 bucket for metadata backups."""
-
-    bucket: str = Field(max_length=255, pattern=_BUCKET, description="Name of an existing bucket")
-
-
-class VolumeBackupS3(S3Config, _BackupLocation):
-    """An S3 bucket for backups of volumes."""
-
-    bucket: str | None = Field(default=None, max_length=255, pattern=_BUCKET, description="Name of an existing bucket")
 
 
 class Backup(ApiModel):

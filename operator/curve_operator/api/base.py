@@ -54,35 +54,22 @@ def immutable(*fields: str, within: str = "") -> str:
     removed.
 
     Args:
-        *fields: Field names. Aliases of one field are joined by `|`, with the one that takes precedence first and the
-            one that has a default last.
+        *fields: Field names.
         within: The path from the rule's object to the fields.
     """
 
-    def same(spellings: str) -> str:
-        names = [f"{within}{name}" for name in spellings.split("|")]
-        if len(names) == 1:
-            has = [f"has({side}.{names[0]})" for side in ("self", "oldSelf")]
-            return f"{has[0]} == {has[1]} && (!{has[0]} || self.{names[0]} == oldSelf.{names[0]})"
-        chosen = [
-            "".join(f"has({side}.{name}) ? {side}.{name} : " for name in names[:-1]) + f"{side}.{names[-1]}"
-            for side in ("self", "oldSelf")
-        ]
-        return f"({chosen[0]}) == ({chosen[1]})"
+    def same(name: str) -> str:
+        return f"has(self.{name}) == has(oldSelf.{name}) && (!has(self.{name}) || self.{name} == oldSelf.{name})"
 
-    return " && ".join(same(spellings) for spellings in fields)
+    return " && ".join(same(f"{within}{name}") for name in fields)
 
 
 def immutable_keys(config: str, pattern: str) -> str:
     """Return a CEL expression that is true if no key of `config` matching `pattern` was changed, added or removed."""
-    parts = config.split(".")
-
-    def present(side: str) -> str:
-        return " && ".join(f"has({side}.{'.'.join(parts[: end + 1])})" for end in range(len(parts)))
 
     def kept(one: str, other: str) -> str:
-        same = f"{present(other)} && k in {other}.{config} && {other}.{config}[k] == {one}.{config}[k]"
-        return f"(!({present(one)}) || {one}.{config}.all(k, !k.matches('{pattern}') || ({same})))"
+        same = f"has({other}.{config}) && k in {other}.{config} && {other}.{config}[k] == {one}.{config}[k]"
+        return f"(!has({one}.{config}) || {one}.{config}.all(k, !k.matches('{pattern}') || ({same})))"
 
     return f"{kept('self', 'oldSelf')} && {kept('oldSelf', 'self')}"
 

@@ -1,4 +1,4 @@
-"""The `spec` of a `CurveCluster` or `Curvefs`, with its CEL validation rules."""
+"""The `spec` of a `CurveCluster`, with its CEL validation rules."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from curve_operator.api.backup import Backup, VolumeBackupS3
+from curve_operator.api.backup import Backup, BackupS3
 from curve_operator.api.base import (
     ABSOLUTE_PATH,
     IMAGE,
@@ -22,7 +22,6 @@ from curve_operator.api.base import (
     rule,
     rules,
 )
-from curve_operator.api.legacy import ChunkserverSection, CurveVersion, Monitor, S3Config, SnapshotCloneAlias
 
 IMMUTABLE = "self == oldSelf"
 ZONE = Annotated[str, Field(max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")]
@@ -32,7 +31,7 @@ ETCD_KEYS = (
     "^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls"
     "|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$"
 )
-"""The immutable etcd flags. `initial-cluster-state` is ignored, so users who once had to set it may remove it."""
+"""The immutable etcd flags."""
 MDS_KEYS = "^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$"
 CHUNKSERVER_KEYS = "^(name|data|listen|advertise|mds|server|zone|physical_pool)$"
 
@@ -40,7 +39,8 @@ POOL_CREATED = "has(self.status) && has(self.status.poolCreated) && self.status.
 ENDPOINTS = "spec.etcd.endpoints"
 POOL_RULES = [
     rule(
-        f"!({POOL_CREATED}) || ({immutable('name', 'replicas', 'zones', 'copysets', within='spec.storage.pool.')})",
+        f"!({POOL_CREATED}) || !has(self.spec.storage) || !has(oldSelf.spec.storage)"
+        f" || ({immutable('name', 'replicas', 'zones', 'copysets', within='spec.storage.pool.')})",
         "name, replicas, zones and copysets of storage.pool cannot change after the pool is created. Revert the change",
     ),
 ]
@@ -124,12 +124,12 @@ class Etcd(Daemon):
                 "Revert the change to etcd.endpoints",
             ),
             rule(
-                immutable("port|peerPort"),
+                immutable("peerPort"),
                 "etcd.peerPort cannot change because members store their peers' addresses with their data. Revert "
                 "the change",
             ),
             rule(
-                immutable("listenPort|clientPort"),
+                immutable("clientPort"),
                 "etcd.clientPort cannot change because every MDS would lose its connection to etcd. Revert the change",
             ),
             rule(
@@ -177,8 +177,6 @@ class Etcd(Daemon):
     backup: Backup | None = Field(default=None, description="Scheduled backups of the metadata. Disabled by default")
     client_port: PORT = 2379
     peer_port: PORT = 2380
-    port: PORT | None = Field(default=None, description="Deprecated alias of peerPort")
-    listen_port: PORT | None = Field(default=None, description="Deprecated alias of clientPort")
 
 
 class Mds(Daemon):
@@ -201,9 +199,7 @@ class Mds(Daemon):
         default=3, ge=1, le=7, description="Number of MDS pods. One is the leader and the others are standbys"
     )
     port: PORT = 6700
-    http_port: PORT | None = Field(default=None, description="Port for metrics and health checks. Defaults to 6701")
-    dummy_port: PORT | None = Field(default=None, description="Deprecated alias of httpPort")
-    instances: int | None = Field(default=None, ge=1, le=7, description="Deprecated alias of count")
+    http_port: PORT = 6701
 
 
 class Device(ApiModel):
@@ -213,9 +209,6 @@ class Device(ApiModel):
         max_length=512,
         pattern=r"^[^\s]+$",
         description="Block device: /dev/vdc, vdc, or a stable /dev/disk/by-id/... path",
-    )
-    mount_path: ABSOLUTE_PATH | None = Field(
-        default=None, description="Deprecated and ignored: the device is mounted only inside the pod"
     )
     percentage: int = Field(
         default=90, ge=1, le=100, description="Percentage of the disk to preallocate as chunk files"
@@ -241,10 +234,10 @@ class Directory(ApiModel):
     )
 
 
-class SelectedNode(ApiModel):
-    """The zone and disks of one storage node."""
+class StorageNode(ApiModel):
+    """One storage node. If it has no devices or directories of its own, it uses those of storage."""
 
-    node: NODE_NAME
+    name: NODE_NAME = Field(description="Name of the Kubernetes node")
     zone: ZONE | None = None
     devices: list[Device] | None = Field(default=None, max_length=64)
     directories: list[Directory] | None = Field(default=None, max_length=64)
@@ -307,12 +300,8 @@ class Storage(Daemon):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
-                "!self.useSelectedNodes || (has(self.selectedNodes) && size(self.selectedNodes) > 0)",
-                "useSelectedNodes needs selectedNodes: list each node with its devices or directories",
-            ),
-            rule(
-                "!(self.useAllNodes && self.useSelectedNodes)",
-                "choose one of useAllNodes and useSelectedNodes",
+                "has(self.nodeSelector) || has(self.nodes) || has(self.volumeClaimSets)",
+                "storage selects no nodes: set nodeSelector ({} selects all nodes), nodes or volumeClaimSets",
             ),
             rule(
                 immutable_keys("config", CHUNKSERVER_KEYS),
@@ -321,17 +310,16 @@ class Storage(Daemon):
             ),
         )
     )
-    use_all_nodes: bool = Field(
-        default=False, description="Use every node that matches nodeSelector and whose taints are tolerated"
-    )
     node_selector: dict[str, str] | None = Field(
-        default=None, description="Restricts useAllNodes to nodes with these labels"
+        default=None,
+        description="Use every node that has these labels and whose taints are tolerated. {} selects all nodes",
     )
-    nodes: list[NODE_NAME] | None = Field(
-        default=None, max_length=1000, description="Storage nodes, all of which use the same devices and directories"
+    nodes: list[StorageNode] | None = Field(
+        default=None,
+        max_length=1000,
+        description="Storage nodes by name, in addition to those that nodeSelector selects. An entry can give its node "
+        "a zone and its own disks",
     )
-    use_selected_nodes: bool = False
-    selected_nodes: list[SelectedNode] | None = Field(default=None, max_length=1000)
     devices: list[Device] | None = Field(default=None, max_length=64)
     directories: list[Directory] | None = Field(default=None, max_length=64)
     volume_claim_sets: list[ChunkserverClaimSet] | None = Field(
@@ -342,8 +330,6 @@ class Storage(Daemon):
     )
     port: PORT = 8200
     http_port: PORT = 8201
-    copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Number of copysets per chunkserver")
-    copysets: int | None = Field(default=None, ge=1, le=1000, description="Deprecated alias of copySets")
     wipe_devices: bool = Field(
         default=False,
         description="Format devices that hold other data. THAT DATA IS LOST. By default such devices are refused",
@@ -355,7 +341,10 @@ class MetaPool(ApiModel):
     """The pool in which file system metadata is stored."""
 
     replicas: int | None = Field(
-        default=None, ge=1, le=7, description="Number of replicas. Defaults to storage.pool.replicas"
+        default=None,
+        ge=1,
+        le=7,
+        description="Number of replicas. Defaults to storage.pool.replicas, or 3 without storage",
     )
     zones: int | None = Field(default=None, ge=1, le=7, description="Number of distinct zones that each copyset spans")
     copysets: int | None = Field(
@@ -423,19 +412,14 @@ class Metaserver(Daemon):
         description="The worker that compacts files and frees space in all file systems. It always runs, by default "
         "with the placement of the metaservers",
     )
-    external_port: PORT | None = Field(default=None, description="Ignored: all clients connect to port")
-    copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Ignored: use pool.copysets")
-    instances: int | None = Field(default=None, ge=1, le=64, description="Ignored: use count")
 
 
 class SnapShotClone(Daemon):
     """The snapshotclone service. Local snapshots and clones work without it."""
 
-    enable: bool | None = Field(
-        default=None, description="Whether to run the service. Defaults to true if s3.bucket is set"
-    )
+    enable: bool | None = Field(default=None, description="Whether to run the service. Defaults to true if s3 is set")
     count: int = Field(default=2, ge=1, le=7, description="Number of pods, of which one is active")
-    s3: VolumeBackupS3 | None = Field(default=None, description="S3 bucket for the backups of volumes and shared files")
+    s3: BackupS3 | None = Field(default=None, description="S3 bucket for the backups of volumes and shared files")
     bytes_per_second: QUANTITY | None = Field(
         default=None, description="Limit on the data that all tasks together transfer. Defaults to 128Mi"
     )
@@ -449,10 +433,8 @@ class SnapShotClone(Daemon):
         max_length=253,
         description="Secret whose keys are user names and whose values are passwords. It enables the REST interface",
     )
-    port: PORT | None = Field(default=None, description="Port of the REST interface. Defaults to 5555")
-    dummy_port: PORT | None = Field(default=None, description="Port for metrics and health checks. Defaults to 5557")
-    proxy_port: PORT | None = Field(default=None, description="Ignored: every pod serves the REST interface")
-    s3_config: S3Config | None = Field(default=None, description="Deprecated: use s3")
+    port: PORT = Field(default=5555, description="Port of the REST interface")
+    http_port: PORT = 5557
 
 
 class DashboardActions(ApiModel):
@@ -487,32 +469,30 @@ class Tls(ApiModel):
         description="Use mutual TLS between all daemons and clients. The operator issues and renews the certificates",
         json_schema_extra=rules(rule(IMMUTABLE, "tls.enabled cannot change on a running cluster")),
     )
-    shared_certificate: bool | None = Field(
-        default=None,
-        description="Whether Secret <name>-client-tls holds a certificate with full access, which drivers before 0.2.0 "
-        "need on every node. If unset, a cluster that has one keeps it until the driver is upgraded and the "
-        "feature level is 2",
+
+
+class ClusterSpec(ApiModel):
+    """The desired state of a Curve cluster."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            rule(
+                "has(self.storage) || has(self.metaserver)",
+                "the cluster would store nothing: set storage for block volumes, metaserver for file systems, or both",
+            ),
+            rule(
+                "has(self.storage) == has(oldSelf.storage)",
+                "storage cannot be added to or removed from an existing cluster. Revert the change; a cluster without "
+                "data can be deleted and recreated",
+            ),
+            rule(
+                "(has(self.dataDir) ? self.dataDir : '/var/lib/curve') =="
+                " (has(oldSelf.dataDir) ? oldSelf.dataDir : '/var/lib/curve')",
+                "the data directory cannot change: the daemons' data would be left behind. Revert the change to "
+                "dataDir; a cluster without data can be deleted and recreated",
+            ),
+        )
     )
-
-
-_DATA_DIR = (
-    rule(
-        "!(has(self.dataDir) && has(self.hostDataDir)) || self.dataDir == self.hostDataDir",
-        "hostDataDir is an alias of dataDir: set only one of them",
-    ),
-    rule(
-        "(has(self.dataDir) ? self.dataDir : has(self.hostDataDir) ? self.hostDataDir :"
-        " has(self.dataDirHostPath) ? self.dataDirHostPath : '/var/lib/curve') =="
-        " (has(oldSelf.dataDir) ? oldSelf.dataDir : has(oldSelf.hostDataDir) ? oldSelf.hostDataDir :"
-        " has(oldSelf.dataDirHostPath) ? oldSelf.dataDirHostPath : '/var/lib/curve')",
-        "the data directory cannot change: the daemons' data would be left behind. Revert the change to dataDir",
-    ),
-)
-
-
-class _Cluster(ApiModel):
-    """The fields that CurveCluster and Curvefs have in common."""
-
     image: IMAGE | None = Field(
         default=None, description="Image of the Curve daemons. Defaults to the operator's image"
     )
@@ -524,7 +504,7 @@ class _Cluster(ApiModel):
     nodes: list[NODE_NAME] | None = Field(
         default=None,
         max_length=1000,
-        description="Nodes for etcd and the MDS, and for chunkservers if storage lists no nodes",
+        description="Nodes for etcd and the MDS, and for the metaservers of a cluster without storage nodes",
     )
     data_dir: ABSOLUTE_PATH | None = Field(
         default=None, description="Host directory for the data of etcd and other daemons. Defaults to /var/lib/curve"
@@ -536,49 +516,19 @@ class _Cluster(ApiModel):
         default=None, description="Default placement for daemons that do not set their own"
     )
     log_level: Literal["debug", "info", "warning", "error"] = "info"
-    cleanup_confirm: Literal["Confirm", "confirm", ""] | None = Field(
+    cleanup_confirm: Literal["Confirm", ""] | None = Field(
         default=None,
         description="If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the daemons' "
         "data from the nodes",
     )
-    curve_version: CurveVersion | None = None
-    host_data_dir: ABSOLUTE_PATH | None = Field(default=None, description="Deprecated alias of dataDir")
-    data_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Deprecated alias of dataDir")
-    log_dir: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
-    log_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
     snap_shot_clone: SnapShotClone | None = Field(
         default=None, description="The service that makes backups and copies volumes. It does not run by default"
     )
-    snapshotclone: SnapshotCloneAlias | None = None
     dashboard: Dashboard | None = Field(default=None, description="The web dashboard. It does not run by default")
-    monitor: Monitor | None = None
-
-
-class ClusterSpec(_Cluster):
-    """The desired state of a Curve cluster."""
-
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            *_DATA_DIR,
-            rule(
-                immutable_keys("chunkserver.config", CHUNKSERVER_KEYS),
-                "chunkserver.config: a chunkserver's name, addresses, topology and data directory cannot change. "
-                "Revert the change",
-            ),
-        )
+    storage: Storage | None = Field(
+        default=None, description="Disks and their chunkservers. Without it, the cluster has only file systems in S3"
     )
-    storage: Storage = Storage()
     metaserver: Metaserver | None = Field(
         default=None,
         description="Metaservers for shared file systems. None run by default; {} enables them with default settings",
     )
-    copysets: int | None = Field(default=None, ge=1, le=1000, description="Deprecated alias of storage.copySets")
-    chunkserver: ChunkserverSection | None = None
-
-
-class CurvefsSpec(_Cluster):
-    """The desired state of a Curve cluster that has file systems but no block storage."""
-
-    model_config = ConfigDict(json_schema_extra=rules(*_DATA_DIR))
-    metaserver: Metaserver = Metaserver()
-    copysets: int | None = Field(default=None, ge=1, le=1000, description="Ignored: use metaserver.pool.copysets")

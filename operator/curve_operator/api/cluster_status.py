@@ -1,4 +1,4 @@
-"""The `status` of a `CurveCluster` or `Curvefs`."""
+"""The `status` of a `CurveCluster`."""
 
 from __future__ import annotations
 

@@ -140,7 +140,7 @@ class FilesystemSpec(ApiModel):
         default="curve",
         max_length=30,
         pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$",
-        description="Name of the CurveCluster or Curvefs in this namespace",
+        description="Name of the CurveCluster in this namespace",
     )
     s3: S3 | None = Field(default=None, description="Store the file data in this S3 bucket")
     object_server: ObjectServer = Field(

@@ -43,8 +43,6 @@ def _name_length_rule(what: str) -> Rule:
 
 
 _PHASE: Column = ("Phase", "string", ".status.phase", 0)
-_DAEMONS: tuple[Column, ...] = (("Health", "string", ".status.health", 0), ("Ready", "string", ".status.ready", 0))
-_VERSION: Column = ("Version", "string", ".status.version", 0)
 _LAST: tuple[Column, ...] = (
     ("Message", "string", ".status.message", 1),
     ("Age", "date", ".metadata.creationTimestamp", 0),
@@ -59,24 +57,15 @@ CLUSTER = ResourceKind(
     ClusterStatus,
     (
         _PHASE,
-        *_DAEMONS,
+        ("Health", "string", ".status.health", 0),
+        ("Ready", "string", ".status.ready", 0),
         ("Capacity", "string", ".status.capacity.total", 0),
         ("Used", "string", ".status.capacity.used", 0),
-        _VERSION,
+        ("Version", "string", ".status.version", 0),
         *_LAST,
     ),
     (_name_length_rule("cluster"), *spec.POOL_RULES, spec.ETCD_ENDPOINTS_RULE, *spec.META_POOL_RULES),
     ("curve",),
-)
-CURVEFS = ResourceKind(
-    names.CURVEFS_KIND,
-    "curvefs",
-    "A Curve cluster for file systems only, in the format of the earlier operator: etcd, MDS and metaservers",
-    names.APPLICATION,
-    spec.CurvefsSpec,
-    ClusterStatus,
-    (_PHASE, *_DAEMONS, _VERSION, *_LAST),
-    (_name_length_rule("cluster"), spec.ETCD_ENDPOINTS_RULE, *spec.META_POOL_RULES),
 )
 FILESYSTEM = ResourceKind(
     names.FILESYSTEM_KIND,
@@ -129,7 +118,6 @@ SCHEDULE = ResourceKind(
     ),
 )
 
-CLUSTERS = (CLUSTER, CURVEFS)
-WATCHED = (*CLUSTERS, FILESYSTEM)
+WATCHED = (CLUSTER, FILESYSTEM)
 """The kinds that are reconciled on events, and only in the operator's namespaces."""
 ALL = (*WATCHED, SCHEDULE)

@@ -12,17 +12,13 @@ from curve_operator.components.replica_server import PoolSpec, ReplicaServers
 from curve_operator.model.actions import CreatePool, Plan
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest, StorageSettings, options_of
-from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, SpecReader
+from curve_operator.model.spec_reader import SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.scale_in import DiskSet, plan_scale_in
 
 NAME = "chunkserver"
-DEFAULT_COPYSETS = 24
-"""The MDS's default number of copysets per chunkserver."""
 WIPE_OPTION = "--directory"
 REQUESTS = {"requests": {"cpu": "200m", "memory": "160Mi"}}
-LEGACY_DIRECTORY = "/var/lib/curve/disk0"
-"""The default chunkserver directory of earlier chart versions. A cluster with data there keeps using it."""
 
 
 def _replicas(settings: ClusterSettings) -> ReplicaServers:
@@ -69,7 +65,6 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         pool_of(storage),
         "PoolReady",
         "add disks or nodes in spec.storage, or reduce the replicas or zones in spec.storage.pool",
-        storage.copysets_per_chunkserver,
     )
     disks = DiskSet("DisksRemoved", layout.slots, layout.removed, desired.pool, layout.missing_nodes)
     progress = daemons.plan_rollout(
@@ -89,60 +84,28 @@ def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[s
     return [(slot.node, slot.disk.path) for slot in layout.slots if slot.node]
 
 
-def disabled_settings(reader: SpecReader) -> StorageSettings:
-    """Return the storage settings of a cluster without block storage."""
-    empty = Storage()
-    pods = options_of(empty, reader.common, {})
-    return StorageSettings(False, {}, (), (), empty.port, empty.http_port, 0, False, empty.pool, pods, enabled=False)
-
-
 def parse_spec(reader: SpecReader) -> StorageSettings:
-    """Parse and validate `spec.storage` and its deprecated equivalents."""
+    """Parse and validate `spec.storage`."""
     storage = reader.spec.storage
-    older = reader.spec.chunkserver
-    copysets = reader.resolve_alias(
-        "storage.copySets",
-        storage.copy_sets,
-        ("storage.copysets", storage.copysets),
-        ("copysets", reader.spec.copysets),
-    )
-    if copysets and copysets > 2 * DEFAULT_COPYSETS:
-        reader.notes.append(
-            f"{copysets} copysets per chunkserver is a high number: the default of storage.copySets is "
-            f"{DEFAULT_COPYSETS}, and each copyset is a Raft group that costs memory and CPU time. The value applies "
-            "when the pool is created"
-        )
-    port = storage.port
-    if older and older.port and older.port != port:
-        port = older.port
-        reader.notes.append("chunkserver.port is a deprecated alias of storage.port")
-    if port == storage.http_port:
-        reader.problems.append(f"storage.port and storage.httpPort are both {port}: give two ports")
+    if storage is None:
+        empty = Storage()
+        pods = options_of(empty, reader.common, {})
+        return StorageSettings(None, (), (), empty.port, empty.http_port, False, empty.pool, pods, enabled=False)
+    if storage.port == storage.http_port:
+        reader.problems.append(f"storage.port and storage.httpPort are both {storage.port}: give two ports")
     disks = _disks(reader, "storage", storage.devices, storage.directories)
-    if older and not disks and not storage.selected_nodes:
-        given = reader.given_data_dir()
-        base = f"{DEFAULT_DATA_DIR}/{reader.subdirectory}" if given is None else given
-        disks = tuple(
-            DiskRequest(
-                f"{base}/chunkserver{index}",
-                device=False,
-                legacy_path=f"{DEFAULT_DATA_DIR}/chunkserver{index}" if given is None else "",
-            )
-            for index in range(older.instances or 1)
-        )
-        reader.notes.append(f"chunkserver.instances: {len(disks)} directories under {base} on each node")
     requests = _requests(reader, storage, disks)
     claim_sets = tuple(storage.volume_claim_sets or ())
     if claim_sets:
         _check_claim_sets(reader, storage)
-    elif not storage.use_all_nodes and not requests:
+    elif storage.node_selector is None and not requests:
         reader.problems.append(
-            "no storage nodes: list them in storage.nodes or storage.selectedNodes, or set storage.useAllNodes"
+            "no storage nodes: list them in storage.nodes, or set storage.nodeSelector, where {} selects all nodes"
         )
     if not claim_sets and not disks and not any(request.disks for request in requests):
         reader.problems.append(
             "no disks: list block devices in storage.devices or directories in storage.directories "
-            "(on each node), or per node in storage.selectedNodes"
+            "(on each node), or per node in storage.nodes"
         )
     pool = storage.pool
     if (pool.zones or pool.replicas) > pool.replicas:
@@ -150,20 +113,14 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
             f"storage.pool.zones {pool.zones} exceeds replicas {pool.replicas}: give at most replicas"
         )
     return StorageSettings(
-        all_nodes=storage.use_all_nodes,
-        node_selector=dict(storage.node_selector or {}),
+        node_selector=storage.node_selector,
         requests=requests,
         disks=disks,
-        port=port,
+        port=storage.port,
         http_port=storage.http_port,
-        copysets_per_chunkserver=copysets or 0,
         wipe_devices=storage.wipe_devices,
         pool=pool,
-        pods=options_of(
-            storage,
-            reader.common,
-            reader.config("storage", older.config if older else None, storage.config),
-        ),
+        pods=options_of(storage, reader.common, reader.config("storage", storage.config)),
         claim_sets=claim_sets,
     )
 
@@ -171,10 +128,10 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
 def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:
     spec, pool = reader.spec, storage.pool
     # A chunkserver on a PVC could move to a storage node, which would then hold two replicas of a chunk.
-    if storage.use_all_nodes or storage.nodes or storage.selected_nodes:
+    if storage.node_selector is not None or storage.nodes:
         reader.problems.append(
-            "storage.volumeClaimSets cannot be combined with storage nodes: set storage.useAllNodes to false, and "
-            "remove storage.nodes and storage.selectedNodes"
+            "storage.volumeClaimSets cannot be combined with storage nodes: remove storage.nodeSelector and "
+            "storage.nodes"
         )
     if not (spec.nodes or spec.etcd.volume_claim or spec.etcd.endpoints):
         reader.problems.append(
@@ -189,24 +146,13 @@ def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:
 
 
 def _requests(reader: SpecReader, storage: Storage, disks: tuple[DiskRequest, ...]) -> tuple[NodeRequest, ...]:
-    selected = {item.node: item for item in storage.selected_nodes or ()}
-    if len(selected) < len(storage.selected_nodes or ()):
-        reader.problems.append("storage.selectedNodes names a node twice: give each node one entry")
-    if storage.volume_claim_sets:
-        return ()
-    if storage.use_selected_nodes or (selected and not storage.nodes and not storage.use_all_nodes):
-        chosen = list(selected)
-    elif storage.use_all_nodes:
-        # The entries only customize individual nodes. The other nodes are discovered from Kubernetes.
-        chosen = list(selected)
-    else:
-        chosen = list(dict.fromkeys(storage.nodes or reader.spec.nodes or ()))
-    requests = []
-    for node in chosen:
-        entry = selected.get(node)
-        own = _disks(reader, f"storage.selectedNodes[{node}]", entry.devices, entry.directories) if entry else ()
-        requests.append(NodeRequest(node, (entry and entry.zone) or "", own or disks))
-    return tuple(requests)
+    requests: dict[str, NodeRequest] = {}
+    for node in storage.nodes or ():
+        if node.name in requests:
+            reader.problems.append(f"storage.nodes lists {node.name} twice: give each node one entry")
+        own = _disks(reader, f"storage.nodes[{node.name}]", node.devices, node.directories)
+        requests[node.name] = NodeRequest(node.name, node.zone or "", own or disks)
+    return tuple(requests.values())
 
 
 def _disks(
@@ -221,10 +167,8 @@ def _disks(
         if path in found:
             reader.problems.append(f"{section}.devices: {path} is listed twice: list it once")
         found[path] = DiskRequest(path, device=True, percent=device.percentage)
-    named = {(directory.path or "").rstrip("/") for directory in directories or ()}
     for directory in directories or ():
-        given = directory.path
-        path = (given or f"{reader.own_directory}/disk0").rstrip("/")
+        path = (directory.path or f"{reader.own_directory}/disk0").rstrip("/")
         if path in SYSTEM_DIRECTORIES:
             reader.problems.append(
                 f"{section}.directories: {directory.path} is a system directory: use a dedicated directory"
@@ -232,13 +176,7 @@ def _disks(
             continue
         if path in found:
             reader.problems.append(f"{section}.directories: {path} is listed twice: list it once")
-        found[path] = DiskRequest(
-            path,
-            device=False,
-            percent=directory.percentage or 0,
-            size=directory.size or "",
-            legacy_path="" if given or LEGACY_DIRECTORY in named else LEGACY_DIRECTORY,
-        )
+        found[path] = DiskRequest(path, device=False, percent=directory.percentage or 0, size=directory.size or "")
     paths = sorted(item.path for item in found.values() if not item.device)
     for shorter, longer in itertools.pairwise(paths):
         if longer.startswith(shorter + "/"):

@@ -70,7 +70,7 @@ def _service(settings: ClusterSettings) -> Manifest:
 
 
 def _workload(settings: ClusterSettings, desired: DashboardSettings) -> Manifest:
-    arguments = [f"--kind={settings.kind}", f"--namespace={settings.namespace}", f"--cluster={settings.name}"]
+    arguments = [f"--namespace={settings.namespace}", f"--cluster={settings.name}"]
     if desired.actions:
         arguments.append("--actions")
         sources = manifests.administrator_sources(settings, settings.client_config)

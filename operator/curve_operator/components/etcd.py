@@ -38,10 +38,8 @@ def parse_spec(reader: SpecReader, annotations: Mapping[str, str]) -> EtcdSettin
     """Parse and validate `spec.etcd` and the annotations that control etcd."""
     etcd = reader.spec.etcd
     external = tuple(etcd.endpoints or ())
-    peer = etcd.port if etcd.port else etcd.peer_port
-    client = etcd.listen_port if etcd.listen_port else etcd.client_port
-    if peer == client:
-        reader.problems.append(f"etcd.peerPort and etcd.clientPort are both {peer}: give two ports")
+    if etcd.peer_port == etcd.client_port:
+        reader.problems.append(f"etcd.peerPort and etcd.clientPort are both {etcd.peer_port}: give two ports")
     if etcd.tls_secret_name and not external:
         reader.problems.append(
             "etcd.tlsSecretName applies only to an external etcd: set etcd.endpoints too, or remove it"
@@ -49,16 +47,16 @@ def parse_spec(reader: SpecReader, annotations: Mapping[str, str]) -> EtcdSettin
     if etcd.config:
         reader.notes.append("etcd.config is passed to etcd as command-line flags")
     flags = {key.lower().replace("_", "-").lstrip("-"): value for key, value in (etcd.config or {}).items()}
-    if flags.pop(STATE_FLAG, None):
-        reader.notes.append(f"{STATE_FLAG} in etcd.config is not used: members that lost their data are replaced")
+    if STATE_FLAG in flags:
+        reader.problems.append(f"etcd.config must not set {STATE_FLAG}, which the operator manages: remove it")
     quota = str(flags.get("quota-backend-bytes", DEFAULT_QUOTA_BYTES))
     return EtcdSettings(
         external=external,
         external_secret=etcd.tls_secret_name or "",
         count=etcd.count,
         image=etcd.image or DEFAULT_IMAGE,
-        client_port=client,
-        peer_port=peer,
+        client_port=etcd.client_port,
+        peer_port=etcd.peer_port,
         claim=etcd.volume_claim.model_dump(exclude_none=True) if etcd.volume_claim else None,
         pods=options_of(etcd, reader.common, flags),
         replace_after=etcd.replace_after,
@@ -199,7 +197,7 @@ def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> 
     if confirmation := rosters.confirmation_token(settings, membership):
         waiting = (
             "etcd has no quorum. Bring its members back. Only if their data is permanently lost, recreate etcd "
-            f"empty with `kubectl annotate --overwrite {settings.kind.lower()} {settings.name} -n "
+            f"empty with `kubectl annotate --overwrite curvecluster {settings.name} -n "
             f"{settings.namespace} {names.ANNOTATION_RECREATE_ETCD}={confirmation}` and then restore a metadata backup"
         )
         if settings.etcd.recreate_token == confirmation:

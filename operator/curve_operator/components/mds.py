@@ -23,7 +23,6 @@ from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 NAME = "mds"
 WIPE_OPTION = ""
-HTTP_PORT = 6701
 ETCD_UNREACHABLE_PREFIX = "etcd does not answer at "
 """The start of an MDS's /readyz reply when it cannot reach etcd. The wording is the same in all releases.
 
@@ -36,13 +35,12 @@ REQUESTS = {"requests": {"cpu": "100m", "memory": "96Mi"}}
 def parse_spec(reader: SpecReader) -> MdsSettings:
     """Parse and validate `spec.mds`."""
     mds = reader.spec.mds
-    http = reader.resolve_alias("mds.httpPort", mds.http_port, ("mds.dummyPort", mds.dummy_port)) or HTTP_PORT
-    if http == mds.port:
-        reader.problems.append(f"mds.port and mds.httpPort are both {http}: give two ports")
+    if mds.http_port == mds.port:
+        reader.problems.append(f"mds.port and mds.httpPort are both {mds.port}: give two ports")
     return MdsSettings(
-        count=mds.instances or mds.count,
+        count=mds.count,
         port=mds.port,
-        http_port=http,
+        http_port=mds.http_port,
         pods=options_of(mds, reader.common, reader.config("mds", mds.config)),
     )
 
@@ -184,6 +182,4 @@ def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
     }
     if settings.tls:
         config["tls"] = TLS
-    if settings.storage.copysets_per_chunkserver:
-        config["copysets_per_chunkserver"] = settings.storage.copysets_per_chunkserver
     return dump(merge(config, settings.mds.pods.config))

@@ -80,17 +80,8 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
         reader.problems.append(
             f"metaservers in {directory} would overlap the disk {path}: set another metaserver.directory"
         )
-    if given.external_port:
-        reader.notes.append("metaserver.externalPort is not used: all clients connect to metaserver.port")
-    if given.instances:
-        reader.notes.append("metaserver.instances is not used: set the total number in metaserver.count")
-    if given.copy_sets:
-        reader.notes.append(
-            "metaserver.copySets is not used: each partition is stored in one copyset. Set the total number of "
-            "copysets in metaserver.pool.copysets"
-        )
     # Metaservers on storage nodes need the placement that admits the chunkservers to those nodes.
-    fallback = spec.storage if spec.storage.placement and not nodes else reader.common
+    fallback = spec.storage if spec.storage and spec.storage.placement and not nodes else reader.common
     worker = given.worker or Worker()
     return MetaserverSettings(
         count=count,

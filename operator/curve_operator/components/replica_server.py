@@ -281,11 +281,8 @@ class ReplicaServers:
             plan.wait_for(text)
             set_condition(False, f"TooFew{plural.capitalize()}", text)
             return
-        copysets = pool.copysets or max(
-            desired.copysets_per_daemon * len(online) // pool.replicas, 1 if desired.copysets_per_daemon else 0
-        )
         why = f"{len(online)} {plural} in {len(zones)} zones are registered"
-        plan.add(replace(pool, copysets=copysets, reason=why))
+        plan.add(replace(pool, reason=why))
         set_condition(False, "Creating", f"pool {pool.name} is being created")
 
 
@@ -302,10 +299,8 @@ class PoolSpec:
     Attributes:
         condition: The type of the pool's condition.
         hint: The advice to give if there are too few daemons.
-        copysets_per_daemon: The number of copysets on each daemon, or 0 to let the MDS choose.
     """
 
     pool: CreatePool
     condition: str
     hint: str
-    copysets_per_daemon: int = 0

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import base64
-import re
 from collections.abc import Mapping
 from typing import Any
 
 from curve_operator import names
-from curve_operator.api.backup import VolumeBackupS3
-from curve_operator.api.cluster_spec import SnapShotClone
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components import mds
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
@@ -26,61 +22,34 @@ from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 NAME = "snapshotclone"
 WIPE_OPTION = ""
-REST_PORT, RPC_PORT, HTTP_PORT = 5555, 5556, 5557
+RPC_PORT = 5556
 REQUESTS = {"requests": {"cpu": "50m", "memory": "192Mi"}}
 _FILE = f"{NAME}.yaml"
-_PLACEHOLDER = re.compile(r"\s*(<[^<>]*>)?\s*")
 
 
-def parse_spec(reader: SpecReader, *, has_volumes: bool) -> SnapshotCloneSettings | None:
+def parse_spec(reader: SpecReader) -> SnapshotCloneSettings | None:
     """Parse `spec.snapShotClone`, and return None if the service is not to run."""
     section = reader.spec.snap_shot_clone
-    if section is None and (alias := reader.spec.snapshotclone) is not None:
-        section = SnapShotClone.model_validate(alias.model_dump())
-    if section is None:
+    if section is None or not (section.s3 if section.enable is None else section.enable):
         return None
-    s3 = section.s3 or VolumeBackupS3()
-    older = section.s3_config or s3
-    keys = {"AWS_ACCESS_KEY_ID": _given(older.ak), "AWS_SECRET_ACCESS_KEY": _given(older.sk)}
-    if any(keys.values()):
-        reader.notes.append(
-            "snapShotClone holds S3 keys in clear text, readable by everyone who may read the resource: use "
-            "snapShotClone.s3.secretRef"
-        )
-    if not (s3.bucket if section.enable is None else section.enable):
-        return None
-    # In the earlier operator's Curvefs resources, the older fields name the bucket for file data and not for backups.
-    if not (has_volumes or s3.bucket):
-        reader.notes.append("snapShotClone.enable is ignored: a cluster without block volumes also needs s3.bucket")
-        return None
-    if not (bucket := s3.bucket or _given(older.bucket_name)):
-        reader.notes.append("snapShotClone.enable is set without s3.bucket, so the service cannot make backups")
-    endpoint = s3.endpoint or _given(older.nos_address)
-    if endpoint and "://" not in endpoint:
-        endpoint = f"http://{endpoint}"
-    options = {"endpoint": endpoint, "region": s3.region, **s3.connection_options()}
-    rest_port, http_port = section.port or REST_PORT, section.dummy_port or HTTP_PORT
-    if rest_port == http_port:
-        reader.problems.append(f"snapShotClone.port and snapShotClone.dummyPort are both {http_port}: give two ports")
+    if (s3 := section.s3) is None:
+        reader.notes.append("snapShotClone.enable is set without s3, so the service cannot make backups")
+    if section.port == section.http_port:
+        reader.problems.append(f"snapShotClone.port and snapShotClone.httpPort are both {section.port}: give two ports")
+    options = {"endpoint": s3.endpoint, "region": s3.region, **s3.connection_options()} if s3 else {}
     return SnapshotCloneSettings(
         count=section.count,
-        rpc_port=min(set(range(RPC_PORT, RPC_PORT + 3)) - {rest_port, http_port}),
-        rest_port=rest_port,
-        http_port=http_port,
-        location=f"s3://{bucket}/{(s3.path or '').strip('/')}" if bucket else "",
+        rpc_port=min(set(range(RPC_PORT, RPC_PORT + 3)) - {section.port, section.http_port}),
+        rest_port=section.port,
+        http_port=section.http_port,
+        location=f"s3://{s3.bucket}/{(s3.path or '').strip('/')}" if s3 else "",
         store_options={key: value for key, value in options.items() if value},
-        credentials_secret=s3.secret_ref.name if s3.secret_ref else "",
-        inline_credentials=keys if all(keys.values()) and not s3.secret_ref else {},
+        credentials_secret=s3.secret_ref.name if s3 and s3.secret_ref else "",
         users_secret=section.rest_users_secret or "",
         account=section.service_account_name or "default",
         bytes_per_second=section.bytes_per_second or "",
         pods=options_of(section, reader.common, reader.config("snapShotClone", section.config)),
     )
-
-
-def _given(text: str | None) -> str:
-    """Return the text, or "" for the placeholders in the earlier operator's samples."""
-    return "" if text is None or _PLACEHOLDER.fullmatch(text) else text
 
 
 def _name(settings: ClusterSettings) -> str:
@@ -99,22 +68,16 @@ def objects(context: PlanContext) -> list[Manifest]:
     if desired is None:
         return []
     config = _configuration(settings, desired, context.etcd_endpoints)
-    found = [
+    return [
         manifests.service(settings, NAME, _ports(desired)),
         manifests.config_map(settings, _name(settings), NAME, {_FILE: config}),
     ]
-    if desired.inline_credentials:
-        data = {key: base64.b64encode(value.encode()).decode() for key, value in desired.inline_credentials.items()}
-        metadata = {"name": _name(settings), "labels": names.labels(settings.name, NAME)}
-        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}
-        found.append(manifests.complete(settings, secret))
-    return found
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
     observed, desired = context.observed, context.settings.snapshotclone
-    _plan_removal(context, plan)
     if desired is None:
+        _plan_removal(context, plan)
         return Progress(True, True)
     done = plan_rollout(
         plan,
@@ -145,14 +108,9 @@ def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[s
 
 
 def _plan_removal(context: PlanContext, plan: Plan) -> None:
-    """Plan the deletion of the objects that the spec no longer calls for."""
-    desired, name = context.settings.snapshotclone, _name(context.settings)
-    unused = (
-        [] if desired and (desired.inline_credentials or desired.credentials_secret == name) else [("Secret", name)]
-    )
-    if desired is None:
-        unused += [(kind, name) for kind in ("StatefulSet", "Service", "ConfigMap")]
-        unused.append(("Secret", context.settings.tls_secret(NAME)))
+    """Plan the deletion of the service's objects."""
+    unused = [(kind, _name(context.settings)) for kind in ("StatefulSet", "Service", "ConfigMap")]
+    unused.append(("Secret", context.settings.tls_secret(NAME)))
     for kind, each in unused:
         if context.observed.get(kind, each) is not None:
             version = "apps/v1" if kind == "StatefulSet" else "v1"
@@ -189,7 +147,7 @@ def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
         sources=manifests.projected_sources(settings, name, _FILE, NAME, keyring=False),
         secrets={
             "etcd-tls": own_etcd_secret or settings.etcd.external_secret,
-            "s3": name if desired.inline_credentials else desired.credentials_secret,
+            "s3": desired.credentials_secret,
             "users": desired.users_secret,
         },
         etcd_files=ETCD_TLS if own_etcd_secret else {},
@@ -209,7 +167,7 @@ def _configuration(settings: ClusterSettings, desired: SnapshotCloneSettings, en
         config["tls"] = TLS
     if desired.location:
         config["store"] = {"location": desired.location, "options": desired.store_options}
-        if desired.credentials_secret or desired.inline_credentials:
+        if desired.credentials_secret:
             config["store"]["credentials"] = "/etc/curve-s3"
     if desired.users_secret:
         config["rest"] = {"listen": f"0.0.0.0:{desired.rest_port}", "users": "/etc/curve-users"}

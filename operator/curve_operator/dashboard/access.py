@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from curve_operator import names
-from curve_operator.kube.client import RESOURCES, KubeClient, Manifest
+from curve_operator.kube.client import KubeClient, Manifest
 from curve_storage.dashboard.backend import Scope, User
 from curve_storage.errors import PermissionDenied, Unauthenticated
 
@@ -32,14 +32,13 @@ LIST_CLAIMS = Permission("list", "", "persistentvolumeclaims")
 
 @dataclass(frozen=True)
 class ClusterReference:
-    """The CurveCluster or Curvefs that a dashboard shows."""
+    """The CurveCluster that a dashboard shows."""
 
-    kind: str
     namespace: str
     name: str
 
     def permission(self, verb: str) -> Permission:
-        return Permission(verb, names.GROUP, RESOURCES[names.API, self.kind], self.namespace, self.name)
+        return Permission(verb, names.GROUP, names.PLURAL, self.namespace, self.name)
 
 
 class KubernetesAccess:

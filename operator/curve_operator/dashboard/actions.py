@@ -108,7 +108,7 @@ class KubernetesActions:
         """Return the object on which an action is recorded: its claim, or else the cluster's resource."""
         cluster = self._cluster
         if claim is None:
-            found = await self._kube.get(names.API, cluster.kind, cluster.name, cluster.namespace)
+            found = await self._kube.get(names.API, names.KIND, cluster.name, cluster.namespace)
         else:
             found = await self._kube.get(*_CLAIM, claim.claim, claim.namespace)
         if found is None:

@@ -35,7 +35,6 @@ async def build_app(cluster: ClusterReference, *, actions: bool) -> web.Applicat
 
 def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="curve-operator dashboard", description=__doc__)
-    parser.add_argument("--kind", default=names.KIND, choices=(names.KIND, names.CURVEFS_KIND))
     parser.add_argument("--namespace", required=True)
     parser.add_argument("--cluster", required=True)
     parser.add_argument("--actions", action="store_true", help="let authorized users make changes")
@@ -44,7 +43,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
     given = parser.parse_args(argv)
     logs.configure(given.log_level, names.DASHBOARD, given.cluster)
-    app = build_app(ClusterReference(given.kind, given.namespace, given.cluster), actions=given.actions)
+    app = build_app(ClusterReference(given.namespace, given.cluster), actions=given.actions)
     try:
         web.run_app(app, host=given.host, port=given.port, access_log=None, print=None)
     except CurveError as error:

@@ -21,7 +21,7 @@ MIN_PAUSE_SECONDS = 5.0
 MAX_PAUSE_SECONDS = 60.0
 PAUSE_FACTOR = 10
 """Between two listings, the API server is left alone for this many times as long as the first one took."""
-_OWN_KINDS = (names.KIND, names.CURVEFS_KIND, names.FILESYSTEM_KIND)
+_OWN_KINDS = (names.KIND, names.FILESYSTEM_KIND)
 
 
 class StateSource:

@@ -52,7 +52,7 @@ def adoption_advice(settings: ClusterSettings, observed: ObservedCluster, *, maj
     return (
         f"the names of the etcd members of the earlier cluster, because etcd has not found their data. {find}, and "
         f"name the {settings.etcd.count} that were {which} UTC: `kubectl annotate --overwrite "
-        f"{settings.kind.lower()} {settings.name} -n {settings.namespace} "
+        f"curvecluster {settings.name} -n {settings.namespace} "
         f"{names.ANNOTATION_ETCD_MEMBERS}={example}`. Leave all disks as they are. Restore a backup only if that "
         "data is gone"
     )

@@ -142,17 +142,10 @@ def compute_layout(
     domains = _failure_domains(remembered)
     for node, on_node in _failure_domains(existing).items():
         domains.setdefault(node, {}).update(on_node)
-    held = {(item.node, item.path) for item in (*existing, *remembered)}
     target_zones = {item.node: item.target_zone for item in (*remembered, *existing) if item.target_zone}
     slots: list[Slot] = []
     position = 0
-    for request, requested_disk in desired:
-        # A directory without an explicit path stays where the default of an earlier release put it.
-        disk = (
-            replace(requested_disk, path=requested_disk.legacy_path)
-            if (request.node, requested_disk.legacy_path) in held
-            else requested_disk
-        )
+    for request, disk in desired:
         name = names.chunkserver_name(settings.name, request.node, disk.path)
         if (request.node not in known and name not in before) or (request.node, disk.path) in taken:
             continue
@@ -252,7 +245,7 @@ def _new_failure_domain(node: str, zone: str, position: int, present: Mapping[st
 def _requests(settings: ClusterSettings, nodes: Sequence[Node], in_use: set[str]) -> list[NodeRequest]:
     storage = settings.storage
     requests = list(storage.requests)
-    if storage.all_nodes:
+    if storage.node_selector is not None:
         named = {request.node for request in requests}
         for node in sorted(nodes, key=lambda item: item.name):
             if node.name in named or any(node.labels.get(key) != text for key, text in storage.node_selector.items()):

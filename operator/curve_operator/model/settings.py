@@ -1,4 +1,4 @@
-"""A cluster's desired state with all aliases and defaults resolved. Planning reads this instead of the spec."""
+"""A cluster's desired state with all defaults resolved. Planning reads this instead of the spec."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ class DiskRequest:
     Attributes:
         path: The path on the node, or the name of the PVC.
         size: The space to preallocate. If it is empty and `percent` is 0, the daemon chooses.
-        legacy_path: Where an older release put this directory, if the spec gives no path.
         claim: The spec of the PVC, or None for a device or directory.
     """
 
@@ -26,7 +25,6 @@ class DiskRequest:
     device: bool
     percent: int = 0
     size: str = ""
-    legacy_path: str = ""
     claim: dict[str, Any] | None = None
 
 
@@ -90,15 +88,18 @@ class MdsSettings:
 
 @dataclass(frozen=True)
 class StorageSettings:
-    """The resolved settings of the chunkservers. `enabled` is False for a cluster without block storage."""
+    """The resolved settings of the chunkservers.
 
-    all_nodes: bool
-    node_selector: dict[str, str]
+    Attributes:
+        node_selector: The labels of the nodes that get `disks`, or None if only the nodes in `requests` are used.
+        enabled: False for a cluster without block storage.
+    """
+
+    node_selector: dict[str, str] | None
     requests: tuple[NodeRequest, ...]
     disks: tuple[DiskRequest, ...]
     port: int
     http_port: int
-    copysets_per_chunkserver: int
     wipe_devices: bool
     pool: Pool
     pods: PodOptions
@@ -147,7 +148,6 @@ class SnapshotCloneSettings:
     location: str
     store_options: dict[str, str]
     credentials_secret: str
-    inline_credentials: dict[str, str] = field(repr=False)
     users_secret: str
     account: str
     bytes_per_second: str
@@ -194,7 +194,6 @@ class ClusterSettings:
     snapshotclone: SnapshotCloneSettings | None = None
     dashboard: DashboardSettings | None = None
     backup: Backup | None = None
-    kind: str = names.KIND
     shared_certificate: bool | None = None
     notes: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()

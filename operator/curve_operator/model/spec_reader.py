@@ -1,10 +1,10 @@
-"""Shared support for parsing the sections of a spec: deprecated aliases, `config` maps, notes and errors."""
+"""Shared support for parsing the sections of a spec: `config` maps, notes and errors."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import yaml
 
@@ -14,8 +14,6 @@ DEFAULT_DATA_DIR = "/var/lib/curve"
 SYSTEM_DIRECTORIES = ("", "/etc", "/usr", "/var", "/proc", "/sys", "/dev", "/root", "/home")
 
 _SECTION = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*$")
-
-T = TypeVar("T")
 
 
 class SpecReader:
@@ -35,6 +33,7 @@ class SpecReader:
         """
         self.spec = spec
         self.subdirectory = subdirectory
+        self.data_dir = (spec.data_dir or DEFAULT_DATA_DIR).rstrip("/") or "/"
         self.notes: list[str] = []
         self.problems: list[str] = []
         self.common = Daemon(placement=spec.placement)
@@ -42,45 +41,22 @@ class SpecReader:
     @property
     def own_directory(self) -> str:
         """The host directory that only this cluster uses."""
-        return f"{self.given_data_dir() or DEFAULT_DATA_DIR}/{self.subdirectory}"
+        return f"{self.data_dir.rstrip('/')}/{self.subdirectory}"
 
-    def given_data_dir(self) -> str | None:
-        """Return the dataDir under any of its names, or None if the spec does not set it."""
-        spec = self.spec
-        given = spec.data_dir or spec.host_data_dir or spec.data_dir_host_path
-        return given.rstrip("/") if given else None
-
-    def resolve_alias(self, name: str, value: T | None, *others: tuple[str, T | None]) -> T | None:
-        """Return the value of a field or of one of its deprecated aliases.
-
-        Using an alias adds a note, and conflicting values add an error.
-        """
-        chosen = value
-        for other, older in others:
-            if older is None:
-                continue
-            if chosen is None:
-                chosen = older
-                self.notes.append(f"{other} is a deprecated alias of {name}")
-            elif chosen != older:
-                self.problems.append(f"{name} is {chosen} and {other} is {older}: give one of them")
-        return chosen
-
-    def config(self, where: str, *maps: Mapping[str, str] | None) -> dict[str, Any]:
-        """Convert `config` maps with dotted keys and YAML values to one nested dict. `where` names the section."""
+    def config(self, where: str, entries: Mapping[str, str] | None) -> dict[str, Any]:
+        """Convert a `config` map with dotted keys and YAML values to a nested dict. `where` names the section."""
         result: dict[str, Any] = {}
-        for entries in maps:
-            for key, text in (entries or {}).items():
-                if not _SECTION.match(key):
-                    self.problems.append(f"{where}.config: {key!r} is not a valid key: use words joined by dots")
-                    continue
-                try:
-                    value = yaml.safe_load(text)
-                # PyYAML raises ValueError for an impossible date, such as February 30.
-                except (yaml.YAMLError, ValueError):
-                    self.problems.append(f"{where}.config.{key}: {text!r} is not valid YAML")
-                    continue
-                result = self._put(result, key.split("."), value, f"{where}.config.{key}")
+        for key, text in (entries or {}).items():
+            if not _SECTION.match(key):
+                self.problems.append(f"{where}.config: {key!r} is not a valid key: use words joined by dots")
+                continue
+            try:
+                value = yaml.safe_load(text)
+            # PyYAML raises ValueError for an impossible date, such as February 30.
+            except (yaml.YAMLError, ValueError):
+                self.problems.append(f"{where}.config.{key}: {text!r} is not valid YAML")
+                continue
+            result = self._put(result, key.split("."), value, f"{where}.config.{key}")
         return result
 
     def _put(self, into: dict[str, Any], keys: list[str], value: Any, where: str) -> dict[str, Any]:

@@ -74,7 +74,7 @@ def complete(settings: ClusterSettings, manifest: Manifest) -> Manifest:
     metadata = manifest["metadata"]
     metadata["namespace"] = settings.namespace
     if manifest["kind"] == "Job":
-        owner = {"apiVersion": names.API, "kind": settings.kind}
+        owner = {"apiVersion": names.API, "kind": names.KIND}
         metadata["ownerReferences"] = [{**owner, "name": settings.name, "uid": settings.uid}]
     else:
         metadata["annotations"] = {**(metadata.get("annotations") or {}), **names.ARGOCD_ANNOTATIONS}

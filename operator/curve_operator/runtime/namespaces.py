@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from curve_operator import names
-from curve_operator.api import kinds
 from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import UNMANAGED_CLUSTERS
 from curve_operator.runtime.ownership import EVENT_REPEAT_SECONDS, operator_of
@@ -83,7 +82,7 @@ async def monitor_namespaces(
             if await accessible_namespaces(kube, namespaces) != tuple(watched):
                 log.info("the set of accessible namespaces has changed; restarting")
                 return
-            clusters = [item for each in kinds.CLUSTERS for item in await kube.list_custom(each.kind)]
+            clusters = await kube.list_custom(names.KIND)
             unmanaged = unmanaged_clusters(clusters, operator_id, watched)
             UNMANAGED_CLUSTERS.set(len(unmanaged))
             if unmanaged and (

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from curve_operator import names
-from curve_operator.controllers.cluster.reconcile import find_cluster
 from curve_operator.kube.work_queue import (
     REQUEUE_CHANGED,
     REQUEUE_IDLE,
@@ -62,7 +61,7 @@ class Ownership:
         deciding = resource
         # A file system follows its cluster, because its object servers run the cluster's image.
         if self.publisher.kind == names.FILESYSTEM_KIND:
-            deciding = await find_cluster(kube, namespace, resource["spec"].get("clusterName", "")) or resource
+            deciding = await kube.get(names.API, names.KIND, resource["spec"]["clusterName"], namespace) or resource
         owner = operator_of(deciding)
         if owner == self.operator_id:
             return await self.run(namespace, name)

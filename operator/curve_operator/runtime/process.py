@@ -98,12 +98,9 @@ class OperatorProcess:
             return StatusPublisher(kube, kind, self.identity, lease.is_leader, clock.wall)
 
         reconcilers: dict[str, ClusterReconciler | FilesystemReconciler] = {
-            each.kind: ClusterReconciler(
-                kube, self.image, self.identity, lease.is_leader, namespaces=watched, kind=each.kind
-            )
-            for each in kinds.CLUSTERS
+            kinds.CLUSTER.kind: ClusterReconciler(kube, self.image, self.identity, lease.is_leader, namespaces=watched),
+            kinds.FILESYSTEM.kind: FilesystemReconciler(kube, self.image, self.identity, lease.is_leader),
         }
-        reconcilers[kinds.FILESYSTEM.kind] = FilesystemReconciler(kube, self.image, self.identity, lease.is_leader)
         self._workers = workers = {
             kind: WorkQueue(Ownership(publisher_for(kind), operator_id, each.reconcile).reconcile, clock, kind=kind)
             for kind, each in reconcilers.items()

@@ -46,12 +46,8 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
     found = kopf.OperatorRegistry()
     needs_reconcile = FilesystemEventFilter()
 
-    def wake_all(label: str | None, namespace: str | None, name: str | None) -> None:
-        """Request a reconcile of the named resource, for every kind whose objects carry this application label.
-
-        An owned object does not record whether its cluster is a CurveCluster or a Curvefs. The reconcile of a
-        nonexistent resource returns immediately.
-        """
+    def wake_owner(label: str | None, namespace: str | None, name: str | None) -> None:
+        """Request a reconcile of the named resource of the kind whose objects carry this application label."""
         for each in kinds.WATCHED:
             if each.label == label and namespace and name:
                 wake(each.kind, namespace, name)
@@ -67,7 +63,7 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
                 wake(param.kind, namespace, name)
             elif needs_reconcile(body, deleted=event["type"] == "DELETED"):
                 wake(param.kind, namespace, name)
-                wake_all(
+                wake_owner(
                     names.APPLICATION, namespace, body["spec"].get("clusterName")
                 )  # The cluster's deletion may be waiting for this file system.
 
@@ -80,7 +76,7 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
             application, instance = labels.get(names.LABEL_NAME), labels.get(names.LABEL_INSTANCE)
             if instance and application == names.STORE_APPLICATION:
                 instance = names.parse_added_store(instance)[0]
-            wake_all(application, namespace, instance)
+            wake_owner(application, namespace, instance)
 
     @kopf.on.login(registry=found, id="login")
     def login(settings: kopf.OperatorSettings, **_: Any) -> kopf.ConnectionInfo | None:

@@ -128,7 +128,7 @@ class Kubernetes:
         token = self.kubectl.run("create", "token", "curve-dashboard").strip()
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("KUBECONFIG", str(self.write_kubeconfig(token)))
-            app = await build_app(ClusterReference(names.KIND, HOME, "curve"), actions=actions)
+            app = await build_app(ClusterReference(HOME, "curve"), actions=actions)
         async with TestClient(TestServer(app)) as client:
             yield client
 

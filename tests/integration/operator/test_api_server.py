@@ -30,67 +30,49 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
 API = "operator.curve.io/v1"
 
 
-FS_ONE_HOST = """
-curveVersion: {image: "curve2operator/curvefs:monitor-v2.4.0-beta2", imagePullPolicy: IfNotPresent}
-nodes: [n0]
-hostDataDir: /curvefs
-etcd: {peerPort: 23800, clientPort: 23790}
-mds: {port: 6700, dummyPort: 7700}
-metaserver: {port: 16800, externalPort: 16800, copySets: 100}
-snapShotClone: {enable: true, port: 5555, s3Config: {ak: a, sk: b, nosAddress: "http://s3", bucketName: curvefs}}
-monitor:
-  enable: true
-  nodeExporter: {containerImage: "prom/node-exporter:latest", listenPort: 9100}
-  prometheus: {dataDir: /tmp/monitor/prometheus, listenPort: 9090, retentionTime: 7d, retentionSize: 256GB}
-  grafana: {dataDir: /tmp/monitor/grafana, listenPort: 3000, userName: admin, passWord: curve}
-"""
-FS_LATER = """
-curveVersion: {image: "opencurvedocker/curvefs:v2.3"}
-nodes: [n0, n1, n2]
-dataDir: /curvefs/data
-logDir: /curvefs/logs
-copysets: 100
-metaserver: {port: 16800, externalPort: 16800, copySets: 100, instances: 1}
-"""
+@pytest.mark.parametrize("options", [[], ["--server-side", "--validate=false"]], ids=["strict", "server-side"])
+def test_api_server_rejects_unknown_field(kubernetes: ControlPlane, options: list[str]) -> None:
+    done = kubernetes.kubectl("apply", *options, "-f", "-", text=resource("typo", {**BASE, "hostDataDir": "/a"}))
+    assert done.returncode != 0 and "spec.hostDataDir" in done.stderr, done.stderr
 
 
-@pytest.mark.parametrize("sample", [FS_ONE_HOST, FS_LATER], ids=["one-host", "later"])
-async def test_upstream_samples_of_curvefs_apply_unchanged(
-    kubernetes: ControlPlane, kube: KubeClient, sample: str
+@pytest.mark.parametrize(
+    ("spec", "words"),
+    [
+        ({"nodes": ["n0"], "chunkserver": {"instances": 1}}, "would store nothing"),
+        ({"storage": {"nodes": [{"name": "n0"}], "devices": [{"name": "vdb"}]}}, "spec.storage.nodes[0]"),
+        ({"storage": {"selectedNodes": [{"node": "n0"}], "devices": [{"name": "vdb"}]}}, "selects no nodes"),
+    ],
+)
+def test_upstream_manifest_is_rejected_without_strict_validation(
+    kubernetes: ControlPlane, spec: Any, words: str
 ) -> None:
-    text = resource("my-fscluster", sample, names.CURVEFS_KIND)
-    done = await asyncio.to_thread(kubernetes.kubectl, "apply", "--validate=strict", "-f", "-", text=text)
-    assert done.returncode == 0, done.stderr
-    reconciler = ClusterReconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
-    await reconciler.reconcile("default", "my-fscluster")
-    await reconciler.close()
-    found = await kube.get(API, names.CURVEFS_KIND, "my-fscluster", "default")
-    assert found is not None
-    conditions = {item["type"]: item["status"] for item in found["status"]["conditions"]}
-    assert (conditions["Accepted"], conditions["Reconciled"]) == ("True", "True") and "PoolReady" not in conditions
-    assert any("curve:test is used" in note for note in found["status"]["notes"])
-    configs = await kube.list("v1", "ConfigMap", "default", names.selector("my-fscluster"))
-    assert len([item for item in configs if "0.0.0.0:16800" in item["data"].get("metaserver.yaml", "")]) == 3
-    selector = f"--selector={names.selector('my-fscluster')}"
-    await asyncio.to_thread(kubernetes.kubectl, "delete", "statefulsets,configmaps", selector, "--wait=false")
+    done = kubernetes.kubectl("create", "--validate=false", "-f", "-", text=resource("upstream", spec))
+    assert done.returncode != 0 and words in done.stderr, done.stderr
 
 
-async def test_deleting_curvefs_named_like_a_curvecluster_keeps_the_clusters_objects(
+async def test_operator_deploys_nothing_while_the_api_server_drops_an_applied_field(
     kubernetes: ControlPlane, kube: KubeClient
 ) -> None:
-    kubernetes.apply(resource("namesake", BASE))
-    operator = Operator(kube, "namesake")
-    await operator.round()
-    before = await operator.objects()
-    kubernetes.apply(resource("namesake", {"nodes": ["n0"], "cleanupConfirm": "Confirm"}, names.CURVEFS_KIND))
-    other = ClusterReconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
-    await other.reconcile("default", "namesake")
-    found = await kube.get(API, names.CURVEFS_KIND, "namesake", "default")
-    assert found is not None and "a CurveCluster in this namespace has the same name" in found["status"]["message"]
-    await kube.delete(API, names.CURVEFS_KIND, "namesake", "default")
-    assert (await other.reconcile("default", "namesake")).gone
-    assert uids((await operator.objects()).values()) == uids(before.values())
+    operator = Operator(kube, "pruned")
+
+    async def apply(spec: Any) -> Any:
+        text = resource("pruned", spec)
+        done = await asyncio.to_thread(kubernetes.kubectl, "apply", "--validate=false", "-f", "-", text=text)
+        assert done.returncode == 0, done.stderr
+        await operator.round()
+        return (await operator.resource() or {})["status"]
+
+    files = {"nodes": ["n0"], "metaserver": {}}
+    status = await apply({**files, "hostDataDir": "/a"})
+    assert status["phase"] == "Failed" and 'unknown field "spec.hostDataDir"' in status["message"]
+    assert await operator.objects() == {}
+    conditions = {item["type"]: item["status"] for item in (await apply(files))["conditions"]}
+    assert (conditions["Accepted"], conditions["Reconciled"]) == ("True", "True") and "PoolReady" not in conditions
+    assert len([name for name in await operator.objects() if name.startswith("ConfigMap pruned-ms-")]) == 3
     await operator.close()
+    selector = f"--selector={names.selector('pruned')}"
+    await asyncio.to_thread(kubernetes.kubectl, "delete", "statefulsets,configmaps", selector, "--wait=false")
 
 
 async def test_only_the_clusters_own_persistent_volumes_block_its_deletion(
@@ -344,7 +326,6 @@ async def test_operator_process_reconciles_every_kind_with_chart_rbac(
     (tmp_path / "kubeconfig").write_text(json.dumps(config))
     specs = {
         names.KIND: ("curve", {**BASE, "metaserver": {}}),
-        names.CURVEFS_KIND: ("older", {"nodes": ["n0"]}),
         names.FILESYSTEM_KIND: ("shared", {}),
     }
     for kind, (name, spec) in specs.items():
@@ -377,7 +358,7 @@ async def test_reconcile_applies_nothing_once_converged(
     """Defaults that the API server adds must not be mistaken for drift."""
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     spec = {
-        "storage": {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}], "devices": [{"name": "vdc"}]}
+        "storage": {"nodeSelector": {}, "directories": [{"path": "/d0", "size": "4Gi"}], "devices": [{"name": "vdc"}]}
     }
     done = await asyncio.to_thread(kubernetes.kubectl, "apply", "-f", "-", text=resource("demo", spec))
     assert done.returncode == 0, done.stderr
@@ -427,7 +408,7 @@ async def test_second_cluster_using_same_host_directory_is_rejected(
         try:
             for namespace, directories in wanted.items():
                 document = json.loads(
-                    resource("twin", {"etcd": etcd, "storage": {"useAllNodes": True, "directories": directories}})
+                    resource("twin", {"etcd": etcd, "storage": {"nodeSelector": {}, "directories": directories}})
                 )
                 document["metadata"]["namespace"] = namespace
                 done = await asyncio.to_thread(kubernetes.kubectl, "apply", "-f", "-", text=json.dumps(document))

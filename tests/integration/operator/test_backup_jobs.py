@@ -33,7 +33,7 @@ async def test_backup_cronjobs_are_created_updated_and_deleted(
         return kubernetes.kubectl("patch", "curvecluster", "saved", "--type=merge", f"--patch={patch}")
 
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
-    spec = {"storage": {"nodes": ["n0", "n1", "n2"], "directories": [{"path": "/saved"}]}}
+    spec = {"storage": {"nodes": [{"name": "n0"}, {"name": "n1"}, {"name": "n2"}], "directories": [{"path": "/saved"}]}}
     kubernetes.apply(resource("saved", {**spec, "etcd": {"backup": {"volumeClaim": "safe"}}}))
     run("create", "namespace", "restricted")
     run("label", "namespace", "restricted", "pod-security.kubernetes.io/warn=restricted")

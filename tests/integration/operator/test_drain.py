@@ -13,7 +13,12 @@ from curve_operator.kube.client import connect
 from tests.support.control_plane import ControlPlane, kubelets, resource
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
-TWO_DISKS = {"storage": {"nodes": ["n0", "n1", "n2"], "directories": [{"path": "/d0"}, {"path": "/d1"}]}}
+TWO_DISKS = {
+    "storage": {
+        "nodes": [{"name": "n0"}, {"name": "n1"}, {"name": "n2"}],
+        "directories": [{"path": "/d0"}, {"path": "/d1"}],
+    }
+}
 
 
 async def test_disruption_budget_allows_draining_only_one_node_at_a_time(

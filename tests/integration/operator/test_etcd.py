@@ -43,11 +43,11 @@ class EtcdHarness:
 
     def __init__(self, kube: KubeClient, pods: FakeKubelet) -> None:
         self.kube, self.pods = kube, pods
-        self.operator = ClusterReconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
+        self.operator = ClusterReconciler(kube, "curve:test", "test", lambda: True)
         self.status: Any = {}
 
     async def edit(self, **spec: Any) -> None:
-        await self.kube.patch(names.API, names.CURVEFS_KIND, "demo", NAMESPACE, {"spec": spec})
+        await self.kube.patch(names.API, names.KIND, "demo", NAMESPACE, {"spec": spec})
 
     async def node(self, name: str, *, ready: bool) -> None:
         status = {"status": {"conditions": [{"type": "Ready", "status": str(ready)}]}}
@@ -62,9 +62,7 @@ class EtcdHarness:
                 while True:
                     await self.pods.sync()
                     await self.operator.reconcile(NAMESPACE, "demo")
-                    self.status = (await self.kube.get(names.API, names.CURVEFS_KIND, "demo", NAMESPACE) or {})[
-                        "status"
-                    ]
+                    self.status = (await self.kube.get(names.API, names.KIND, "demo", NAMESPACE) or {})["status"]
                     if done():
                         return
                     if between:
@@ -124,7 +122,7 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
         *({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}} for name in NODES),
         {
             "apiVersion": names.API,
-            "kind": names.CURVEFS_KIND,
+            "kind": names.KIND,
             "metadata": {"name": "demo", "namespace": NAMESPACE},
             "spec": spec,
         },
@@ -210,7 +208,7 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
     await site.until(lambda: names.ANNOTATION_RECREATE_ETCD in str(site.status["reasons"]))
     word = re.findall(rf"{names.ANNOTATION_RECREATE_ETCD}=(\w+)", str(site.status["reasons"]))[0]
     confirmed = {"metadata": {"annotations": {names.ANNOTATION_RECREATE_ETCD: word}}}
-    await site.kube.patch(names.API, names.CURVEFS_KIND, "demo", NAMESPACE, confirmed)
+    await site.kube.patch(names.API, names.KIND, "demo", NAMESPACE, confirmed)
     await site.until(lambda: site.status["daemons"]["etcd"]["ready"] == 3 and not old & set(site.members()))
     assert await site.read() is None
     assert old <= {each["name"] for each in site.status["etcdFormerMembers"] if each["state"] == "Kept"}

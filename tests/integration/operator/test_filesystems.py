@@ -46,11 +46,17 @@ from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
-FILESYSTEM, CURVEFS = names.FILESYSTEM_KIND, names.CURVEFS_KIND
+FILESYSTEM = names.FILESYSTEM_KIND
 ON_VOLUME = {"clusterName": "files", "objectServer": {"size": "1Gi"}}
 ON_ONE_DIRECTORY = pytest.mark.parametrize(
     "site",
-    [{"directories": [{"path": "/d", "size": "512Mi"}], "nodes": ["n0"], "pool": {"replicas": 1, "copysets": 1}}],
+    [
+        {
+            "directories": [{"path": "/d", "size": "512Mi"}],
+            "nodes": [{"name": "n0"}],
+            "pool": {"replicas": 1, "copysets": 1},
+        }
+    ],
     indirect=True,
     ids=["one-directory"],
 )
@@ -59,9 +65,9 @@ ON_ONE_DIRECTORY = pytest.mark.parametrize(
 class FilesystemHarness:
     """A namespace with the cluster `files`, whose reconciles are driven by the test."""
 
-    def __init__(self, kube: KubeClient, namespace: str, pods: FakeKubelet, kind: str) -> None:
-        self.kube, self.namespace, self.pods, self.kind = kube, namespace, pods, kind
-        self._clusters = ClusterReconciler(kube, "curve:test", "test", lambda: True, kind=kind)
+    def __init__(self, kube: KubeClient, namespace: str, pods: FakeKubelet) -> None:
+        self.kube, self.namespace, self.pods = kube, namespace, pods
+        self._clusters = ClusterReconciler(kube, "curve:test", "test", lambda: True)
         self._filesystems = FilesystemReconciler(kube, "curve:test", "test", lambda: True)
         self._mds = MdsConnection()
 
@@ -96,7 +102,7 @@ class FilesystemHarness:
             raise WaitTimeout(f"{kind} {name} stays so: {json.dumps(status, indent=1)}") from None
 
     async def cluster(self) -> Cluster:
-        found = await self.kube.get(names.API, self.kind, "files", self.namespace)
+        found = await self.kube.get(names.API, names.KIND, "files", self.namespace)
         assert found is not None
         return await connect_cluster(self.kube, self._mds, parse_cluster(found, default_image=""))
 
@@ -120,7 +126,7 @@ class FilesystemHarness:
     async def over_provision(self) -> None:
         """Let the small pool accept the volumes of object stores."""
         roomy = {"spec": {"mds": {"config": {"over_provisioning": "20"}}}}
-        await self.kube.patch(names.API, self.kind, "files", self.namespace, roomy)
+        await self.kube.patch(names.API, names.KIND, "files", self.namespace, roomy)
 
     async def left(self, api: str, kind: str) -> list[str]:
         found = await self.kube.list(api, kind, self.namespace, f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}")
@@ -151,11 +157,11 @@ async def site(
 
             monkeypatch.setattr(socket, "getaddrinfo", resolved)
             monkeypatch.setattr(ClusterSettings, "mds_host", lambda self, index: pods.address(f"files-mds-{index}"))
-            made = FilesystemHarness(kube, namespace, pods, names.KIND if storage else CURVEFS)
+            made = FilesystemHarness(kube, namespace, pods)
             try:
                 spec = {"nodes": ["n0"], "etcd": {"endpoints": list(etcd.endpoints)}, "mds": {"count": 1}}
                 metaserver = {"pool": {"copysets": 1}, "config": {"reserve": "0"}}
-                await made.apply(made.kind, "files", spec={**spec, **storage, "metaserver": metaserver})
+                await made.apply(names.KIND, "files", spec={**spec, **storage, "metaserver": metaserver})
                 yield made
             finally:
                 await made.close()
@@ -202,10 +208,10 @@ async def test_metaserver_of_removed_node_is_drained_and_retired(
 
     async def nodes(*wanted: str) -> None:
         spec = {"nodes": wanted, "metaserver": {"pool": {"replicas": 1, "copysets": 2}}}
-        await site.kube.patch(names.API, CURVEFS, "files", site.namespace, {"spec": spec})
+        await site.kube.patch(names.API, names.KIND, "files", site.namespace, {"spec": spec})
 
     await nodes("n0", "n1")
-    status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
+    status = await site.until(names.KIND, "files", lambda status: status["health"] == "Healthy")
     stays, goes = status["metaservers"]
     mds = (await site.cluster()).mds
 
@@ -218,21 +224,24 @@ async def test_metaserver_of_removed_node_is_drained_and_retired(
 
     await moving(False)
     await nodes("n0")
-    await site.until(CURVEFS, "files", lambda status: "is draining" in status["metaservers"][1]["message"])
+    await site.until(names.KIND, "files", lambda status: "is draining" in status["metaservers"][1]["message"])
     assert ((await listed()).admin, (await listed()).copysets) == (mds_pb2.ADMIN_STATE_PENDING, 1)
     await nodes("n0", "n1")
-    await site.until(CURVEFS, "files", lambda status: not condition(status, "MetaserversRemoved"))
+    await site.until(names.KIND, "files", lambda status: not condition(status, "MetaserversRemoved"))
     assert (await listed()).admin == mds_pb2.ADMIN_STATE_READWRITE
 
     await moving(True)
     await nodes("n0")
-    await site.until(CURVEFS, "files", lambda status: len(status["metaservers"]) == 1 and status["health"] == "Healthy")
+    await site.until(
+        names.KIND, "files", lambda status: len(status["metaservers"]) == 1 and status["health"] == "Healthy"
+    )
     assert (await listed()).admin == mds_pb2.ADMIN_STATE_RETIRED
     left = [*await site.left("apps/v1", "StatefulSet"), *await site.left("v1", "ConfigMap")]
     assert left.count(stays["name"]) == 2 and goes["name"] not in left
 
 
 DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
+FIRST_NODE = {"name": "n0", "directories": DISKS}
 
 
 @pytest.mark.slow
@@ -241,8 +250,7 @@ DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
     [
         {
             "directories": DISKS[:1],
-            "nodes": ["n0"],
-            "selectedNodes": [{"node": "n0", "directories": DISKS}],
+            "nodes": [FIRST_NODE],
             "pool": {"copysets": 3},
         }
     ],
@@ -255,13 +263,12 @@ async def test_growing_from_one_node_to_three_spreads_replicas_across_nodes(
     monkeypatch.setattr(replica_server, "CATCH_UP_DELAY", timedelta(seconds=2))
     await site.apply(FILESYSTEM, "shared", spec=in_bucket)
     await site.until(FILESYSTEM, "shared", ready)
-    await site.until(site.kind, "files", lambda status: status["health"] == "Healthy")
+    await site.until(names.KIND, "files", lambda status: status["health"] == "Healthy")
     await quotas.create(await site.cluster(), "shared", "before", max_bytes=GiB)
     before = await lifecycle.usage(await site.cluster(), "shared")
-    await site.kube.patch(
-        names.API, site.kind, "files", site.namespace, {"spec": {"storage": {"nodes": ["n0", "n1", "n2"]}}}
-    )
-    status = await site.until(site.kind, "files", lambda status: condition(status, "ZonesSpread")["status"] == "True")
+    storage = {"nodes": [FIRST_NODE, {"name": "n1"}, {"name": "n2"}]}
+    await site.kube.patch(names.API, names.KIND, "files", site.namespace, {"spec": {"storage": storage}})
+    status = await site.until(names.KIND, "files", lambda status: condition(status, "ZonesSpread")["status"] == "True")
     assert [item["node"] for item in status["metaservers"]] == ["n0", "n1", "n2"]
     nodes = {item["id"]: item["node"] for item in (*status["disks"], *status["metaservers"])}
     cluster = await site.cluster()
@@ -310,7 +317,7 @@ async def test_file_system_in_s3_is_created_used_and_fully_deleted(
 ) -> None:
     await site.apply(FILESYSTEM, "shared", spec={**in_bucket, "quota": {"size": "2Gi"}})
     await site.apply(FILESYSTEM, "empty", spec=in_bucket)
-    status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
+    status = await site.until(names.KIND, "files", lambda status: status["health"] == "Healthy")
     assert status["ready"] == "4/4" and condition(status, "Ready")["status"] == "True"
     assert sorted(item["zone"] for item in status["metaservers"]) == ["zone1", "zone2", "zone3"]
     await site.until(FILESYSTEM, "empty", ready)
@@ -327,13 +334,13 @@ async def test_file_system_in_s3_is_created_used_and_fully_deleted(
     said = condition(status, "DeletionBlocked")["message"]
     assert "mounted at n1:/mnt" in said and "holds 1 files" in said, said
     assert condition(status, "Ready")["status"] == "True"
-    await site.delete(CURVEFS, "files")
-    status = await site.until(CURVEFS, "files", lambda status: condition(status, "DeletionBlocked"))
+    await site.delete(names.KIND, "files")
+    status = await site.until(names.KIND, "files", lambda status: condition(status, "DeletionBlocked"))
     assert "file system shared is in use" in status["message"] and status["filesystemsInUse"] == 1
 
     confirmed = {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "shared"}}}
     await site.kube.patch(names.API, FILESYSTEM, "shared", site.namespace, confirmed)
-    await site.until(CURVEFS, "files", gone)
+    await site.until(names.KIND, "files", gone)
     assert await site.kube.list_custom(FILESYSTEM, site.namespace) == []
     for api, kind in (("v1", "Service"), ("v1", "ConfigMap"), ("apps/v1", "StatefulSet")):
         assert await site.left(api, kind) == []
@@ -376,13 +383,13 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
     await site.until(FILESYSTEM, "shared", lambda status: "use the same object store: guest" in status["inUse"])
     await lifecycle.delete(cluster, "guest")
 
-    await site.until(site.kind, "files", lambda status: (status["volumes"], status["storeVolumes"]) == (1, 1))
-    await site.delete(site.kind, "files")
+    await site.until(names.KIND, "files", lambda status: (status["volumes"], status["storeVolumes"]) == (1, 1))
+    await site.delete(names.KIND, "files")
     # The object servers are killed, so the volume is still attached when it is deleted.
     await site.until(FILESYSTEM, "shared", gone)
     (recycled,) = (await volumes.ListRecycleBin(mds_pb2.ListRecycleBinRequest())).entries
     assert recycled.id == volume.id
-    await site.until(site.kind, "files", gone)
+    await site.until(names.KIND, "files", gone)
     for api, kind in (("v1", "Service"), ("apps/v1", "Deployment"), ("policy/v1", "PodDisruptionBudget")):
         assert await site.left(api, kind) == []
 
@@ -440,7 +447,7 @@ async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_
 
     monkeypatch.setattr(lifecycle, "_REQUEST_TIMEOUT", 2.0)
     paused = {"metadata": {"annotations": {names.ANNOTATION_PAUSE: "true"}}}
-    await site.kube.patch(names.API, site.kind, "files", site.namespace, paused)
+    await site.kube.patch(names.API, names.KIND, "files", site.namespace, paused)
     for name in [name for name in await site.left("apps/v1", "StatefulSet") if "-ms-" in name][:2]:
         await site.kube.delete("apps/v1", "StatefulSet", name, site.namespace)
     await site.until(FILESYSTEM, "stuck", lambda status: condition(status, "MetadataReady")["status"] == "False")

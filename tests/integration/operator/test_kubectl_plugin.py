@@ -118,7 +118,8 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlan
         set_status(plane, {"phase": "Running", **READY}, "pod", "-n", SYSTEM, "controller", "node")
         add_bound_claims(plane, {"on-bare": "bare", "on-down": "down"})
         run(plane, "wait", "--for=condition=Established", "crd", "--all")
-        spec = {"snapShotClone": {"s3Config": {"ak": f"{HIDDEN}-id", "sk": f"{HIDDEN}-inline"}}}
+        keys = {"store.options.access_key": f"{HIDDEN}-id", "store.options.secret_key": f"{HIDDEN}-inline"}
+        spec = {"metaserver": {}, "snapShotClone": {"config": keys}}
         # A client-side apply copies the whole spec into an annotation.
         run(
             plane,

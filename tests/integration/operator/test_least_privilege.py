@@ -59,9 +59,9 @@ def namespace(name: str, **labels: str) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
 
 
-def cluster(place: str, name: str, kind: str = names.KIND, spec: Any = BASE, **metadata: Any) -> dict[str, Any]:
+def cluster(place: str, name: str, spec: Any = BASE, **metadata: Any) -> dict[str, Any]:
     metadata = {"name": name, "namespace": place, **metadata}
-    return {"apiVersion": names.API, "kind": kind, "metadata": metadata, "spec": spec}
+    return {"apiVersion": names.API, "kind": names.KIND, "metadata": metadata, "spec": spec}
 
 
 def helm(plane: ControlPlane, *arguments: Any) -> str:
@@ -108,7 +108,7 @@ def test_operator_has_minimal_permissions_outside_its_namespace_by_default(kuber
         ("get", "volumesnapshotclasses"),
         *((verb, "volumesnapshotcontents") for verb in ("get", "patch")),
         *((verb, "volumesnapshots") for verb in ("list", "create", "delete")),
-        *(("list", each) for each in ("curveclusters", "curvefs")),
+        ("list", "curveclusters"),
         *((verb, "certificatesigningrequests") for verb in ("get", "watch")),
         *(("patch", f"certificatesigningrequests/{part}") for part in ("approval", "status")),
         *((verb, "signers") for verb in ("approve", "sign")),
@@ -151,7 +151,7 @@ def test_only_one_of_two_operators_manages_a_cluster_until_handover(kubernetes: 
     assert release(kubernetes, "second", "watchNamespaces={team,gone}") == ""
     run(kubernetes, "delete", "rolebinding", "second-curve-operator", "-n", "gone")
     marks = {"annotations": {names.ANNOTATION_OPERATOR: "second/curve-operator"}, "finalizers": [names.FINALIZER]}
-    elsewhere = {"storage": {"nodes": ["n0"], "directories": [{"path": "/elsewhere"}]}}
+    elsewhere = {"storage": {"nodes": [{"name": "n0"}], "directories": [{"path": "/elsewhere"}]}}
     kubernetes.apply(cluster("team", "wanted"), cluster("unserved", "forgotten", spec=elsewhere, **marks))
 
     def chunkservers() -> set[str]:
@@ -182,25 +182,24 @@ def test_only_one_of_two_operators_manages_a_cluster_until_handover(kubernetes: 
     assert run(kubernetes, "get", "curvecluster", "wanted", "-n", "team", "-o", query) == "True"
 
 
-@pytest.mark.parametrize(("kind", "count"), [(names.KIND, "volumes"), (names.CURVEFS_KIND, "filesystemsInUse")])
-def test_deleting_namespace_with_data_requires_confirmation(kubernetes: ControlPlane, kind: str, count: str) -> None:
+@pytest.mark.parametrize(("place", "count"), [("first", "volumes"), ("unserved", "filesystemsInUse")])
+def test_deleting_namespace_with_data_requires_confirmation(kubernetes: ControlPlane, place: str, count: str) -> None:
     """Covers both a release that watches all namespaces and one that watches only its own."""
     everywhere = ("--set=operator.watchNamespaces={*}", "--show-only=templates/operator/protection.yaml")
-    policies = [each for each in rendered("curve", "all", None, *everywhere) if kind == names.CURVEFS_KIND]
-    place = "unserved" if policies else "first"
+    policies = [each for each in rendered("curve", "all", None, *everywhere) if place == "unserved"]
 
     def refusal(name: str = place) -> str:
         return kubernetes.kubectl("delete", "namespace", name, "--dry-run=server").stderr
 
     def change(body: dict[str, Any]) -> None:
         part = ["--subresource=status"] if "status" in body else []
-        run(kubernetes, "patch", kind, "full", "-n", place, "--type=merge", f"--patch={json.dumps(body)}", *part)
+        run(kubernetes, "patch", names.KIND, "full", "-n", place, "--type=merge", f"--patch={json.dumps(body)}", *part)
 
-    kubernetes.apply(*policies, *(cluster(place, name, kind, {"nodes": ["n0"]}) for name in ("empty", "full")))
+    kubernetes.apply(*policies, *(cluster(place, name) for name in ("empty", "full")))
     assert refusal() == ""
     change({"status": {count: 2}})
     until("it is refused", refusal)
-    assert f"{kind} full in this namespace has" in refusal() and refusal("second") == ""
+    assert "CurveCluster full in this namespace has" in refusal() and refusal("second") == ""
     assert "denied request" in kubernetes.kubectl("delete", "namespace", place, "--wait=false").stderr
     run(kubernetes, *refusal().rpartition("kubectl ")[2].split())
     until("it is confirmed", lambda: not refusal())

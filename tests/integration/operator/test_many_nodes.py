@@ -64,7 +64,7 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
         async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
             for index in range(NODES):
                 await kube.create(node(index))
-            await cluster.apply({"storage": {"useAllNodes": True, "devices": [{"name": "nvme1n1"}]}})
+            await cluster.apply({"storage": {"nodeSelector": {}, "devices": [{"name": "nvme1n1"}]}})
             began = time.monotonic()
             async with cluster.operator("first", "curve:1") as first:
                 status = await cluster.until(settled, first.assert_still_running, seconds=1200)

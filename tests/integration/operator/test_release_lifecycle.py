@@ -228,8 +228,8 @@ def test_cluster_release_with_volumes_is_uninstalled_only_after_confirmation(
         assert json.loads(site.kubectl(*directories)) == [{"percentage": 50}]
     assert site.helm(*upgrade, "--set=cluster.spec.storage.directories=null") == site.kubectl(*directories) == ""
 
-    # If only the selected nodes have disks, an upgrade does not give the other nodes the default directory.
-    selected = {"selectedNodes": [{"node": "n0", "devices": [{"name": "/dev/sdb"}]}]}
+    # If only the listed nodes have disks, an upgrade does not give the other nodes the default directory.
+    selected = {"nodeSelector": {}, "nodes": [{"name": "n0", "devices": [{"name": "/dev/sdb"}]}]}
     for given in (None, []):
         values = json.dumps({**selected, "directories": given})
         (tmp_path / "values.json").write_text(f'{{"cluster": {{"spec": {{"storage": {values}}}}}}}')

@@ -23,7 +23,12 @@ from tests.support.control_plane import ControlPlane
 from tests.support.fake_cluster import FakeCluster, fake_cluster, settled
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
-TWO_DISKS = {"storage": {"nodes": ["n0", "n1", "n2"], "directories": [{"path": "/d0"}, {"path": "/d1"}]}}
+TWO_DISKS = {
+    "storage": {
+        "nodes": [{"name": "n0"}, {"name": "n1"}, {"name": "n2"}],
+        "directories": [{"path": "/d0"}, {"path": "/d1"}],
+    }
+}
 NODES = ["n0", "n1", "n2"]
 PARTS = 6
 

@@ -11,16 +11,8 @@ import pytest
 from curve_operator import names
 from tests.support.cluster_edits import BASE, EDITS, FILESYSTEM_EDITS
 from tests.support.control_plane import ControlPlane, resource
-from tests.support.upstream_samples import ONE_HOST
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
-
-
-def test_an_upstream_sample_applies_unchanged(kubernetes: ControlPlane) -> None:
-    done = kubernetes.kubectl(
-        "apply", "--dry-run=server", "--validate=strict", "-f", "-", text=resource("one", ONE_HOST)
-    )
-    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize(
@@ -28,13 +20,8 @@ def test_an_upstream_sample_applies_unchanged(kubernetes: ControlPlane) -> None:
     [
         ("bad", {"unknownField": 1}, 'unknown field "spec.unknownField"'),
         ("bad", {"etcd": {"count": 2}}, "supported values"),
-        ("bad", {"dataDir": "/a", "hostDataDir": "/b"}, "set only one"),
-        ("bad", {"storage": {"useSelectedNodes": True}}, "list each node"),
-        (
-            "bad",
-            {"storage": {"useAllNodes": True, "useSelectedNodes": True, "selectedNodes": [{"node": "a"}]}},
-            "one of",
-        ),
+        ("bad", {"nodes": ["a"]}, "the cluster would store nothing"),
+        ("bad", {"storage": {"devices": [{"name": "vdb"}]}}, "storage selects no nodes"),
         ("bad", {"storage": {"directories": [{"path": "/d", "size": "1Gi", "percentage": 5}]}}, "not both"),
         ("bad", {"etcd": {"endpoints": ["a:1"], "volumeClaim": {}}}, "remove etcd.volumeClaim"),
         ("bad", {"metaserver": {"worker": {"config": {"http": "0.0.0.0:1"}}}}, "must not set http or mds"),
@@ -102,9 +89,12 @@ def test_external_etcd_endpoints_may_change_only_if_one_is_kept(kubernetes: Cont
     assert "must keep one of the current addresses" in found["other"] and "cannot move" in found["own"]
 
 
-def test_switching_to_field_alias_is_not_treated_as_change(kubernetes: ControlPlane) -> None:
-    healthy(kubernetes, {"spelling": {**BASE, "hostDataDir": "/a", "etcd": {"port": 2390}}})
-    assert refusals(kubernetes, {"spelling": {**BASE, "dataDir": "/a", "etcd": {"peerPort": 2390}}}) == {}
+def test_storage_cannot_be_added_or_removed(kubernetes: ControlPlane) -> None:
+    files = {"nodes": ["n0"], "metaserver": {}}
+    healthy(kubernetes, {"added": files, "removed": {**BASE, **files}, "edited": files})
+    found = refusals(kubernetes, {"added": {**BASE, **files}, "removed": files, "edited": {**files, "nodes": ["n1"]}})
+    assert set(found) == {"added", "removed"}
+    assert all("storage cannot be added to or removed from" in said for said in found.values())
 
 
 def test_metaservers_can_be_added_but_not_removed_once_pool_exists(kubernetes: ControlPlane) -> None:

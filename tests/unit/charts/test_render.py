@@ -50,6 +50,8 @@ def test_default_values_match_chart_schema() -> None:
         {"operator": {"replicas": 0}},
         {"operator": {"image": {"tag": "1"}}},
         {"cluster": {"spec": {"storge": {}}}},
+        {"cluster": {"spec": {"hostDataDir": "/a"}}},
+        {"cluster": {"spec": {"storage": {"nodes": ["n0"]}}}},
         {"cluster": {"spec": {"storage": {"pool": {"replicas": "three"}}}}},
         {"cluster": {"storageClasses": [{"name": "x", "reclaimPolicy": "Keep"}]}},
         {"csi": {"kubeletDir": "relative"}},
@@ -148,7 +150,7 @@ def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) 
         (own,) = [item for item in documents if item["kind"] == "ClusterRole" and "'nodes'" in str(item["rules"])]
         assert {name: rule["verbs"] for rule in own["rules"] for name in rule["resources"]} == {
             **{name: ["get", "list", "watch"] for name in ("nodes", "persistentvolumes")},
-            **{name: ["list"] for name in ("curveclusters", "curvefs")},
+            "curveclusters": ["list"],
             **{f"certificatesigningrequests/{part}": ["patch"] for part in ("approval", "status")},
             "certificatesigningrequests": ["get", "watch"],
             "signers": ["approve", "sign"],

@@ -52,7 +52,7 @@ def check_custom_resource(resource: dict[str, Any]) -> None:
     kind = CUSTOM_KINDS[resource["kind"]]
     jsonschema.validate(resource, cluster_schema(ROOT / "crds" / f"operator.curve.io_{kind.plural}.yaml"))
     kind.spec.model_validate(resource["spec"])
-    if kind.kind in ("CurveCluster", "Curvefs"):
+    if kind.kind == "CurveCluster":
         stored = {**resource, "metadata": {**resource["metadata"], "uid": "0"}}
         assert not parse_cluster(stored, default_image="curve:0").problems
 

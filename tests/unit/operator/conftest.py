@@ -329,7 +329,7 @@ def random_bytes(size: int) -> bytes:
     return bytes(range(size))
 
 
-DIRECTORIES = {"storage": {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}}
+DIRECTORIES = {"storage": {"nodeSelector": {}, "directories": [{"path": "/d0", "size": "4Gi"}]}}
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from curve_operator import names
 from curve_operator.model.observed import NO_MDS, PoolView
 
-TWO_DISKS = {"storage": {"useAllNodes": True, "directories": [{"path": "/d0"}, {"path": "/d1"}]}}
+TWO_DISKS = {"storage": {"nodeSelector": {}, "directories": [{"path": "/d0"}, {"path": "/d1"}]}}
 
 
 @pytest.fixture

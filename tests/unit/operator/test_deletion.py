@@ -101,7 +101,7 @@ class TestDeletion:
         assert self.released(world)
 
     def test_invalid_cluster_is_deleted(self, make_world: Any) -> None:
-        world = make_world({})
+        world = make_world({"storage": {}})
         world.step()
         self.delete(world)
         self.go_on(world)
@@ -134,7 +134,7 @@ class TestDeletion:
         assert {kind for kind, _ in world.objects} == {"Job"}
 
     def test_wipe_deletes_etcd_pvcs_before_objects_that_reference_them(self, make_world: Any) -> None:
-        storage = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
+        storage = {"nodeSelector": {}, "directories": [{"path": "/d0", "size": "4Gi"}]}
         world = make_world({"storage": storage, "etcd": {"volumeClaim": {}}, "cleanupConfirm": "Confirm"})
         world.settle()
         world.claims = ("data-demo-etcd-a-0", "data-demo-etcd-b-0")

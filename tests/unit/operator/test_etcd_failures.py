@@ -18,7 +18,12 @@ A, B, C = (f"demo-etcd-{letter}" for letter in "abc")
 @pytest.fixture
 def start(make_world: Any) -> Any:
     def made(nodes: int = 3, **etcd: Any) -> FakeEtcd:
-        spec = {"storage": {"directories": [{}]}, "nodes": [f"n{index}" for index in range(nodes)], "etcd": etcd}
+        listed = [f"n{index}" for index in range(nodes)]
+        spec = {
+            "storage": {"nodes": [{"name": name} for name in listed], "directories": [{}]},
+            "nodes": listed,
+            "etcd": etcd,
+        }
         return FakeEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes))
 
     return made

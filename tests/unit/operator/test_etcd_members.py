@@ -40,7 +40,12 @@ def start(make_world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(role, "workload", once)
 
     def made(nodes: int = 3, zones: Any = None, **etcd: Any) -> FakeEtcd:
-        spec = {"storage": {"directories": [{}]}, "nodes": [f"n{index}" for index in range(6)], "etcd": etcd}
+        listed = [f"n{index}" for index in range(6)]
+        spec = {
+            "storage": {"nodes": [{"name": name} for name in listed], "directories": [{}]},
+            "nodes": listed,
+            "etcd": etcd,
+        }
         return FakeEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes, zones))
 
     return made
@@ -250,7 +255,7 @@ def test_confirmed_rebootstrap_happens_once_and_keeps_old_data(start: Any, spec:
 
 
 def test_recreated_cluster_uses_members_from_annotation(make_world: Any) -> None:
-    world = make_world({"storage": {"useAllNodes": True, "directories": [{}]}})
+    world = make_world({"storage": {"nodeSelector": {}, "directories": [{}]}})
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a"}
     assert "use the format etcd-a=node-1" in world.settings.problems[0]
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a=n2, etcd-3f09c1=n0,etcd-c=n1"}

@@ -67,7 +67,7 @@ def test_failure_that_the_mds_notices_before_kubernetes_is_reported_once(world: 
 
 
 def test_installation_stays_creating_without_warnings_until_the_metaservers_serve(make_world: Any) -> None:
-    world = make_world({"storage": {"useAllNodes": True, "directories": [{"path": "/d0"}]}, "metaserver": {}})
+    world = make_world({"storage": {"nodeSelector": {}, "directories": [{"path": "/d0"}]}, "metaserver": {}})
     events = []
     for _ in range(4):
         events += reconcile(world)

@@ -74,9 +74,7 @@ def alone(node: dict[str, Any], path: Path) -> Any:
 
 
 FULL = sample(SCHEMA)
-NOT_ACTED_ON = {"monitor", "snapshotclone"}
-"""Sections of the earlier operator. Each is tested once as a whole instead of field by field."""
-FIELDS = [path for path in optional(SCHEMA) if len(path) == 1 or path[0] not in NOT_ACTED_ON]
+FIELDS = list(optional(SCHEMA))
 
 
 def render(make_world: Any, spec: Any) -> None:

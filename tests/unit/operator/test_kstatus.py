@@ -51,7 +51,7 @@ def test_rollout_is_reconciling_while_cluster_stays_ready(world: Any) -> None:
 def test_reconciling_ends_with_the_change_and_ignores_later_faults(world: Any) -> None:
     world.settle()
     before = world.resource["spec"]["storage"]
-    edit(world, storage={**before, "useAllNodes": False, "nodes": ["n0", "n1", "n2", "n3"]})
+    edit(world, storage={**before, "nodeSelector": None, "nodes": [{"name": f"n{n}"} for n in range(4)]})
     assert [told(world), told(world)] == ["Reconciling"] * 2 and world.status().phase == "Ready"
     edit(world, storage=before)
     assert told(world) == ""

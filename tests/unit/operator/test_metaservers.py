@@ -19,7 +19,7 @@ from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.worker.config import WorkerConfig
 from tests.unit.operator.plan_view import applied
 
-STORAGE = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
+STORAGE = {"nodeSelector": {}, "directories": [{"path": "/d0", "size": "4Gi"}]}
 SPEC = {"storage": STORAGE, "metaserver": {}}
 WORKER = ("Deployment", "demo-fs-worker")
 POOLS = (PoolView("default", 3, 24, 24, 3 << 40, 1 << 40), PoolView(names.META_POOL, 3, 6, 6, 5 << 40, 0, meta=True))

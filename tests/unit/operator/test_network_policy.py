@@ -19,10 +19,10 @@ Manifest = dict[str, Any]
 SPEC = {
     "etcd": {"clientPort": 6700, "peerPort": 2379},
     "mds": {"port": 6701, "httpPort": 8200},
-    "storage": {"useAllNodes": True, "directories": [{"path": "/d0"}], "port": 8201, "httpPort": 6800},
+    "storage": {"nodeSelector": {}, "directories": [{"path": "/d0"}], "port": 8201, "httpPort": 6800},
     "metaserver": {"port": 6801, "httpPort": 2380},
     "dashboard": {"enabled": True},
-    "snapShotClone": {"enable": True, "port": 5556, "dummyPort": 5555, "restUsersSecret": "users"},
+    "snapShotClone": {"enable": True, "port": 5556, "httpPort": 5555, "restUsersSecret": "users"},
 }
 EVERYONE = "every pod"
 DRIVER = {"snapshot-controller", "controller", "node", "volumehost", "keeper"}

@@ -16,7 +16,7 @@ def settings(**spec: Any) -> ClusterSettings:
 
 
 def place(there: list[Node], existing: list[ExistingDaemon] | None = None, **spec: Any) -> ClusterLayout:
-    spec.setdefault("storage", {"useAllNodes": True, "directories": [{"path": "/d0"}]})
+    spec.setdefault("storage", {"nodeSelector": {}, "directories": [{"path": "/d0"}]})
     return compute_layout(settings(**spec), there, existing or [], {})
 
 
@@ -43,7 +43,9 @@ def test_two_labelled_zones_do_not_suffice_for_three_replicas() -> None:
 
 
 def test_single_node_gets_three_zones_and_a_warning() -> None:
-    found = place(plain(1), storage={"nodes": ["n0"], "devices": [{"name": name} for name in ("vdb", "vdc", "vdd")]})
+    found = place(
+        plain(1), storage={"nodes": [{"name": "n0"}], "devices": [{"name": name} for name in ("vdb", "vdc", "vdd")]}
+    )
     assert [slot.zone for slot in found.slots] == ["zone1", "zone2", "zone3"]
     assert len({slot.server for slot in found.slots}) == 3
     assert "lost with it" in found.notes[0]
@@ -74,7 +76,7 @@ def test_cordoned_and_tainted_nodes_keep_existing_chunkservers_but_get_no_new_on
     existing = [ExistingDaemon(names.chunkserver_name("demo", "cordoned", "/d0"), "cordoned", "/d0", "cordoned")]
     assert "cordoned" in {slot.node for slot in place(nodes, existing).slots}
     tolerant = {
-        "useAllNodes": True,
+        "nodeSelector": {},
         "directories": [{"path": "/d0"}],
         "placement": {"tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}]},
     }
@@ -83,12 +85,12 @@ def test_cordoned_and_tainted_nodes_keep_existing_chunkservers_but_get_no_new_on
 
 def test_node_selector_restricts_storage_nodes() -> None:
     nodes = [*plain(2), Node("s", {"disk": "yes"})]
-    storage = {"useAllNodes": True, "nodeSelector": {"disk": "yes"}, "directories": [{"path": "/d0"}]}
+    storage = {"nodeSelector": {"disk": "yes"}, "directories": [{"path": "/d0"}]}
     assert {slot.node for slot in place(nodes, storage=storage).slots} == {"s"}
 
 
 def test_missing_nodes_are_reported_and_get_no_chunkservers() -> None:
-    found = place(plain(1), nodes=["n0", "gone"], storage={"directories": [{"path": "/d0"}]})
+    found = place(plain(1), storage={"nodes": [{"name": "n0"}, {"name": "gone"}], "directories": [{"path": "/d0"}]})
     assert found.missing_nodes == ("gone",)
     assert {slot.node for slot in found.slots} == {"n0"}
 
@@ -96,12 +98,12 @@ def test_missing_nodes_are_reported_and_get_no_chunkservers() -> None:
 def test_etcd_members_are_spread_and_keep_their_nodes() -> None:
     assert place(plain(3)).etcd_nodes == ("n0", "n1", "n2")
     assert place(plain(1)).etcd_nodes == ("n0", "n0", "n0")
-    chosen = settings(storage={"useAllNodes": True, "directories": [{"path": "/d0"}]})
+    chosen = settings(storage={"nodeSelector": {}, "directories": [{"path": "/d0"}]})
     assert compute_layout(chosen, plain(4), [], {0: "n3", 1: "n0"}).etcd_nodes == ("n3", "n0", "n1")
 
 
 def test_etcd_is_not_placed_until_named_nodes_exist() -> None:
-    found = place(plain(3), nodes=["gone"], storage={"useAllNodes": True, "directories": [{"path": "/d0"}]})
+    found = place(plain(3), nodes=["gone"], storage={"nodeSelector": {}, "directories": [{"path": "/d0"}]})
     assert found.etcd_nodes == () and found.missing_nodes == ("gone",)
 
 
@@ -117,7 +119,7 @@ def test_workload_names_are_unique_and_within_length_limit() -> None:
 
 
 def test_chunkserver_with_deleted_statefulset_keeps_its_zone() -> None:
-    directories = {"useAllNodes": True, "directories": [{"path": f"/s{index}"} for index in range(3)]}
+    directories = {"nodeSelector": {}, "directories": [{"path": f"/s{index}"} for index in range(3)]}
     before = place(plain(1), storage=directories).slots
     there = [ExistingDaemon(slot.name, slot.node, slot.disk.path, slot.zone, slot.server) for slot in before]
     found = compute_layout(settings(storage=directories), plain(3), [there[0], there[2]], {}, there)

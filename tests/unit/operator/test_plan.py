@@ -59,7 +59,7 @@ def test_first_reconciles_create_all_certificate_and_keyring_secrets(world: Any)
 
 
 def test_no_certificates_are_created_when_tls_is_disabled(make_world: Any) -> None:
-    world = make_world({"tls": {"enabled": False}, "storage": {"useAllNodes": True, "directories": [{"path": "/d"}]}})
+    world = make_world({"tls": {"enabled": False}, "storage": {"nodeSelector": {}, "directories": [{"path": "/d"}]}})
     for _ in range(3):
         world.step()
     assert {name for kind, name in world.objects if kind == "Secret"} == {"demo-keyring"}
@@ -69,7 +69,7 @@ def test_no_certificates_are_created_when_tls_is_disabled(make_world: Any) -> No
 def test_external_etcd_creates_no_etcd_objects(make_world: Any) -> None:
     spec = {
         "etcd": {"endpoints": ["https://e1:2379"], "tlsSecretName": "etcd-client"},
-        "storage": {"useAllNodes": True, "directories": [{"path": "/d"}]},
+        "storage": {"nodeSelector": {}, "directories": [{"path": "/d"}]},
     }
     world = make_world(spec)
     world.step()
@@ -298,7 +298,7 @@ class TestRollout:
 
     def test_all_broken_disks_of_one_node_are_updated_together(self, make_world: Any) -> None:
         """They received a bad setting together, so their copysets cannot become healthy before the update."""
-        storage = {"useAllNodes": True, "directories": [{"path": f"/d{disk}", "size": "4Gi"} for disk in (0, 1)]}
+        storage = {"nodeSelector": {}, "directories": [{"path": f"/d{disk}", "size": "4Gi"} for disk in (0, 1)]}
         world = make_world({"storage": storage})
         world.settle()
         names = world.chunkservers()[:2]
@@ -341,7 +341,7 @@ class TestRollout:
         assert plan.actions and not applied(plan)
 
 
-SPEC = {"storage": {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}}
+SPEC = {"storage": {"nodeSelector": {}, "directories": [{"path": "/d0", "size": "4Gi"}]}}
 
 
 class TestPool:
@@ -381,8 +381,8 @@ class TestPool:
         world.step()
         assert [(pool.replicas, pool.zones) for pool in world.pools_made] == [(2, 2)], "the advice does not help"
 
-    def test_pool_copyset_count_is_derived_from_copysets_per_chunkserver(self, make_world: Any) -> None:
-        world = make_world({"storage": {**SPEC["storage"], "copySets": 100}})
+    def test_pool_copyset_count_is_taken_from_spec(self, make_world: Any) -> None:
+        world = make_world({"storage": {**SPEC["storage"], "pool": {"copysets": 100}}})
         self.start(world)
         world.register()
         world.step()

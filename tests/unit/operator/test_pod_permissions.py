@@ -10,7 +10,7 @@ from curve_operator.planning import manifests
 from tests.support.chart_objects import only, rendered
 from tests.support.operator_pods import pod_of, role_of, workloads
 
-DIRECTORY = {"storage": {"useAllNodes": True, "directories": [{"path": "/d0"}]}, "metaserver": {}}
+DIRECTORY = {"storage": {"nodeSelector": {}, "directories": [{"path": "/d0"}]}, "metaserver": {}}
 FILES = {"DAC_OVERRIDE", "FOWNER"}
 
 
@@ -45,7 +45,7 @@ def test_no_daemon_is_privileged_when_storage_uses_directories() -> None:
 
 
 def test_only_pods_that_mount_file_systems_are_privileged() -> None:
-    spec = {"storage": {"useAllNodes": True, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
+    spec = {"storage": {"nodeSelector": {}, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
     assert rights([*workloads(spec, "storage"), *rendered("curve", "storage", None, only("csi"))]) == {
         **{role: {"privileged", "/dev"} for role in ("chunkserver", "wipe")},
         **{role: set() for role in ("etcd", "mds", "objectserver", "backup")},

@@ -35,7 +35,7 @@ async def test_not_ready_reason_is_fetched_only_from_running_unready_pods() -> N
 @pytest.mark.parametrize("external", [True, False])
 def test_status_shows_not_ready_reason_and_remedy(make_world: Any, external: bool) -> None:
     etcd = {"endpoints": ["e1:2379"]} if external else {}
-    world = make_world({"etcd": etcd, "storage": {"useAllNodes": True, "directories": [{"path": "/d"}]}})
+    world = make_world({"etcd": etcd, "storage": {"nodeSelector": {}, "directories": [{"path": "/d"}]}})
     for _ in range(3):
         world.step()
         world.run_all()

@@ -18,7 +18,7 @@ from curve_operator.status.publisher import StatusPublisher
 from curve_storage.errors import Aborted, NotFound, PermissionDenied, Unavailable
 from curve_storage.telemetry.metrics import registry
 
-DIRECTORY = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
+DIRECTORY = {"nodeSelector": {}, "directories": [{"path": "/d0", "size": "4Gi"}]}
 
 
 class ApiInMemory(KubeClient):
@@ -198,7 +198,7 @@ async def test_etcd_directory_conflicts_are_detected(api: ApiInMemory) -> None:
 
 
 async def test_clusters_with_default_directories_do_not_conflict(api: ApiInMemory) -> None:
-    spec = {"storage": {"useAllNodes": True, "directories": [{"percentage": 50}]}}
+    spec = {"storage": {"nodeSelector": {}, "directories": [{"percentage": 50}]}}
     operator = reconciler(api)
     for number, namespace in enumerate("ab"):
         api.cluster(namespace, "demo", spec, created=number)
@@ -236,14 +236,14 @@ class TestTwoOperators:
             assert body["metadata"]["resourceVersion"] == "1"
             raise Aborted("changed")
 
-        api.cluster("a", "demo", {})
+        api.cluster("a", "demo", {"storage": {}})
         monkeypatch.setattr(api, "patch", too_late)
         rounds: list[str] = []
         await self.operator(api, "one/lease", rounds).reconcile("a", "demo")
         assert rounds == []
 
     async def test_filesystem_follows_its_clusters_operator(self, api: ApiInMemory) -> None:
-        api.cluster("a", "demo", {})
+        api.cluster("a", "demo", {"storage": {}})
         metadata = {"name": "files", "namespace": "a", "annotations": {names.ANNOTATION_OPERATOR: "two/lease"}}
         api.put({"kind": names.FILESYSTEM_KIND, "metadata": metadata, "spec": {"clusterName": "demo"}})
         rounds: list[str] = []

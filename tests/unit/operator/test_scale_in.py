@@ -21,7 +21,7 @@ TiB = 1 << 40
 
 
 def spec(nodes: list[str], **storage: Any) -> dict[str, Any]:
-    return {"storage": {"nodes": nodes, "directories": [DISK], **storage}}
+    return {"storage": {"nodes": [{"name": name} for name in nodes], "directories": [DISK], **storage}}
 
 
 def serving(world: Any) -> Any:
@@ -110,7 +110,7 @@ def test_readding_retired_disk_reports_remedy(four: Any) -> None:
         (spec(ALL[:2]), "needs 3 disks in 3 zones, but only 2 in 2 would remain"),
         (spec([*ALL[:3], "m3"]), "the node m3, which does not exist"),
         (spec(ALL, directories=[{"path": "/same/by/a/link"}]), "same disk by another name"),
-        (spec([], useAllNodes=True, nodeSelector={"typo": "x"}), "but only 0 in 0 would remain"),
+        (spec([], nodeSelector={"typo": "x"}), "but only 0 in 0 would remain"),
     ],
 )
 def test_likely_typo_in_spec_drains_no_disk(four: Any, wanted: Any, words: str) -> None:
@@ -166,7 +166,7 @@ def test_no_disk_is_drained_when_state_is_uncertain(four: Any, doubt: str, retir
 
 
 def test_disk_of_deleted_node_is_drained_only_after_it_is_offline(make_world: Any) -> None:
-    world = serving(make_world(spec([], useAllNodes=True), nodes=4))
+    world = serving(make_world(spec([], nodeSelector={}), nodes=4))
     del world.nodes[3]
     die(world, LAST, 4, lost=False)
     assert rounds(world) == []
@@ -227,7 +227,7 @@ def test_draining_disk_gets_new_settings_but_keeps_node_and_path(make_world: Any
 
 def test_disk_that_has_served_is_not_wiped_again(make_world: Any) -> None:
     world = serving(make_world(spec(ALL[:3], devices=[{"name": "vdc"}], wipeDevices=True), nodes=4))
-    world.resource["spec"]["storage"]["nodes"] = ALL
+    world.resource["spec"]["storage"]["nodes"] = spec(ALL)["storage"]["nodes"]
     world.step()
     owners = [
         world.objects["ConfigMap", names.chunkserver_name("demo", n, "/dev/vdc")]["data"]["owner.json"] for n in ALL

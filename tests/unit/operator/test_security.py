@@ -177,7 +177,7 @@ def test_each_role_certificate_has_expected_subject_alternative_names(world: Any
 
 
 def test_ten_years_of_reconciles_renew_all_certificates_in_time(make_world: Any) -> None:
-    world = make_world({"storage": {"useAllNodes": True, "directories": [{"path": "/d"}]}})
+    world = make_world({"storage": {"nodeSelector": {}, "directories": [{"path": "/d"}]}})
     for _ in range(150):
         world.later(days=30)
         for _ in range(3):

@@ -5,8 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from curve_storage.config import load
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 
@@ -43,18 +41,6 @@ def test_bucket_starts_the_service_and_disabling_removes_it(world: Any, tmp_path
     assert set(world.objects) == before
 
 
-@pytest.mark.parametrize(("section", "field"), [("snapShotClone", "s3Config"), ("snapshotclone", "s3")])
-def test_section_of_the_earlier_operator_works(world: Any, tmp_path: Path, section: str, field: str) -> None:
-    s3 = {"ak": "id", "sk": "hush", "nosAddress": "s3:9000", "bucketName": "b"}
-    config, secrets = start(world, tmp_path, **{section: {"enable": True, "dummyPort": 8800, field: s3}})
-    assert (config.store.location, config.store.options) == ("s3://b/", {"endpoint": "http://s3:9000"})
-    assert config.http.endswith(":8800") and config.rest is None
-    assert (
-        world.objects["Secret", secrets[str(config.store.credentials)]]["data"]["AWS_SECRET_ACCESS_KEY"] == "aHVzaA=="
-    )
-    assert "hush" not in str([world.objects[kind, NAME] for kind in ("ConfigMap", "StatefulSet")])
-
-
 def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tmp_path: Path) -> None:
     start(world, tmp_path, snapShotClone={"s3": S3})
     world.objects["StatefulSet", NAME]["status"]["readyReplicas"] = 0
@@ -66,11 +52,7 @@ def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tm
 
 
 def test_cluster_without_volumes_runs_the_service_under_the_given_account(make_world: Any, tmp_path: Path) -> None:
-    world = make_world(
-        {"nodes": ["n0", "n1", "n2"], "snapShotClone": {"enable": True, "s3Config": {"bucketName": "b"}}}
-    )
-    world.resource["kind"] = "Curvefs"
-    assert world.settings.snapshotclone is None
+    world = make_world({"nodes": ["n0", "n1", "n2"], "metaserver": {}})
     config, _ = start(world, tmp_path, snapShotClone={"s3": S3, "serviceAccountName": "backups"})
     assert config.store.location == "s3://b/p"
     assert world.objects["StatefulSet", NAME]["spec"]["template"]["spec"]["serviceAccountName"] == "backups"

@@ -25,9 +25,9 @@ THREE = [{"path": f"/d{number}"} for number in range(3)]
 
 
 def spec(first: Any = THREE, others: Any = THREE[:1], **metaserver: Any) -> dict[str, Any]:
-    selected = [{"node": "n0", "directories": first}]
+    selected = [{"name": "n0", "directories": first}]
     return {
-        "storage": {"useAllNodes": True, "directories": others, "selectedNodes": selected},
+        "storage": {"nodeSelector": {}, "directories": others, "nodes": selected},
         "metaserver": metaserver,
     }
 
@@ -227,7 +227,7 @@ def test_status_explains_why_spreading_is_blocked(make_world: Any, lack: str, re
 
 @pytest.mark.parametrize("arrivals", [[["n1", "n2"]], [["a"], ["z"]]], ids=["at-once", "into-the-same-zone"])
 def test_chart_defaults_wait_on_one_node_and_form_healthy_cluster_on_three(make_world: Any, arrivals: Any) -> None:
-    wanted = {"storage": {"useAllNodes": True, "directories": [{"percentage": 50}]}, "metaserver": {}}
+    wanted = {"storage": {"nodeSelector": {}, "directories": [{"percentage": 50}]}, "metaserver": {}}
     cluster = started(make_world, wanted)
     assert any("needs 3 chunkservers in 3 zones" in each for each in cluster.world.status().waiting_for)
     for nodes in arrivals:
@@ -258,7 +258,7 @@ def test_metaserver_count_can_be_lowered_and_raised_again(make_world: Any) -> No
 
 
 def test_colocated_mds_pods_are_moved_one_at_a_time_without_looping(make_world: Any) -> None:
-    world = make_world({"storage": {"nodes": ["n0"], "directories": THREE}}, nodes=1)
+    world = make_world({"storage": {"nodes": [{"name": "n0"}], "directories": THREE}}, nodes=1)
     world.settle()
     pods = {pod["metadata"]["name"]: pod for pod in world.pods if pod["owner"] == "demo-mds"}
 
@@ -290,8 +290,8 @@ def test_colocated_mds_pods_are_moved_one_at_a_time_without_looping(make_world: 
     assert deleted() == ["demo-mds-2"]
     placed("demo-mds-2", "n0")
     world.later(minutes=1)
-    # A node gets its first chunkserver, as happens with `useAllNodes` when the node is uncordoned.
-    world.resource["spec"]["storage"]["nodes"] = ["n0", "n2"]
+    # A node gets its first chunkserver, as happens with `nodeSelector` when the node is uncordoned.
+    world.resource["spec"]["storage"]["nodes"] = [{"name": "n0"}, {"name": "n2"}]
     world.step()
     world.objects["StatefulSet", world.chunkservers()[-1]]["metadata"]["creationTimestamp"] = world.now.isoformat()
     assert deleted() == ["demo-mds-2"]

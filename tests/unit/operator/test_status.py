@@ -50,7 +50,7 @@ def test_status_shows_what_creation_is_waiting_for(world: Any) -> None:
 
 
 def test_missing_node_is_reported_first(make_world: Any) -> None:
-    world = make_world({"nodes": ["gone"], "storage": {"devices": [{"name": "vdb"}]}})
+    world = make_world({"nodes": ["gone"], "storage": {"nodes": [{"name": "gone"}], "devices": [{"name": "vdb"}]}})
     world.step()
     message = world.status().message
     assert "node gone: no such node" in message and "n0" in message
@@ -180,7 +180,7 @@ def test_removed_disk_is_listed(world: Any) -> None:
     world.settle()
     name = world.chunkservers()[0]
     annotations = world.objects["StatefulSet", name]["metadata"]["annotations"]
-    world.resource["spec"] = {"storage": {"useAllNodes": True, "directories": [{"path": "/other"}]}}
+    world.resource["spec"] = {"storage": {"nodeSelector": {}, "directories": [{"path": "/other"}]}}
     world.step()
     assert annotations[names.ANNOTATION_PATH] == "/d0"
     removed = [disk for disk in world.status().disks if disk.state == "Removed"]

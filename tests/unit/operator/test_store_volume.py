@@ -96,7 +96,7 @@ def test_one_ready_object_server_is_enough_and_is_reported(made: FilesystemHarne
 
 def test_cluster_without_chunkservers_suggests_s3() -> None:
     place = FilesystemHarness()
-    place.cluster |= {"kind": names.CURVEFS_KIND, "spec": {}}
+    place.cluster |= {"spec": {"nodes": ["n0"], "metaserver": {}}}
     assert not calls(place) and not place.objects
     assert "has no chunkservers" in place.status.message and "recreate it with s3" in place.status.message
 

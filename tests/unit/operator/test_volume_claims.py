@@ -163,7 +163,7 @@ def test_no_other_zone_may_be_evicted_while_a_chunkserver_moves(four: Any) -> No
     [
         ({"storage": spec()["storage"]}, "set etcd.volumeClaim"),
         ({"storage": spec()["storage"], "etcd": {"volumeClaim": {}}, "metaserver": {}}, "no nodes for metaservers"),
-        ({**spec(), "storage": {**spec()["storage"], "useAllNodes": True}}, "cannot be combined with storage nodes"),
+        ({**spec(), "storage": {**spec()["storage"], "nodeSelector": {}}}, "cannot be combined with storage nodes"),
         ({**spec(), "storage": {**spec()["storage"], "pool": {"zones": 2}}}, "two replicas in one zone share a node"),
         ({**spec(), "metaserver": {**IN_ZONES, "nodes": ["n0"]}}, "cannot be combined with host directories"),
         ({**spec(), "metaserver": {**IN_ZONES, "pool": {"zones": 2}}}, "two replicas in one zone share a node"),

@@ -24,8 +24,8 @@ DISKS = [{"path": "/d0"}, {"path": "/d1"}, {"path": "/d2"}]
 
 def place(count: int, existing: list[ExistingDaemon], disks: Any = DISKS) -> ClusterLayout:
     """Compute a layout. `disks` applies to every node except the first, which has at least three."""
-    first = {"node": "n0", "directories": disks if len(disks) > 1 else DISKS}
-    spec = {"storage": {"useAllNodes": True, "directories": disks, "selectedNodes": [first]}}
+    first = {"name": "n0", "directories": disks if len(disks) > 1 else DISKS}
+    spec = {"storage": {"nodeSelector": {}, "directories": disks, "nodes": [first]}}
     settings = parse_cluster(
         {"metadata": {"name": "demo", "namespace": "curve", "uid": "u"}, "spec": spec}, default_image=""
     )
@@ -107,7 +107,7 @@ async def test_server_names_changed_by_older_release_are_repaired(mds: Mds) -> N
 
 def test_server_name_is_stored_on_statefulset(make_world: Any) -> None:
     """For StatefulSets from older releases, it is read from the configuration."""
-    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
+    world = make_world({"storage": {"nodeSelector": {}, "directories": DISKS}}, nodes=1)
     world.step()
     servers = {item.server for item in world.observed().existing("chunkserver")}
     assert servers == {"n0-zone1", "n0-zone2", "n0-zone3"}
@@ -117,7 +117,7 @@ def test_server_name_is_stored_on_statefulset(make_world: Any) -> None:
 
 
 def test_placement_survives_deletion_of_all_workloads(make_world: Any) -> None:
-    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
+    world = make_world({"storage": {"nodeSelector": {}, "directories": DISKS}}, nodes=1)
     world.settle()
     before = world.observed().existing("chunkserver")
     world.nodes.extend([Node("n1", {}), Node("n2", {})])
@@ -130,7 +130,7 @@ def test_placement_survives_deletion_of_all_workloads(make_world: Any) -> None:
 
 def test_recreated_etcd_members_return_to_node_with_their_data(make_world: Any) -> None:
     """All three members were created on one node, other nodes joined, and then their StatefulSets are deleted."""
-    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
+    world = make_world({"storage": {"nodeSelector": {}, "directories": DISKS}}, nodes=1)
     world.settle()
     world.nodes.extend([Node("n1", {}), Node("n2", {})])
 
@@ -151,7 +151,7 @@ def test_recreated_etcd_members_return_to_node_with_their_data(make_world: Any) 
 
 
 def test_recreated_etcd_members_keep_their_nodes_despite_changed_node_list(make_world: Any) -> None:
-    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=6)
+    world = make_world({"storage": {"nodeSelector": {}, "directories": DISKS}}, nodes=6)
     world.settle()
     members = [f"demo-etcd-{letter}" for letter in "abc"]
 
@@ -175,7 +175,7 @@ def test_recreated_etcd_members_keep_their_nodes_despite_changed_node_list(make_
 
 def test_cluster_recreated_on_wrong_nodes_can_be_pointed_at_its_data(make_world: Any) -> None:
     """The cluster was recreated without `spec.nodes`, so etcd started empty and no chunkserver can register."""
-    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=5)
+    world = make_world({"storage": {"nodeSelector": {}, "directories": DISKS}}, nodes=5)
     for _ in range(3):
         world.step()
         world.run_all()
@@ -193,18 +193,3 @@ def test_cluster_recreated_on_wrong_nodes_can_be_pointed_at_its_data(make_world:
     world.later(minutes=1)
     world.step()
     assert (world.status().cluster_id, world.status().health) == ("c-1", "Healthy")
-
-
-def test_existing_disks_keep_their_path_when_spec_no_longer_names_one(make_world: Any) -> None:
-    """A chart upgrade removes the path from the resource. Only new nodes get the per-cluster default directory."""
-    world = make_world({"storage": {"useAllNodes": True, "directories": [{"path": "/var/lib/curve/disk0"}]}})
-    world.settle()
-    world.resource["spec"] = {"storage": {"useAllNodes": True, "directories": [{}]}}
-    assert world.step().actions == []
-    world.nodes.append(Node("n3", {}))
-    for name in world.chunkservers()[:2]:
-        del world.objects["StatefulSet", name]
-    world.step()
-    paths = {item.node: item.path for item in world.observed().existing("chunkserver")}
-    old = "/var/lib/curve/disk0"
-    assert paths == {"n0": old, "n1": old, "n2": old, "n3": "/var/lib/curve/curve_demo/disk0"}

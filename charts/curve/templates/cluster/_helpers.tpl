@@ -151,15 +151,18 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- $_ := set $spec "etcd" (set $etcd "image" (printf "%s/coreos/etcd:v3.6.5" (.Values.imageRegistry | default "quay.io"))) }}
 {{- end }}
 {{- $storage := $spec.storage | default dict }}
+{{- if not (or (hasKey $storage "nodeSelector") (hasKey $storage "nodes") $storage.volumeClaimSets) }}
+{{- $_ := set $storage "nodeSelector" dict }}
+{{- end }}
 {{- if and (kindIs "slice" $storage.directories) (not $storage.directories) }}
 {{- $_ := unset $storage "directories" }}
 {{- $installed := dict }}
 {{- if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster" }}
 {{- $installed = dig "spec" "storage" dict (lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.cluster.name) }}
 {{- end }}
-{{- /* An upgrade adds no default directory to a cluster whose only disks are those of its selected nodes. */}}
-{{- $selectedOnly := and $storage.selectedNodes $installed.selectedNodes (not $installed.directories) }}
-{{- if not (or $storage.devices $storage.volumeClaimSets $selectedOnly) }}
+{{- $ownDisks := false }}
+{{- range $storage.nodes }}{{ if or .devices .directories }}{{ $ownDisks = true }}{{ end }}{{ end }}
+{{- if not (or $storage.devices $storage.volumeClaimSets $ownDisks) }}
 {{- $_ := set $storage "directories" (list (dict "percentage" 50)) }}
 {{- else }}
 {{- /* An upgrade keeps a default directory that is in use, unless `directories` is null. */}}
@@ -174,9 +177,9 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- /* A paragraph for the notes that says how much space the cluster takes in directories on the nodes. */}}
 {{- define "curve.cluster.spaceNote" -}}
 {{- $storage := (include "curve.cluster.spec" . | fromYaml).storage | default dict }}
-{{- if and $storage.directories (not $storage.selectedNodes) }}
+{{- if $storage.directories }}
 
-Curve preallocates this space on each storage node (see docs/how-to/choose-disks.md):
+Curve preallocates this space on each storage node that has no disks of its own (see docs/how-to/choose-disks.md):
 {{ range $storage.directories }}
   {{ if .size }}{{ .size }}{{ else if .percentage }}{{ .percentage }}% of the free space{{ else }}The default share of the free space{{ end }} in {{ .path | default "the cluster's data directory" }}
 {{- end }}

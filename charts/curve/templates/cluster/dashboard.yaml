@@ -34,7 +34,7 @@ subjects:
 {{- end }}
 
 {{- define "curve.cluster.dashboardRules" }}
-- {apiGroups: [operator.curve.io], resources: [curveclusters, curvefs, curvefilesystems], verbs: [get, list]}
+- {apiGroups: [operator.curve.io], resources: [curveclusters, curvefilesystems], verbs: [get, list]}
 {{- if (.Values.cluster.spec.dashboard.actions).enabled }}
 - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ .Values.cluster.name }}-backup-request], verbs: [create, patch]}
 {{- end }}
@@ -43,7 +43,7 @@ subjects:
 {{- /* What a user needs to see all pages. `kubectl curve dashboard` signs in as an account that has only this. */}}
 {{- define "curve.cluster.dashboardViewerRules" }}
 - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list]}
-- {apiGroups: [operator.curve.io], resources: [curveclusters, curvefs], resourceNames: [{{ quote .Values.cluster.name }}], verbs: [get]}
+- {apiGroups: [operator.curve.io], resources: [curveclusters], resourceNames: [{{ quote .Values.cluster.name }}], verbs: [get]}
 {{- end }}
 
 {{- /* The operator creates the Deployment and the Service. It has no right to grant permissions or to expose them. */}}

@@ -27,7 +27,7 @@ spec:
     - apiGroups: [operator.curve.io]
       apiVersions: ["*"]
       operations: [DELETE]
-      resources: [curveclusters, curvefs, curvefilesystems]
+      resources: [curveclusters, curvefilesystems]
   variables:
   - name: volumes
     expression: oldObject.?status.?volumes.orValue(0) - oldObject.?status.?storeVolumes.orValue(0)
@@ -41,7 +41,7 @@ spec:
       + ' -n ' + oldObject.metadata.namespace + ' operator.curve.io/confirm-deletion=' + oldObject.metadata.name
   - name: confirmed
     expression: >-
-      (has(oldObject.spec.cleanupConfirm) && oldObject.spec.cleanupConfirm in ['Confirm', 'confirm'])
+      (has(oldObject.spec.cleanupConfirm) && oldObject.spec.cleanupConfirm == 'Confirm')
       || (has(oldObject.metadata.annotations)
       && 'operator.curve.io/confirm-deletion' in oldObject.metadata.annotations
       && oldObject.metadata.annotations['operator.curve.io/confirm-deletion'] == oldObject.metadata.name)
@@ -64,7 +64,7 @@ metadata:
 spec:
   policyName: {{ .Release.Namespace }}-curve-deletion
   validationActions: [Deny]
-{{- range $kind := list "CurveCluster" "Curvefs" }}
+{{- range $kind := list "CurveCluster" }}
 {{- $name := printf "%s-curve-namespace-%s" $.Release.Namespace (lower $kind) }}
 ---
 # Deleting a namespace deletes its daemons and Secrets regardless of finalizers. This policy therefore checks each
@@ -94,7 +94,7 @@ spec:
     expression: params.?status.?filesystemsInUse.orValue(0)
   - name: confirmed
     expression: >-
-      params.spec.?cleanupConfirm.orValue('') in ['Confirm', 'confirm']
+      params.spec.?cleanupConfirm.orValue('') == 'Confirm'
       || (has(params.metadata.annotations)
       && 'operator.curve.io/confirm-deletion' in params.metadata.annotations
       && params.metadata.annotations['operator.curve.io/confirm-deletion'] == params.metadata.name)

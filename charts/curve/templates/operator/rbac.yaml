@@ -14,13 +14,13 @@ metadata:
 {{- $served := include "curve.operator.namespaces" . | splitList "," | compact }}
 {{- $rules := `
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters, curvefs]
+  resources: [curveclusters]
   verbs: [get, list, watch, patch, update]
 - apiGroups: [operator.curve.io]
   resources: [curvefilesystems]
   verbs: [get, list, watch, patch, update, delete]
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters/status, curveclusters/finalizers, curvefs/status, curvefs/finalizers, curvefilesystems/status]
+  resources: [curveclusters/status, curveclusters/finalizers, curvefilesystems/status]
   verbs: [get, patch, update]
 - apiGroups: [""]
   resources: [configmaps, secrets, services]
@@ -91,7 +91,7 @@ rules:
 {{- if $served }}
 # All namespaces share the nodes' disks, so the operator must see which disks other clusters use.
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters, curvefs]
+  resources: [curveclusters]
   verbs: [list]
 {{- else }}
 - apiGroups: [""]
@@ -181,7 +181,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters, curveclusters/status, curvefs, curvefs/status, curvefilesystems, curvefilesystems/status, curvesnapshotschedules]
+  resources: [curveclusters, curveclusters/status, curvefilesystems, curvefilesystems/status, curvesnapshotschedules]
   verbs: [get, list, watch]
 ---
 # This role is for storage administrators. It is not aggregated into the built-in roles, because whoever creates a
@@ -193,7 +193,7 @@ metadata:
   labels: {{- include "curve.operator.labels" . | nindent 4 }}
 rules:
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters, curvefs, curvefilesystems, curvesnapshotschedules]
+  resources: [curveclusters, curvefilesystems, curvesnapshotschedules]
   verbs: [get, list, watch, create, update, patch, delete]
 {{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-"""The controller for `CurveCluster` and `Curvefs` resources.
+"""The controller for `CurveCluster` resources.
 
 `reconcile` runs four steps in order:
 

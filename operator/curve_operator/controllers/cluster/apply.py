@@ -65,7 +65,7 @@ async def apply_plan(
         One message for each failed action, and whether anything changed.
     """
     if plan.actions:
-        current = await kube.get(names.API, settings.kind, settings.name, settings.namespace)
+        current = await kube.get(names.API, names.KIND, settings.name, settings.namespace)
         if current is None or current["metadata"]["uid"] != settings.uid:
             log.info(
                 "skipping the planned actions because the resource was deleted",
@@ -154,7 +154,7 @@ async def _apply_action(
         case ConfirmDeletion():
             # Include the UID, so that a recreated resource of the same name is not confirmed by mistake.
             mark = {"metadata": {"uid": settings.uid, "annotations": {names.ANNOTATION_CONFIRM: settings.name}}}
-            await kube.patch(names.API, settings.kind, settings.name, settings.namespace, mark)
+            await kube.patch(names.API, names.KIND, settings.name, settings.namespace, mark)
         case Scale(name=name, replicas=replicas):
             scale = {"spec": {"replicas": replicas}}
             await kube.patch("apps/v1", "StatefulSet", name, settings.namespace, scale)
@@ -202,7 +202,7 @@ async def _apply_action(
         case ChangeEtcd():
             return await etcd.apply_change(settings, observed, action)
         case SetFinalizers(finalizers=finalizers):
-            await kube.set_finalizers(settings.kind, observed.resource["metadata"], finalizers)
+            await kube.set_finalizers(names.KIND, observed.resource["metadata"], finalizers)
     return True
 
 

@@ -38,7 +38,7 @@ def plan_blocked(settings: ClusterSettings, found: list[str], plan: Plan) -> Non
             "VolumesExist",
             "; ".join(found)
             + ". Delete them first, or force the deletion and lose their data: "
-            + f"kubectl annotate {settings.kind.lower()} {settings.name} -n {settings.namespace} "
+            + f"kubectl annotate curvecluster {settings.name} -n {settings.namespace} "
             + f"{names.ANNOTATION_CONFIRM}={settings.name}",
         )
     )

@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import Any
 
 from curve_operator import names
-from curve_operator.api import kinds
 from curve_operator.clients import etcd, readyz
 from curve_operator.clients.mds import MdsConnection, fetch_mds_view
 from curve_operator.controllers.cluster import backup, path_conflicts
@@ -111,11 +110,9 @@ async def observe_path_conflicts(
     desired = path_conflicts.path_claims(settings, observed)
     if all(claim.held for claim in desired):
         return {}
-    found = [item for each in kinds.CLUSTERS for item in await kube.list_custom(each.kind)]
-    # Skip this name in both kinds: a resource of the other kind with the same name is rejected anyway.
     others = [
         item
-        for item in found
+        for item in await kube.list_custom(names.KIND)
         if (item["metadata"]["namespace"], item["metadata"]["name"]) != (settings.namespace, settings.name)
     ]
     if not others:

@@ -1,8 +1,8 @@
-"""Parse a cluster resource into `ClusterSettings`, resolving deprecated field names and collecting notes and errors."""
+"""Parse a cluster resource into `ClusterSettings`, collecting notes and errors."""
 
 from __future__ import annotations
 
-import re
+import json
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -13,25 +13,48 @@ from curve_operator import names
 from curve_operator.api.cluster_spec import ClusterSpec
 from curve_operator.components import chunkserver, dashboard, etcd, mds, metaserver, snapshotclone
 from curve_operator.model.settings import ClusterSettings
-from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SpecReader
+from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument
 
-_EARLIER_IMAGE = re.compile(r"(^|/)(opencurvedocker|curve2operator|curve)/curve[bf]s:")
+LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 
 M = TypeVar("M", bound=BaseModel)
 
 
 def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> ClusterSettings:
-    """Parse a CurveCluster or Curvefs. Invalid combinations of fields are returned in `ClusterSettings.problems`.
+    """Parse a CurveCluster. Invalid combinations of fields are returned in `ClusterSettings.problems`.
 
     Raises:
         InvalidArgument: The spec does not match the schema.
     """
     metadata = resource["metadata"]
-    kind = resource.get("kind", names.KIND)
-    given = resource.get("spec") or {}
-    spec = validated(ClusterSpec, {"metaserver": {}, **given} if kind == names.CURVEFS_KIND else given, kind, metadata)
-    return _ClusterReader(spec, default_image, f"{metadata['namespace']}_{metadata['name']}").settings(kind, metadata)
+    spec = validated(ClusterSpec, resource.get("spec") or {}, names.KIND, metadata)
+    reader = _ClusterReader(spec, default_image, f"{metadata['namespace']}_{metadata['name']}")
+    reader.problems += pruned_field_problems(ClusterSpec, resource)
+    return reader.settings(metadata)
+
+
+def pruned_field_problems(model: type[BaseModel], resource: Mapping[str, Any]) -> list[str]:
+    """Return a message for each unknown field that the API server dropped from the manifest of a resource.
+
+    The API server rejects unknown fields only in a server-side apply, or if the client asks for strict validation. Any
+    other client-side apply succeeds, but leaves the complete manifest in an annotation.
+    """
+    try:
+        applied = json.loads(resource["metadata"]["annotations"][LAST_APPLIED])["spec"]
+    except (KeyError, TypeError, ValueError):
+        return []
+    # An unknown field that was stored is from the CRD of a newer version, and must not prevent a rollback.
+    pruned = _unknown_fields(model, applied) - _unknown_fields(model, resource.get("spec"))
+    return [f'unknown field "spec.{field}" in the applied manifest: correct or remove it' for field in sorted(pruned)]
+
+
+def _unknown_fields(model: type[BaseModel], spec: object) -> set[str]:
+    try:
+        model.model_validate(spec, extra="forbid", by_name=False, by_alias=True)
+    except ValidationError as error:
+        return {".".join(map(str, each["loc"])) for each in error.errors() if each["type"] == "extra_forbidden"}
+    return set()
 
 
 def validated(model: type[M], spec: Mapping[str, Any], kind: str, metadata: Mapping[str, Any]) -> M:
@@ -59,80 +82,35 @@ class _ClusterReader(SpecReader):
         super().__init__(spec, subdirectory)
         self.default_image = default_image
 
-    def settings(self, kind: str, metadata: Mapping[str, Any]) -> ClusterSettings:
+    def settings(self, metadata: Mapping[str, Any]) -> ClusterSettings:
         spec = self.spec
         annotations = metadata.get("annotations") or {}
-        wipe = (spec.cleanup_confirm or "").lower() == "confirm"
-        version = spec.curve_version
+        wipe = spec.cleanup_confirm == "Confirm"
         settings = ClusterSettings(
             name=metadata["name"],
             namespace=metadata["namespace"],
             uid=metadata["uid"],
             generation=metadata.get("generation", 0),
-            image=self._image(),
-            pull_policy=spec.image_pull_policy or (version and version.image_pull_policy) or "IfNotPresent",
+            image=spec.image or self.default_image,
+            pull_policy=spec.image_pull_policy or "IfNotPresent",
             pull_secrets=tuple(spec.image_pull_secrets or ()),
             nodes=tuple(dict.fromkeys(spec.nodes or ())),
-            data_dir=self._data_dir(),
+            data_dir=self.data_dir,
             tls=spec.tls.enabled,
-            shared_certificate=spec.tls.shared_certificate,
             log_level=spec.log_level,
             confirm_deletion=wipe or annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
             wipe_data=wipe,
             paused=names.is_paused(annotations),
             etcd=etcd.parse_spec(self, annotations),
             mds=mds.parse_spec(self),
-            storage=(
-                storage := chunkserver.disabled_settings(self)
-                if kind == names.CURVEFS_KIND
-                else chunkserver.parse_spec(self)
-            ),
+            storage=(storage := chunkserver.parse_spec(self)),
             metaserver=metaserver.parse_spec(self, storage),
-            snapshotclone=snapshotclone.parse_spec(self, has_volumes=storage.enabled),
+            snapshotclone=snapshotclone.parse_spec(self),
             dashboard=dashboard.parse_spec(self),
             backup=spec.etcd.backup,
-            kind=kind,
         )
-        self._note_unused_fields(storage=storage.enabled)
         if len(settings.name) > names.MAX_CLUSTER_NAME:
             self.problems.append(
                 f"the cluster's name has {len(settings.name)} characters: use at most {names.MAX_CLUSTER_NAME}"
             )
         return replace(settings, notes=tuple(dict.fromkeys(self.notes)), problems=tuple(dict.fromkeys(self.problems)))
-
-    def _image(self) -> str:
-        if self.spec.image:
-            return self.spec.image
-        older = self.spec.curve_version.image if self.spec.curve_version else None
-        if older and _EARLIER_IMAGE.search(older):
-            self.notes.append(
-                f"curveVersion.image {older} is an image of the earlier C++ daemons, so {self.default_image} is used "
-                "instead. Set spec.image to choose another image"
-            )
-            return self.default_image
-        return older or self.default_image
-
-    def _data_dir(self) -> str:
-        spec = self.spec
-        chosen = self.resolve_alias(
-            "dataDir", spec.data_dir, ("hostDataDir", spec.host_data_dir), ("dataDirHostPath", spec.data_dir_host_path)
-        )
-        return (chosen or DEFAULT_DATA_DIR).rstrip("/") or "/"
-
-    def _note_unused_fields(self, *, storage: bool) -> None:
-        """Add a note for each field of the earlier operator that is accepted but has no effect."""
-        spec = self.spec
-        if spec.monitor and spec.monitor.enable:
-            self.notes.append("monitor.enable is ignored: scrape the daemons with the charts' PodMonitors")
-        if spec.curve_version:
-            self.notes.append(
-                "daemons use the pod network, not the host network as with the earlier operator: clients outside "
-                "Kubernetes cannot reach the MDS at a node's address"
-            )
-        if spec.log_dir or spec.log_dir_host_path:
-            self.notes.append("logDir is not used: daemons log to standard error, read them with kubectl logs")
-        if spec.copysets and not storage:
-            self.notes.append("copysets is not used: set the total number of copysets in metaserver.pool.copysets")
-        devices = [*(spec.storage.devices or ())]
-        if any(device.mount_path for device in devices):
-            self.notes.append("devices[].mountPath is not used: the disk is mounted inside its pod only")

@@ -120,7 +120,7 @@ def _creation_order(resource: Manifest) -> tuple[str, str]:
 
 
 def _name(resource: Manifest) -> str:
-    return f"{resource.get('kind', names.KIND)} {resource['metadata']['namespace']}/{resource['metadata']['name']}"
+    return f"{names.KIND} {resource['metadata']['namespace']}/{resource['metadata']['name']}"
 
 
 def _overlap(one: str, other: str) -> bool:

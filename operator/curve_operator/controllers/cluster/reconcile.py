@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
 from curve_operator import names
-from curve_operator.api import kinds
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.controllers.cluster import metrics
@@ -28,25 +27,9 @@ from curve_operator.status.publisher import StatusPublisher, rejected_status
 from curve_storage.errors import InvalidArgument
 
 
-async def find_cluster(kube: KubeClient, namespace: str, name: str) -> dict[str, Any] | None:
-    """Return the CurveCluster or Curvefs with this name, or None.
-
-    Two resources with the same name would manage the same objects. If both exist, the one with the finalizer wins, and
-    otherwise the older one.
-    """
-
-    def rank(resource: Mapping[str, Any]) -> tuple[bool, str, str]:
-        metadata = resource["metadata"]
-        started = names.FINALIZER in (metadata.get("finalizers") or ())
-        return not started, metadata.get("creationTimestamp", ""), metadata["uid"]
-
-    found = [await kube.get(names.API, each.kind, name, namespace) for each in kinds.CLUSTERS]
-    return min((item for item in found if item is not None), key=rank, default=None)
-
-
 @dataclass
 class ClusterReconciler:
-    """The reconciler for all cluster resources of one kind. It keeps one MDS connection for each cluster.
+    """The reconciler for all CurveCluster resources. It keeps one MDS connection for each cluster.
 
     Attributes:
         image: The default image of the daemons.
@@ -61,12 +44,11 @@ class ClusterReconciler:
     wall: Callable[[], float] = time.time
     namespaces: Sequence[str] = ()
     """The namespaces that the operator watches. Empty means all."""
-    kind: str = names.KIND
     _connections: dict[str, MdsConnection] = field(default_factory=dict)
 
     @property
     def _publisher(self) -> StatusPublisher:
-        return StatusPublisher(self.kube, self.kind, self.identity, self.is_leader, self.wall)
+        return StatusPublisher(self.kube, names.KIND, self.identity, self.is_leader, self.wall)
 
     async def close(self) -> None:
         for cluster, connection in self._connections.items():
@@ -79,7 +61,7 @@ class ClusterReconciler:
 
         An error is recorded in the resource's status and then re-raised, so that the work queue retries with backoff.
         """
-        resource = await self.kube.get(names.API, self.kind, name, namespace)
+        resource = await self.kube.get(names.API, names.KIND, name, namespace)
         if resource is None:
             connection = self._connections.pop(f"{namespace}/{name}", None)
             if connection is not None:
@@ -94,9 +76,6 @@ class ClusterReconciler:
 
     async def _reconcile(self, resource: dict[str, Any], now: datetime) -> float:
         namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
-        holder = await find_cluster(self.kube, namespace, name)
-        if holder is not None and holder["kind"] != self.kind:
-            return await self._reject_name_conflict(resource, holder["kind"], now)
         try:
             settings = parse_cluster(resource, default_image=self.image)
         except InvalidArgument as error:
@@ -123,18 +102,3 @@ class ClusterReconciler:
         if changed:
             return REQUEUE_CHANGED
         return REQUEUE_WAITING if plan.waiting else REQUEUE_IDLE
-
-    async def _reject_name_conflict(self, resource: dict[str, Any], other: str, now: datetime) -> float:
-        """Reject a resource whose name is used by a cluster of the other kind.
-
-        Its finalizer is removed, so that deleting it does not tear down the other cluster's daemons.
-        """
-        if not self.is_leader():
-            return REQUEUE_WAITING
-        metadata = resource["metadata"]
-        if names.FINALIZER in (metadata.get("finalizers") or ()):
-            rest = [each for each in metadata["finalizers"] if each != names.FINALIZER]
-            await self.kube.set_finalizers(self.kind, metadata, rest)
-        text = f"a {other} in this namespace has the same name: delete this resource and recreate it with another name"
-        await self._publisher.publish(resource, rejected_status(ClusterStatus, resource, text, now))
-        return REQUEUE_IDLE

@@ -13,7 +13,6 @@ from curve_operator.clients.mds import MdsConnection, describe_error
 from curve_operator.controllers.cluster.dependents import is_in_cluster
 from curve_operator.controllers.cluster.observe import parse_node
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from curve_operator.controllers.cluster.reconcile import find_cluster
 from curve_operator.controllers.filesystem.added_stores import view_of
 from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem, ReportedState
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
@@ -69,7 +68,7 @@ async def observe(
     first = added.pop(0, [])
     pods = [item for item in first if item["kind"] == "Pod"]
     objects = {(item["kind"], item["metadata"]["name"]): item for item in first if item["kind"] != "Pod"}
-    found = await find_cluster(kube, namespace, cluster_name)
+    found = await kube.get(names.API, names.KIND, cluster_name, namespace)
     cluster = None
     if found is not None:
         with suppress(InvalidArgument):

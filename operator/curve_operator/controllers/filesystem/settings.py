@@ -10,7 +10,7 @@ from typing import Any
 from curve_operator import names
 from curve_operator.api.cluster_spec import ClusterSpec
 from curve_operator.api.filesystem import S3, FilesystemSpec
-from curve_operator.controllers.cluster.parse_spec import validated
+from curve_operator.controllers.cluster.parse_spec import pruned_field_problems, validated
 from curve_operator.kube.secrets import data
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument, NotFound
@@ -130,5 +130,5 @@ def parse_filesystem(resource: Mapping[str, Any]) -> FilesystemSettings:
         config=reader.config("objectServer", spec.object_server.config),
         confirmed=annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
         paused=names.is_paused(annotations),
-        problems=tuple(reader.problems),
+        problems=(*pruned_field_problems(FilesystemSpec, resource), *reader.problems),
     )

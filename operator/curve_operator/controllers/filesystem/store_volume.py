@@ -23,7 +23,7 @@ def plan_volume(
     path, reported = names.store_volume(desired.name), observed.reported
     if not cluster.storage.enabled:
         text = (
-            f"{cluster.kind} {cluster.name} has no chunkservers, so it cannot provide a volume for the data: delete "
+            f"CurveCluster {cluster.name} has no chunkservers, so it cannot provide a volume for the data: delete "
             "this resource and recreate it with s3"
         )
         return _store_not_ready("NoVolumes", text)

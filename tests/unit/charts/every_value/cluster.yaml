@@ -3,8 +3,7 @@
 name: second
 spec:
   storage:
-    useAllNodes: false
-    nodes: [n0, n1, n2]
+    nodes: [{name: n0}, {name: n1}, {name: n2}]
     directories: [{path: /srv/disk, size: 77Gi}]
   dashboard: {enabled: true, actions: {enabled: true}}
   snapShotClone:
@@ -80,18 +79,5 @@ filesystem:
 filesystem: {enabled: false}
 spec:
   etcd: {endpoints: ["https://etcd.example.com:2379"], tlsSecretName: etcd-client}
-  snapShotClone: &clone
-    enable: true
-    port: 5555
-    dummyPort: 8800
-    proxyPort: 8900
-    config: {key: value}
-    s3: &s3 {ak: a, sk: s, nosAddress: s3.example.com, bucketName: snapshots}
-    s3Config: *s3
-  snapshotclone: *clone
-  monitor:
-    monitorHost: n0
-    prometheus: {containerImage: p, dataDir: /p, listenPort: 9090, retentionTime: 7d, retentionSize: 1GB}
-    grafana: {containerImage: g, dataDir: /g, userName: admin, passWord: curve}
-    nodeExporter: {containerImage: e, listenPort: 9100}
+  snapShotClone: {enable: true, port: 5554, httpPort: 8800, config: {key: value}}
   storage: {directories: [{percentage: 41}]}

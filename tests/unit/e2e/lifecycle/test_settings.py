@@ -9,12 +9,7 @@ from tests.support.cluster_edits import EDITS, ROLLED
 
 ELSEWHERE = {
     "image": "the event `upgrade`",
-    "tls.sharedCertificate": "only for drivers of an earlier release",
     "etcd.image": "the box has one",
-    "curveVersion.image": "an older spelling",
-    "curveVersion.imagePullPolicy": "an older spelling",
-    "mds.dummyPort": "an older spelling",
-    "chunkserver.config": "an older spelling",
 }
 
 
