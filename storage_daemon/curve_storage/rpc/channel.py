@@ -55,19 +55,6 @@ def read_pem(path: Path) -> bytes:
         ) from error
 
 
-def tls_stamp(tls: TlsFiles) -> tuple[tuple[int, int], ...]:
-    """Return a value that changes whenever one of the TLS files is replaced."""
-    stamps: list[tuple[int, int]] = []
-    for path in (tls.ca, tls.cert, tls.key):
-        try:
-            stat = path.stat()
-        except OSError:
-            stamps.append((0, 0))
-        else:
-            stamps.append((stat.st_mtime_ns, stat.st_ino))
-    return tuple(stamps)
-
-
 _SECURE = (*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME))
 
 

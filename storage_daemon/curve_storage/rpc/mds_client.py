@@ -38,10 +38,11 @@ from curve_storage.proto import (
     snapshots_pb2_grpc,
 )
 from curve_storage.rpc.caller_identity import CALLER_KEY
-from curve_storage.rpc.channel import read_credentials, tcp_channel, tls_stamp
+from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.server import REQUEST_ID_KEY
 from curve_storage.telemetry import logs
+from curve_storage.wire.tls import tls_stamp
 
 _MIN_BACKOFF_SECONDS = 0.05
 _MAX_BACKOFF_SECONDS = 1.0

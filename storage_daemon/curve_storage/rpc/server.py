@@ -18,9 +18,10 @@ from grpc import aio
 from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError, CurveError, Internal, Unavailable
-from curve_storage.rpc.channel import SERVER_OPTIONS, read_pem, tls_stamp
+from curve_storage.rpc.channel import SERVER_OPTIONS, read_pem
 from curve_storage.rpc.errors import abort, grpc_code
 from curve_storage.telemetry import logs, metrics
+from curve_storage.wire.tls import tls_stamp
 
 REQUEST_ID_KEY = "curve-request-id"
 _LONG_POLLS = ("PollFlushes",)

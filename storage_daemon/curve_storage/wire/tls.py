@@ -18,6 +18,19 @@ SERVER_NAME = "curve-server"
 Side = Literal["server", "client"]
 
 
+def tls_stamp(tls: TlsFiles) -> tuple[tuple[int, int], ...]:
+    """Return a value that changes whenever one of the TLS files is replaced."""
+    stamps: list[tuple[int, int]] = []
+    for path in (tls.ca, tls.cert, tls.key):
+        try:
+            stat = path.stat()
+        except OSError:
+            stamps.append((0, 0))
+        else:
+            stamps.append((stat.st_mtime_ns, stat.st_ino))
+    return tuple(stamps)
+
+
 class TlsContexts:
     """Provides SSL contexts that are reloaded when the files change, so each handshake uses the current ones."""
 
@@ -29,7 +42,7 @@ class TlsContexts:
 
     def current(self) -> ssl.SSLContext:
         """Return the context for the next connection. While the files are inconsistent, the previous one is kept."""
-        stamps = self._stat()
+        stamps = tls_stamp(self._files)
         if stamps != self._stamps:
             try:
                 self._context = self._build()
@@ -47,19 +60,8 @@ class TlsContexts:
         context.sni_callback = switch
         return context
 
-    def _stat(self) -> tuple[tuple[int, int], ...]:
-        stamps: list[tuple[int, int]] = []
-        for path in (self._files.ca, self._files.cert, self._files.key):
-            try:
-                stat = path.stat()
-            except OSError:
-                stamps.append((0, 0))
-            else:
-                stamps.append((stat.st_mtime_ns, stat.st_ino))
-        return tuple(stamps)
-
     def _build(self) -> ssl.SSLContext:
-        stamps = self._stat()
+        stamps = tls_stamp(self._files)
         context = build_context(self._files, self._side)
         self._stamps = stamps
         return context
