@@ -31,10 +31,11 @@ from curve_storage.errors import (
     Overloaded,
     Unavailable,
 )
-from curve_storage.rpc.channel import FLOW_CONTROL_OPTIONS, read_pem, tls_stamp
+from curve_storage.rpc.channel import FLOW_CONTROL_OPTIONS, read_pem
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.telemetry import metrics
 from curve_storage.units import MiB
+from curve_storage.wire.tls import tls_stamp
 
 MAX_TXN_OPERATIONS = 128
 """The default of etcd's --max-txn-ops."""
