@@ -23,7 +23,7 @@ from pathlib import Path
 from curve_storage.block.chunkserver.config import PoolConfig
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
-from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSource
+from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import create_directory
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
@@ -119,7 +119,7 @@ class _Member:
             pass
         self.io = ThreadPoolExecutor(2)
         monitor = DiskMonitor(root, self.pool, _failed)
-        around = CopysetContext(self.pool, OpenFiles(1024), self.io, monitor, _failed)
+        around = CopysetContext(self.pool, OpenFiles(1024), self.io, monitor, _failed, CopysetSource, CopysetSink)
         create_directory(root / "replica", GROUP)
         self.machine = _Replica(root / "replica", GROUP, around)
         self.machine.copies = group.result.copies
@@ -186,9 +186,13 @@ class _Group:
         """Write through the current leader, retrying until the write is acknowledged."""
         self._seq += 1
         meta = ChunkMeta(GROUP, chunk, 1, 1, 1, offset, len(data), 0, self._seq, 1)
+        await self.propose(commands.WRITE_PREFIX + meta.pack(), data)
+
+    async def propose(self, header: bytes, payload: bytes) -> None:
         while True:
             try:
-                await (await self.leader()).host.propose(GROUP, commands.WRITE_PREFIX + meta.pack(), data)
+                if refusal := await (await self.leader()).host.propose(GROUP, header, payload):
+                    raise refusal
                 return
             except CurveError as error:
                 if not error.retryable:
@@ -220,6 +224,7 @@ async def measure(root: Path, load: Load) -> Result:
     try:
         for number in (1, 2, 3):
             await group.add(number, Membership(voters=(1, 2, 3)))
+        await group.propose(*commands.allocate((chunk, 1) for chunk in range(1, load.chunks + 1)))
         for chunk in range(1, load.chunks + 1):
             for offset in range(0, load.written, _FILL):
                 await group.write(chunk, offset, bytes([chunk]) * _FILL)

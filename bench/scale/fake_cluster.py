@@ -13,6 +13,7 @@ from pathlib import Path
 from curve_storage.clock import ManualClock
 from curve_storage.config import EtcdConfig
 from curve_storage.errors import Unauthenticated
+from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api.cluster_service import handle_heartbeat
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
@@ -185,6 +186,7 @@ class BigCluster:
             secret=tables.chunkservers[chunkserver].secret,
             address=self.address(chunkserver),
             full=full,
+            level=LEVEL,
             copysets=[
                 pb.CopysetReport(
                     pool_id=key[0],

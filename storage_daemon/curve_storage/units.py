@@ -19,6 +19,8 @@ CHUNK_SIZE: Final = 16 * MiB
 SEGMENT_SIZE: Final = GiB
 """The unit in which the MDS allocates chunks to a volume."""
 CHUNKS_PER_SEGMENT: Final = SEGMENT_SIZE // CHUNK_SIZE
+MAX_SEGMENTS: Final = 1 << 18
+"""The most segments that a volume can have, because a chunk ID encodes the index of its segment."""
 
 _SUFFIX: Final = {
     "": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "K": 10**3,

@@ -138,7 +138,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 pool.capacity,
                 pool.used,
                 pool.kind == pb.POOL_KIND_META,
-                pool.copysets_crowded if pool.HasField("copysets_crowded") else None,
+                pool.copysets_crowded,
             )
             for pool in status.pools
         ),
@@ -176,6 +176,4 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
         versions=tuple(status.versions),
         lost=any(reason.code == "metadata_lost" for reason in status.reasons),
         level=status.feature_level.level,
-        next_level=status.feature_level.next,
-        level_note=status.feature_level.note,
     )

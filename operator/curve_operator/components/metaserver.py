@@ -8,19 +8,17 @@ from curve_operator.api.cluster_spec import Worker
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, server_sans
 from curve_operator.components.replica_server import PoolSpec, ReplicaServers
-from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan, RaiseFeatureLevel
+from curve_operator.model.actions import CreatePool, Plan
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, MetaserverSettings, StorageSettings, options_of
 from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.names import META_POOL, OBJECT_SERVER
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.scale_in import DiskSet, plan_scale_in
-from curve_storage.feature_level import Feature
 
 NAME = "metaserver"
 WIPE_OPTION = "--directory"
 REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
-REQUIRED_FEATURE_LEVEL = Feature.FILE_SYSTEMS.level
 FALLBACK_DATA_DIR = f"{DEFAULT_DATA_DIR}-meta"
 """The default parent directory of metaserver data if `spec.dataDir` overlaps a chunkserver's directory.
 
@@ -134,18 +132,6 @@ def objects(context: PlanContext) -> list[Manifest]:
     return _replicas(context.settings, desired).objects(context, context.layout.metaservers)
 
 
-def _may_start(context: PlanContext) -> bool:
-    """Return whether metaservers may be deployed: some exist already, or the cluster's feature level allows them.
-
-    Below that level they could only wait, and the previous release would not recognize them after a downgrade.
-    """
-    observed = context.observed
-    return (
-        bool(observed.existing(NAME) or observed.recorded_in_status(NAME))
-        or observed.mds.level >= REQUIRED_FEATURE_LEVEL
-    )
-
-
 def pool_of(desired: MetaserverSettings) -> CreatePool:
     return CreatePool(META_POOL, desired.replicas, desired.zones, desired.copysets, 0, meta=True)
 
@@ -164,9 +150,6 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     leaving = plan_scale_in(context.observed, disks, context.now, plan)
     if desired is None or create is None:
         return Progress(True, True)
-    if not _may_start(context):
-        _plan_level(context, plan)
-        return Progress(False, True)
     if len(layout.metaservers) < desired.count:
         plan.wait_for(
             f"nodes for metaservers: only {len(layout.metaservers)} of {desired.count} can be placed; add nodes, or "
@@ -184,35 +167,8 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     return progress
 
 
-def _plan_level(context: PlanContext, plan: Plan) -> None:
-    """Raise the feature level of a new cluster, or report that file systems need a higher level.
-
-    A cluster that has a pool may have been upgraded from the previous release. Only its administrator may rule out a
-    downgrade.
-    """
-    mds = context.observed.mds
-    if not mds.known:
-        plan.conditions.append(ConditionUpdate("MetaserverReady", None, "NoMds", mds.error))
-        return
-    if not mds.pools and mds.next_level >= REQUIRED_FEATURE_LEVEL and not context.observed.status.get("poolCreated"):
-        plan.require_feature_level(
-            RaiseFeatureLevel("the cluster is new, and file systems need a higher feature level")
-        )
-        plan.conditions.append(
-            ConditionUpdate(
-                "MetaserverReady", False, "Starting", "raising the feature level before starting the metaservers"
-            )
-        )
-        return
-    text = (
-        f"file systems need feature level {REQUIRED_FEATURE_LEVEL}: "
-        f"{mds.level_note or 'the MDS must be upgraded first'}"
-    )
-    plan.conditions.append(ConditionUpdate("MetaserverReady", None, "FeatureLevel", text))
-
-
 def count(context: PlanContext) -> DaemonCount:
-    slots = [slot.name for slot in context.layout.metaservers] if _may_start(context) else []
+    slots = [slot.name for slot in context.layout.metaservers]
     return DaemonCount(ready=context.count_ready(slots), desired=len(slots))
 
 

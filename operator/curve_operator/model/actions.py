@@ -126,13 +126,6 @@ class CreatePool:
 
 
 @dataclass(frozen=True)
-class RaiseFeatureLevel:
-    """Raise the cluster's feature level, which rules out a downgrade."""
-
-    reason: str
-
-
-@dataclass(frozen=True)
 class SetAdminState:
     """Drain, retire or reactivate a chunkserver or metaserver in the MDS.
 
@@ -185,7 +178,6 @@ Action = (
     | IssueCertificate
     | StoreKeyring
     | CreatePool
-    | RaiseFeatureLevel
     | ConfirmDeletion
     | SetAdminState
     | ChangeEtcd
@@ -227,14 +219,6 @@ class Plan:
 
     def add(self, action: Action) -> None:
         self.actions.append(action)
-
-    def require_feature_level(self, action: RaiseFeatureLevel) -> None:
-        """Add an action that raises the feature level, and drop the planned pool creations.
-
-        The operator raises the level only on a new cluster. If a pool were created and the raise failed, the cluster
-        would no longer count as new.
-        """
-        self.actions = [*(each for each in self.actions if not isinstance(each, CreatePool)), action]
 
     def wait_for(self, message: str) -> None:
         """Record something that the operator is waiting for, ignoring duplicates."""

@@ -34,7 +34,7 @@ class PoolView:
     """A pool as reported by the MDS.
 
     Attributes:
-        crowded: The number of copysets that span fewer zones than required. None if an older MDS does not report it.
+        crowded: The number of copysets that span fewer zones than required.
     """
 
     name: str
@@ -44,7 +44,7 @@ class PoolView:
     capacity: int
     used: int
     meta: bool = False
-    crowded: int | None = None
+    crowded: int = 0
 
 
 @dataclass(frozen=True)
@@ -112,8 +112,6 @@ class MdsView:
     used: int = 0
     versions: tuple[str, ...] = ()
     level: int = 0
-    next_level: int = 0
-    level_note: str = ""
     filesystems: tuple[str, ...] = ()
     retired: frozenset[int] = frozenset()
     lost: bool = False

@@ -80,8 +80,6 @@ def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: Cr
         return None
     if (doubt := mds_untrusted_reason(observed)) or pool is None:
         return SpreadProgress(WAITING, doubt or "the pool must be created first")
-    if pool.crowded is None:
-        return SpreadProgress(WAITING, "the MDS must be upgraded first")
     capacity: Counter[str] = Counter()
     for slot in after:
         if (view := observed.view_of(slot.name)) and view.accepts_replicas:
@@ -110,8 +108,6 @@ def _remaining_work(observed: ObservedCluster, joining: Sequence[Slot], desired:
     pool = mds.pool(desired.name)
     if pool is None:
         return ""
-    if pool.crowded is None:
-        return "the MDS must be upgraded before it can report the progress"
     if pool.crowded:
         return (
             f"{pool.crowded} of {pool.copysets} copysets still have two replicas in one zone and are being moved. If "

@@ -118,5 +118,5 @@ class ReachabilityReporter:
         )
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, CurveError):
-                # A CurveError is ignored: the server may be too old to know this message, or may have stopped since.
+                # A CurveError is ignored: the server may have stopped since.
                 raise result

@@ -8,7 +8,7 @@ from typing import Literal
 from pydantic import Field, model_validator
 
 from curve_storage.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
-from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, GiB
+from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS, SEGMENT_SIZE, GiB
 
 
 class HeartbeatConfig(ConfigModel):
@@ -95,7 +95,7 @@ class MdsConfig(ConfigModel):
     recycle_retention: float = Field(default=86400.0, ge=0)
     over_provisioning: float = Field(default=1.0, ge=1.0)
     min_volume_size: Size = Field(default=GiB, gt=0)
-    max_volume_size: Size = Field(default=64 * 1024 * GiB, gt=0)
+    max_volume_size: Size = Field(default=64 * 1024 * GiB, gt=0, le=MAX_SEGMENTS * SEGMENT_SIZE)
     volume_granularity: Size = Field(default=GiB, gt=0)
     copysets_per_chunkserver: int = Field(
         default=24, ge=1, description="Copysets per chunkserver in a new pool, unless the request specifies a number"

@@ -199,7 +199,7 @@ class CopysetCaller:
     async def _request_reachable_leader(self, key: CopysetKey, target: CopysetLocation) -> None:
         """Request that a member reachable from the MDS become leader.
 
-        Clients send the same request when they are partitioned from a leader. Older chunkservers reject it.
+        Clients send the same request when they are partitioned from a leader.
         """
         reached = sorted(
             member for member, address in target.members.items() if self._unresponsive_since(address) is None

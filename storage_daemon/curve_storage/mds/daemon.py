@@ -207,7 +207,7 @@ class MdsDaemon:
             try:
                 records = await term.start()
                 # The watch can lag behind the election. A first pool that is created before the MDSs are known would
-                # leave a new cluster at the old feature level.
+                # leave a new cluster at the lowest feature level.
                 self._candidates = self._candidates or await self._election.candidates()
             except CurveError as error:
                 term.close()

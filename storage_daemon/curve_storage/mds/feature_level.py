@@ -3,7 +3,6 @@
 The level rises when all registered chunkservers (including offline ones) and all MDSs have supported the higher level
 for `MdsConfig.feature_level_delay` seconds without interruption, or when an administrator requests it. It never
 decreases. A chunkserver that does not support the level is rejected, and an MDS that does not support it cannot lead.
-See `curve_storage.feature_level` for what each level enables.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
-from curve_storage.feature_level import LEVEL, supported_level
+from curve_storage.feature_level import LEVEL
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.health import join_truncated
 from curve_storage.mds.state.records import CounterRecord, LevelRecord
@@ -44,10 +43,9 @@ class PendingLevel(NamedTuple):
 def check_chunkserver(context: MdsContext, level: int, where: str) -> None:
     """Raise FailedPrecondition if a chunkserver does not support the cluster's feature level."""
     cluster = context.tables.level
-    if supported_level(level) < cluster:
+    if level < cluster:
         raise FailedPrecondition(
-            f"this chunkserver supports only feature level {supported_level(level)}, "
-            f"but the cluster is at level {cluster}",
+            f"this chunkserver supports only feature level {level}, but the cluster is at level {cluster}",
             where=where,
             todo="Upgrade it to at least the version of the other chunkservers. Its data is not modified",
         )
@@ -82,11 +80,11 @@ class FeatureLevelManager:
         context = self._context
         if context.tables.level >= LEVEL:
             return None
-        behind = [f"MDS {name}" for name, level in sorted(self._members().items()) if supported_level(level) < LEVEL]
+        behind = [f"MDS {name}" for name, level in sorted(self._members().items()) if level < LEVEL]
         behind += [
             f"chunkserver {record.id} ({record.server})"
             for record in context.tables.chunkservers.values()
-            if record.admin != RETIRED and supported_level(record.level) < LEVEL
+            if record.admin != RETIRED and record.level < LEVEL
         ]
         return PendingLevel(LEVEL, behind, max(0.0, context.config.feature_level_delay - self._elapsed))
 
@@ -96,7 +94,7 @@ class FeatureLevelManager:
         Such clients keep working, so a feature that also needs client support must check this number.
         """
         level, sessions = self._context.tables.level, self._context.tables.sessions
-        return sum(any(supported_level(each.level) < level for each in of_one.values()) for of_one in sessions.values())
+        return sum(any(each.level < level for each in of_one.values()) for of_one in sessions.values())
 
     @property
     def is_disabled(self) -> bool:
@@ -142,7 +140,7 @@ class FeatureLevelManager:
     def _stored(self, level: int) -> int:
         """Return the seconds of `feature_level_delay` that had elapsed under the previous MDS leader.
 
-        The result is 0 if that leader ran a version that does not track feature levels.
+        The result is 0 if that leader ran a version that does not support `level`.
         """
         tables = self._context.tables
         terms = tables.cluster.terms if tables.cluster is not None else ()
@@ -182,7 +180,7 @@ class FeatureLevelManager:
     async def raise_for_first_pool(self) -> None:
         """Raise the level of a cluster that has just got its first pool, unless a daemon is too old for that.
 
-        Such a cluster has no data to roll back, and its volumes should be isolated from each other from the start.
+        Such a cluster has no data to roll back, so all features can be used from the start.
         """
         upgrade = self.pending_level()
         if upgrade is not None and self._members() and not upgrade.behind and not self.is_disabled:

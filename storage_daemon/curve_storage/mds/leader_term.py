@@ -34,7 +34,6 @@ from curve_storage.mds.topology import isolated_leaders
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, MetadataVersionGuard
 from curve_storage.mds.topology.registry import TopologyRegistry
-from curve_storage.mds.volumes import chunk_allocations
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
@@ -95,7 +94,7 @@ class LeaderTerm:
         self.namespace = Namespace(self.context, self.sessions)
         self.attachments = Attachments(self.context, self.namespace, self.sessions)
         self.node_liveness = NodeLiveness(self.context, self.sessions, self.attachments)
-        self.allocations = ChunkAllocations(self.context, caller)
+        self.allocations = ChunkAllocations(caller)
         cuts = Cuts(self.context, caller)
         self.segments = Segments(self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts)
         self.flushes = Flushes(self.context.rng)
@@ -160,7 +159,6 @@ class LeaderTerm:
             self._spawn(self._loop("snapshots", cleaner.INTERVAL_SECONDS, self.snapshot_cleaner.run_once))
             self._spawn(self._loop("snapshot usage", usage.INTERVAL_SECONDS, self.snapshot_usage.measure_all))
             self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
-            self._spawn(self._loop("allocations", chunk_allocations.INTERVAL_SECONDS, self.allocations.complete_tables))
             self._spawn(
                 self._loop(
                     "leaders",

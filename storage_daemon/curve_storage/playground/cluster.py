@@ -410,7 +410,6 @@ class Playground:
 
     async def _wait_for_snapshotclone(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
         async def answers() -> str | None:
-            await client.admin.RaiseFeatureLevel(mds_pb2.Empty(), timeout=5.0)
             await BackupClient(client, None).list_backups()
             return None
 

@@ -3,8 +3,7 @@
 isort:skip_file
 The control plane API of the MDS. Timestamps are in milliseconds since 1970, and sizes are in bytes.
 Errors are returned as a gRPC status with trailing metadata (see curve_storage.rpc.errors).
-A `level` field is the highest feature level that the sender supports. Release 0.1 sends 0 (see
-curve_storage.feature_level).
+A `level` field is the highest feature level that the sender supports. See curve_storage.feature_level.
 """
 
 from collections import abc as _abc
@@ -1296,34 +1295,6 @@ class GetSegmentReply(_message.Message):
 Global___GetSegmentReply: _TypeAlias = GetSegmentReply  # noqa: Y015
 
 @_typing.final
-class DeallocateSegmentRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    OFFSET_FIELD_NUMBER: _builtins.int
-    SESSION_FIELD_NUMBER: _builtins.int
-    EPOCH_FIELD_NUMBER: _builtins.int
-    volume_id: _builtins.int
-    offset: _builtins.int
-    session: _builtins.str
-    epoch: _builtins.int
-    def __init__(
-        self,
-        *,
-        volume_id: _builtins.int = ...,
-        offset: _builtins.int = ...,
-        session: _builtins.str = ...,
-        epoch: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "offset", b"offset", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DeallocateSegmentRequest: _TypeAlias = DeallocateSegmentRequest  # noqa: Y015
-
-@_typing.final
 class Empty(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1630,7 +1601,7 @@ class Pool(_message.Message):
     used: _builtins.int
     copysets_healthy: _builtins.int
     copysets_crowded: _builtins.int
-    """Copysets that span too few zones. An older MDS does not set this."""
+    """Copysets that span too few zones."""
     kind: Global___PoolKind.ValueType
     def __init__(
         self,
@@ -1646,16 +1617,14 @@ class Pool(_message.Message):
         allocated: _builtins.int = ...,
         used: _builtins.int = ...,
         copysets_healthy: _builtins.int = ...,
-        copysets_crowded: _builtins.int | None = ...,
+        copysets_crowded: _builtins.int = ...,
         kind: Global___PoolKind.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_copysets_crowded", b"_copysets_crowded", "copysets_crowded", b"copysets_crowded"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_copysets_crowded", b"_copysets_crowded", "allocated", b"allocated", "capacity", b"capacity", "copysets", b"copysets", "copysets_crowded", b"copysets_crowded", "copysets_healthy", b"copysets_healthy", "id", b"id", "kind", b"kind", "name", b"name", "physical_pool", b"physical_pool", "poolset", b"poolset", "replicas", b"replicas", "scatter_width", b"scatter_width", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "copysets", b"copysets", "copysets_crowded", b"copysets_crowded", "copysets_healthy", b"copysets_healthy", "id", b"id", "kind", b"kind", "name", b"name", "physical_pool", b"physical_pool", "poolset", b"poolset", "replicas", b"replicas", "scatter_width", b"scatter_width", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__copysets_crowded: _TypeAlias = _typing.Literal["copysets_crowded"]  # noqa: Y015
-    _WhichOneofArgType__copysets_crowded: _TypeAlias = _typing.Literal["_copysets_crowded", b"_copysets_crowded"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__copysets_crowded) -> _WhichOneofReturnType__copysets_crowded | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Pool: _TypeAlias = Pool  # noqa: Y015
 
@@ -1779,7 +1748,7 @@ class SetChunkServerStateRequest(_message.Message):
     chunkserver_id: _builtins.int
     admin: Global___AdminState.ValueType
     require_destination: _builtins.bool
-    """Refuse to start a drain if no other chunkserver can take some of the replicas. Release 0.1 ignores this."""
+    """Refuse to start a drain if no other chunkserver can take some of the replicas."""
     def __init__(
         self,
         *,
@@ -2685,9 +2654,7 @@ class StatusReply(_message.Message):
     operators_running: _builtins.int
     volume_bytes: _builtins.int
     metaservers: _builtins.int
-    """Release 0.1 does not send the following fields.
-    They are not counted in `chunkservers`.
-    """
+    """They are not counted in `chunkservers`."""
     metaservers_online: _builtins.int
     mds_version: _builtins.str
     """The version of the leader. `versions` has those of the chunkservers and metaservers."""

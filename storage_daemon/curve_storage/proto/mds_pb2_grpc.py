@@ -129,11 +129,6 @@ class NamespaceStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.GetSegmentRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.GetSegmentReply.FromString,
                 _registered_method=True)
-        self.DeallocateSegment = channel.unary_unary(
-                '/curve.mds.v1.Namespace/DeallocateSegment',
-                request_serializer=curve__storage_dot_proto_dot_mds__pb2.DeallocateSegmentRequest.SerializeToString,
-                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
-                _registered_method=True)
 
 
 class NamespaceServicer:
@@ -253,12 +248,6 @@ class NamespaceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def DeallocateSegment(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_NamespaceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -356,11 +345,6 @@ def add_NamespaceServicer_to_server(servicer, server):
                     servicer.GetSegment,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.GetSegmentRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.GetSegmentReply.SerializeToString,
-            ),
-            'DeallocateSegment': grpc.unary_unary_rpc_method_handler(
-                    servicer.DeallocateSegment,
-                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.DeallocateSegmentRequest.FromString,
-                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -876,33 +860,6 @@ class Namespace:
             '/curve.mds.v1.Namespace/GetSegment',
             curve__storage_dot_proto_dot_mds__pb2.GetSegmentRequest.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.GetSegmentReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def DeallocateSegment(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/curve.mds.v1.Namespace/DeallocateSegment',
-            curve__storage_dot_proto_dot_mds__pb2.DeallocateSegmentRequest.SerializeToString,
-            curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
             options,
             channel_credentials,
             insecure,

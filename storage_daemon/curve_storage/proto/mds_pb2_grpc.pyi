@@ -3,8 +3,7 @@
 isort:skip_file
 The control plane API of the MDS. Timestamps are in milliseconds since 1970, and sizes are in bytes.
 Errors are returned as a gRPC status with trailing metadata (see curve_storage.rpc.errors).
-A `level` field is the highest feature level that the sender supports. Release 0.1 sends 0 (see
-curve_storage.feature_level).
+A `level` field is the highest feature level that the sender supports. See curve_storage.feature_level.
 """
 
 from collections import abc as _abc
@@ -54,7 +53,6 @@ class NamespaceStub:
     ClaimVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ClaimVolumeRequest, _mds_pb2.RefreshSessionReply]
     CloseVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.CloseVolumeRequest, _mds_pb2.Empty]
     GetSegment: _grpc.UnaryUnaryMultiCallable[_mds_pb2.GetSegmentRequest, _mds_pb2.GetSegmentReply]
-    DeallocateSegment: _grpc.UnaryUnaryMultiCallable[_mds_pb2.DeallocateSegmentRequest, _mds_pb2.Empty]
 
 @_typing.type_check_only
 class NamespaceAsyncStub(NamespaceStub):
@@ -78,7 +76,6 @@ class NamespaceAsyncStub(NamespaceStub):
     ClaimVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.ClaimVolumeRequest, _mds_pb2.RefreshSessionReply]  # type: ignore[assignment]
     CloseVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.CloseVolumeRequest, _mds_pb2.Empty]  # type: ignore[assignment]
     GetSegment: _aio.UnaryUnaryMultiCallable[_mds_pb2.GetSegmentRequest, _mds_pb2.GetSegmentReply]  # type: ignore[assignment]
-    DeallocateSegment: _aio.UnaryUnaryMultiCallable[_mds_pb2.DeallocateSegmentRequest, _mds_pb2.Empty]  # type: ignore[assignment]
 
 class NamespaceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -213,13 +210,6 @@ class NamespaceServicer(metaclass=_abc_1.ABCMeta):
         request: _mds_pb2.GetSegmentRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.GetSegmentReply, _abc.Awaitable[_mds_pb2.GetSegmentReply]]: ...
-
-    @_abc_1.abstractmethod
-    def DeallocateSegment(
-        self,
-        request: _mds_pb2.DeallocateSegmentRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_mds_pb2.Empty, _abc.Awaitable[_mds_pb2.Empty]]: ...
 
 def add_NamespaceServicer_to_server(servicer: NamespaceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

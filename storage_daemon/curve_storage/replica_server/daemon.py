@@ -186,7 +186,6 @@ class ReplicaDaemon:
                 log=LogConfig(segment_size=config.log.segment_size, max_size=config.log.max_size),
             ),
             on_fatal=on_fatal,
-            level=self.level,
         )
         self.handover = LeaderHandover(self.host, self.channels, self.address_book, self.clock)
         self.closing.push_async_callback(self.handover.stop)

@@ -27,7 +27,6 @@ from curve_storage.errors import (
     InvalidArgument,
     NotLeader,
     Unavailable,
-    Unimplemented,
 )
 from curve_storage.proto import (
     backups_pb2_grpc,
@@ -237,7 +236,7 @@ class _Method:
                 if hint in group.unreached and hint != address:
                     try:
                         return await self._relayed(address, hint, request, deadline - loop.time(), request_id)
-                    except (NotLeader, Unavailable, Unimplemented, DeadlineExceeded) as failed:
+                    except (NotLeader, Unavailable, DeadlineExceeded) as failed:
                         if isinstance(failed, Unavailable) and not failed.where.startswith("MDS "):
                             refusal = failed
                 if hint and hint != address and hops <= len(group.addresses) + 1:
@@ -267,7 +266,7 @@ class _Method:
                 await asyncio.sleep(min(time_left, backoff.next()))
 
     async def _relayed(self, address: str, leader: str, request: Any, timeout: float, request_id: str) -> Any:
-        """Send the request to the leader through the MDS at `address`. An older MDS raises Unimplemented."""
+        """Send the request to the leader through the MDS at `address`."""
         group = self._group
         assert self._serializer is not None
         assert self._deserializer is not None

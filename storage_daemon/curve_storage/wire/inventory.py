@@ -47,17 +47,6 @@ class PartitionInventory(msgspec.Struct, array_like=True):
     store_table: bytes = b""
 
 
-class Allocations(msgspec.Struct):
-    """The chunks that the MDS has allocated in a copyset, and the volume of each, as two parallel u64 arrays.
-
-    If `complete`, the list has every allocation, and no other chunk can be written.
-    """
-
-    chunks: bytes
-    volumes: bytes
-    complete: bool
-
-
 class VolumeCut(msgspec.Struct, array_like=True):
     """A volume's sequence number in a copyset, and the version and snapshots of its latest cut there.
 
@@ -89,7 +78,8 @@ class Inventory(msgspec.Struct):
         chunks: The chunk IDs, as an array of u64.
         owners: The volume ID of each requested chunk, in order, or 0 if it is unknown.
         level: The cluster's feature level, as last seen by this server.
-        allocations: None if the MDS has never sent allocations to this copyset.
+        allocated_chunks: The IDs of the chunks that the MDS has allocated, written or not, as an array of u64.
+        allocated_volumes: The volume ID of each of those chunks, as an array of u64.
     """
 
     chunks: bytes = b""
@@ -97,6 +87,7 @@ class Inventory(msgspec.Struct):
     writers: list[VolumeWriter] = []
     partitions: list[PartitionInventory] = []
     level: int = 0
-    allocations: Allocations | None = None
+    allocated_chunks: bytes = b""
+    allocated_volumes: bytes = b""
     cuts: list[VolumeCut] = []
     clones: list[CloneRange] = []

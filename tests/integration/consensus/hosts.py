@@ -16,7 +16,6 @@ from curve_storage.consensus.api import CheckpointPolicy, GroupStatus, Membershi
 from curve_storage.consensus.config import ConsensusConfig, LogConfig
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError, Overloaded, Unavailable
-from curve_storage.feature_level import LEVEL, FeatureLevel
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.server import Server
 from tests.support.waiting import WaitTimeout
@@ -146,7 +145,6 @@ class Node:
         self.host = RaftHost(
             self.number, directory / "log", self.server, self.pool, self.cluster, clock=SystemClock(),
             rng=random.Random(self.number), config=self.cluster.config, on_fatal=self.fatal.append,
-            level=self.cluster.level,
         )  # fmt: skip
         await self.host.start()
         if membership is not None or GROUP in self.host.known_groups():
@@ -189,7 +187,6 @@ class Cluster:
     def __init__(self, directory: Path, config: ConsensusConfig = SMALL) -> None:
         self.directory = directory
         self.config = config
-        self.level = FeatureLevel(LEVEL)
         self.nodes: dict[int, Node] = {}
 
     def address(self, node: int) -> str | None:

@@ -10,10 +10,8 @@ import pytest
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.entry import COMMAND, HardState, LogEntry
 from curve_storage.consensus.wal.disk import RealDisk
-from curve_storage.consensus.wal.record import RESTORE, unpack_header
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import DiskFailed, StoreReadOnly
-from curve_storage.feature_level import LEVEL, OLDEST, FeatureLevel
 from tests.integration.consensus.hosts import GROUP, SMALL, Cluster, Commands, Node
 
 STALLED_GROUP = GROUP + 1
@@ -82,10 +80,9 @@ async def test_shared_log_stays_bounded_when_stalled_group_retains_many_segments
         await cluster.stop()
 
 
-@pytest.mark.parametrize("level", [FeatureLevel(OLDEST), FeatureLevel(LEVEL)], ids=["oldest", "newest"])
 @pytest.mark.parametrize("needed", [0.1, 0.6])
 async def test_other_groups_continue_when_no_new_log_segment_can_be_created(
-    needed: float, level: FeatureLevel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    needed: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_room(*_: object) -> None:
         raise DiskFailed("cannot create: No space left on device")
@@ -96,7 +93,6 @@ async def test_other_groups_continue_when_no_new_log_segment_can_be_created(
         path.unlink()
     monkeypatch.setattr(RealDisk, "create", no_room)
     cluster = Cluster(tmp_path)
-    cluster.level = level
     try:
         for _ in range(2):
             node = await start(cluster)
@@ -105,25 +101,6 @@ async def test_other_groups_continue_when_no_new_log_segment_can_be_created(
             await node.kill()
     finally:
         await cluster.stop()
-
-
-async def test_log_uses_no_new_record_types_at_oldest_feature_level(tmp_path: Path) -> None:
-    last = prepare(tmp_path / "node1" / "log", 3)
-    cluster = Cluster(tmp_path)
-    cluster.level = FeatureLevel(OLDEST)
-    try:
-        node = await start(cluster)
-        assert await load(cluster, 15) > LIMIT
-        check(node, last)
-    finally:
-        await cluster.stop()
-    found = set()
-    for path in (tmp_path / "node1" / "log").glob("segment-*.log"):
-        data, offset = path.read_bytes(), 0
-        while (record := unpack_header(data, offset)) is not None:
-            found.add(record.type)
-            offset += record.length
-    assert found and max(found) <= RESTORE
 
 
 def fill_file_system(directory: Path, files: int, monkeypatch: pytest.MonkeyPatch) -> None:

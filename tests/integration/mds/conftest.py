@@ -19,6 +19,7 @@ import pytest
 import yaml
 
 from curve_storage.errors import CurveError, NotFound, NotLeader, Unavailable
+from curve_storage.feature_level import LEVEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import GiB
@@ -169,7 +170,7 @@ class FakeChunkServer:
     def registration(self) -> pb.RegisterChunkServerRequest:
         return pb.RegisterChunkServerRequest(
             uuid=self.uuid, secret=self.secret, address=self.address, server=f"s-{self.zone}", zone=self.zone,
-            capacity=500 * GiB, version="t",
+            capacity=500 * GiB, version="t", level=LEVEL,
         )  # fmt: skip
 
     async def stop(self) -> None:
@@ -182,7 +183,13 @@ class FakeChunkServer:
 
     def heartbeat(self) -> pb.HeartbeatRequest:
         request = pb.HeartbeatRequest(
-            chunkserver_id=self.id, secret=self.secret, address=self.address, full=True, capacity=500 * GiB, version="t"
+            chunkserver_id=self.id,
+            secret=self.secret,
+            address=self.address,
+            full=True,
+            capacity=500 * GiB,
+            version="t",
+            level=LEVEL,
         )
         for key in self.replicas:
             request.copysets.add(

@@ -94,16 +94,8 @@ async def test_each_certificate_role_is_limited_to_its_own_methods_and_resources
     state = await collect_state(clients["viewer"], certificates["viewer"], [])
     assert state.volumes and state.replica_sets and state.unknown.keys() == {"backups", "scrapes"}
     await storage.stop()
-    # File systems require the chunkservers to report the current feature level.
-    for each in storage.chunkservers:
-        await clients["chunkserver"].heartbeat.Report(_at_level(each.heartbeat()))
     await filesystems(clients)
     await change_of_certificate(trio, certificates, tmp_path / "node")
-
-
-def _at_level(beat: pb.HeartbeatRequest) -> pb.HeartbeatRequest:
-    beat.level = LEVEL
-    return beat
 
 
 async def refusal(call: Any) -> type[CurveError] | None:
@@ -124,9 +116,9 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
     open_to = {
         "viewer": "GetStatus GetLeader GetPlacement Locate List ListDirectory ListRecycleBin ListPools ListServers "
         "ListChunkServers ListCopysets",
-        "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment DeallocateSegment GetCopysets Admin/GetLeader "
+        "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets Admin/GetLeader "
         "AcquireVolume ClaimVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush",
-        "chunkserver": "RegisterChunkServer Report Admin/GetStatus Admin/GetLeader GetCopysets ListPools ExtendVolume "
+        "chunkserver": "RegisterChunkServer Report Admin/GetLeader GetCopysets ListPools ExtendVolume "
         "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment ClaimVolume",
     }
     for method in RULES.keys() - {RELAY}:
@@ -173,7 +165,6 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
             node.RefreshSession(pb.RefreshSessionRequest(volume_id=number, session=opened.session)),
             node.GetSegment(pb.GetSegmentRequest(allocate=True, **writer)),
             node.GetSegment(pb.GetSegmentRequest(volume_id=number)),
-            node.DeallocateSegment(pb.DeallocateSegmentRequest(**writer)),
             node.OpenVolume(pb.OpenVolumeRequest(volume=ref)),
         ]
 
@@ -201,7 +192,6 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
         b.OpenVolume(pb.OpenVolumeRequest(volume=ref, rights=pb.RIGHTS_READ_WRITE)),
         b.RefreshSession(pb.RefreshSessionRequest(volume_id=number, session=made_up)),
         b.GetSegment(pb.GetSegmentRequest(volume_id=number, allocate=True, session=made_up, epoch=reading.epoch)),
-        b.DeallocateSegment(pb.DeallocateSegmentRequest(volume_id=number, session=made_up, epoch=reading.epoch)),
     ):
         assert await refusal(call) is PermissionDenied
 
@@ -235,7 +225,6 @@ async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
 
 async def filesystems(clients: dict[str, MdsClient]) -> None:
     admin, a, b = (clients[name].filesystems for name in ("admin", "a", "b"))
-    await clients["admin"].admin.RaiseFeatureLevel(pb.Empty())
     metaserver = pb.RegisterChunkServerRequest(
         uuid="m", address="127.0.0.1:1", server="m", zone="m", physical_pool="m", capacity=GiB, kind=pb.POOL_KIND_META,
         level=LEVEL,

@@ -44,7 +44,6 @@ OPTIONS = PlaygroundOptions(chunkservers=1, pool_size=24 * GiB, sparse=True, vol
 async def site(playground: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     monkeypatch.setattr(context, "CHECKPOINT_SECONDS", 0.0)
     made = Site(playground, tmp_path)
-    await made.mds.admin.RaiseFeatureLevel(mds_pb2.Empty())
     yield made
     await made.reset()
 

@@ -56,7 +56,6 @@ class Administrator(ClientMachine):
     async def prepare(self) -> None:
         pool = mds_pb2.CreatePoolRequest(name="pool", copysets=2)
         await retry_until_ready(lambda: self.mds.topology.CreatePool(pool, timeout=10))
-        await retry_until_ready(lambda: self.mds.admin.RaiseFeatureLevel(mds_pb2.Empty()))
 
     async def call(self, method: Any, request: Any) -> Any:
         for _ in range(5):
@@ -229,7 +228,7 @@ class Administrator(ClientMachine):
 def run_scenario(scenario: Callable[[Administrator], Awaitable[None]]) -> None:
     """Run a scenario on a new cluster of three chunkservers, and raise its exception."""
     world = World(5)
-    world.is_new_cluster, world.storm = True, False
+    world.storm = False
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
     run_to_end(Administrator(world, scenario), simulated(world))
 

@@ -59,8 +59,6 @@ class RunParameters:
         """Whether clients keep running while the replicas recover."""
         mixed = drawn("releases") and not self.lasting and (rng.random() < 0.15 or focus == "releases")
         self.releases = RELEASES if mixed else ()
-        self.newest_level = not mixed and rng.random() < 0.7
-        """Whether the feature level is raised early, so that the newest formats are written."""
         if focus == "snapshots":
             self.releases, self.pool_files = (), self.pool_files + 10
 
@@ -68,9 +66,6 @@ class RunParameters:
         world.pool_files, world.spare_files = self.pool_files, self.spare_files
         world.log_segments, world.releases = self.log_segments, self.releases
         world.bulk = self.bulk
-        world.is_new_cluster = self.focus == "snapshots"
-        if self.newest_level:
-            world.feature_level_delay = 1.0
         if self.lasting:
             world.storm, world.paces = False, (0.3, 1.0)
 

@@ -90,8 +90,7 @@ class PersistentFault:
     def _excuse_copysets(self) -> None:
         """Record the copysets in which no majority can store entries.
 
-        On a full file system, a full log counts as unable to store: at feature level 1 that is a documented limit of
-        the product. `_watch_logs` limits how long a log may be full in all other cases.
+        On a full file system, a full log counts as unable to store. `_watch_logs` limits how long a log may be full.
         """
         hosts = [each.host for each in self.world.chunkservers if each.serving]
         unable = self._lost | {host.member_id for host in hosts if host.engine.log.stalled and self._disks_full}

@@ -80,11 +80,10 @@ def drain(script: Script, node: int) -> None:
 
 
 @contextmanager
-def scripted(servers: int, copysets: int = 1, replicas: int = 3, *, is_new_cluster: bool = False) -> Iterator[Script]:
+def scripted(servers: int, copysets: int = 1, replicas: int = 3) -> Iterator[Script]:
     """Start a cluster and write until the WAL is compacted, so that a new member needs a Raft snapshot."""
     world = World(5)
     world.log_segments = (6,)
-    world.is_new_cluster = is_new_cluster
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(servers)]
     script = Script(world, copysets, replicas)
     with simulated(world):

@@ -19,7 +19,6 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import Corruption, CurveError, DiskFailed
-from curve_storage.feature_level import Feature
 from curve_storage.mds.daemon import MdsDaemon
 from curve_storage.mds.health import CopysetCounts
 from curve_storage.mds.leader_term import LeaderTerm
@@ -76,10 +75,6 @@ class World:
         """The choices for the maximum number of WAL segments of a chunkserver."""
         self.releases: tuple[str, ...] = ()
         """The earlier releases that machines may run."""
-        self.feature_level_delay = 86400.0
-        """The delay in seconds before the MDS raises the feature level."""
-        self.is_new_cluster = False
-        """Whether the feature level rises with the first pool. Otherwise the cluster behaves like an upgraded one."""
         self.counts: Counter[str] = Counter()
         self.trace: list[str] = []
         self.violation: Violation | None = None
@@ -246,8 +241,6 @@ class MdsMachine:
             copysets_per_segment=CHUNKS_PER_SEGMENT,
             schedulers=model.SchedulersConfig(interval=1.0, transfer_timeout=5.0, change_timeout=40.0, cooling=2.0),
         )
-        if not self.release:
-            config = config.model_copy(update={"feature_level_delay": self.process.world.feature_level_delay})
         self.daemon = counterpart(self.release, "mds.daemon").MdsDaemon(config, process)
         return self.daemon.run()  # type: ignore[no-any-return]
 
@@ -351,36 +344,15 @@ class StorageMachine:
     def log_excess(self) -> int:
         """Return the bytes by which the WAL exceeds its limit plus LOG_MARGIN.
 
-        There is no bound for release 0.1.0, or while its format prevents relocation. The size left from then is
-        tolerated.
+        There is no bound for release 0.1.0. The size left from then is tolerated.
         """
-        if not self._runs and self._held_by_its_format():
-            self._inherited = self._log_bytes()
-        elif self._log_bytes() <= self._log_size:
+        if self._log_bytes() <= self._log_size:
             self._inherited = 0
         return 0 if self._runs else max(0, self._log_bytes() - max(self._log_size, self._inherited) - LOG_MARGIN)
 
-    def _held_by_its_format(self) -> bool:
-        """Return whether the WAL is pinned by more unapplied entries than feature level 1 can relocate.
-
-        That level relocates only entries that fit into one segment.
-        """
-        return self.serving and not self.host.level.allows(Feature.LOG_COPIES) and self._held_by_much()
-
     def log_is_stuck(self) -> bool:
-        """Return whether the WAL is full, except where feature level 1 requires it to grow on a full file system."""
-        if not self.serving or not self.host.engine.log.stalled:
-            return False
-        return self.disk.room is None or not self._held_by_its_format()
-
-    def _held_by_much(self) -> bool:
-        engine = self.host.engine
-        oldest = [engine.groups[number] for number in engine.log.needed_segments()[1] if number in engine.groups]
-        return any(
-            group.log.needed_bytes() > SEGMENT * 2 // 3 and group.log.releasable() >= group.raft.log.applied
-            for group in oldest
-            if group.raft is not None
-        )
+        """Return whether the WAL is full."""
+        return self.serving and self.host.engine.log.stalled
 
     def enlarge(self, files: int) -> None:
         """Enlarge the disk and `pool.size` by that many chunk files, and restart the chunkserver."""

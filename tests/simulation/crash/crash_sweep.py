@@ -138,7 +138,7 @@ class Workload:
         for _ in range(count):
             index = len(self.entries) + 1
             before = self.states[self.position(index - 1)]
-            command = self.command(before)
+            command = self.command(before) if index > 1 else self.clients.allocation()
             state, verdict = before.after(command)
             self.entries.append(LogEntry(index, self.term, COMMAND, command.header, command.payload))
             self.states[index, self.term], self.verdicts[index, self.term] = state, verdict

@@ -9,6 +9,7 @@ from typing import Any
 
 from curve_storage.block.chunkserver.config import PoolConfig
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
@@ -112,7 +113,7 @@ class Member:
         self.pool = ChunkPool(
             data / "pool", PoolConfig(size=FILES * 17 * MiB, first_batch=FILES, ready=2, reserve=0), self.failed
         )
-        around = CopysetContext(self.pool, OpenFiles(6), self.io, self, self.failed)  # type: ignore[arg-type]
+        around = CopysetContext(self.pool, OpenFiles(6), self.io, self, self.failed, CopysetSource, CopysetSink)  # type: ignore[arg-type]
         self.copysets = BlockCopysets(data, around, trash_retention=300)
         self.pool.scan(self.copysets.count_chunk_files())
         while self.pool.step():

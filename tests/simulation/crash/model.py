@@ -57,6 +57,8 @@ class State:
                     refusal = verdict
             return state, refusal
         meta = command.meta
+        if meta is None and not command.volume:
+            return state, "apply"
         if meta is None:
             volume = state.volumes.get(command.volume, Volume())
             state.volumes[command.volume] = Volume(
@@ -103,7 +105,13 @@ class Clients:
         self.writer = {5: (1, 1), 6: (1, 1)}
         self.sn = {5: 0, 6: 0}
         self.chunks = {volume: [volume * 16 + each for each in range(CHUNKS)] for volume in (5, 6)}
+        self.allocated = {volume: list(chunks) for volume, chunks in self.chunks.items()}
         self.past: list[Command] = []
+
+    def allocation(self) -> Command:
+        """Return the command that allocates chunks to the two volumes. It must be the first in the log."""
+        pairs = [(chunk, volume) for volume, chunks in self.allocated.items() for chunk in chunks]
+        return Command(*commands.allocate(pairs))
 
     def command(self) -> Command:
         rng = self.rng

@@ -107,6 +107,10 @@ class SnapshotWorkload(crash_sweep.Workload):
         self.states[0, 0] = SnapshotState()
         self.clients.chunks = {5: [80, 81], 6: [96, 97]}
         self._owners = {80: 5, 81: 5, 96: 6, 97: 6}
+        # Clients keep using a clone even if a new leader has dropped its command, so its chunk is allocated in advance.
+        self._spare = {volume: list(range(volume * 100, volume * 100 + 50)) for volume in (5, 6)}
+        for volume, chunks in self._spare.items():
+            self.clients.allocated[volume] += chunks
         self._numbers = itertools.count(1000)
         self._queued: list[Command] = []
 
@@ -132,7 +136,7 @@ class SnapshotWorkload(crash_sweep.Workload):
 
     def _clone(self, volume: int, sn: int, source_volume: int, snapshot: int) -> Command:
         """Replace one of the volume's chunks by a clone, as a rollback does."""
-        chunk, source = next(self._numbers), self.rng.choice(self.clients.chunks[source_volume])
+        chunk, source = self._spare[volume].pop(0), self.rng.choice(self.clients.chunks[source_volume])
         self._owners[chunk] = volume
         self._queued.append(encoded(RetireRequest(GROUP, volume, [self.clients.chunks[volume].pop(0)])))
         self.clients.chunks[volume].append(chunk)

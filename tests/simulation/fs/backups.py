@@ -134,7 +134,7 @@ class FilesAdministrator(Administrator):
 def run_scenario(scenario: Callable[[FilesAdministrator], Awaitable[None]]) -> None:
     """Run a scenario on a new cluster of three metaservers, and raise its exception."""
     world = FilesWorld(5)
-    world.is_new_cluster, world.storm, world.feature_level_delay = True, False, 0.5
+    world.storm = False
     world.chunkservers += [MetaMachine(world, number + 1) for number in range(3)]
     administrator = FilesAdministrator(world, scenario)
     run_to_end(administrator, simulated_files(world), administrator.worker.process)

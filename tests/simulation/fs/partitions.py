@@ -118,7 +118,7 @@ class PartitionsLife(FilesLife):
         self.world = world = FilesWorld(seed)
         world.ledger = self._ledger = _NameLedger(world)
         world.lease_settings = {"MIN_CHANGES_PER_SECOND": 1, "SEND_INTERVAL": 0.5}
-        world.feature_level_delay, world.log_segments = 0.5, (12,)
+        world.log_segments = (12,)
         world.chunkservers += [MetaMachine(world, number) for number in range(1, COUNT + 1)]
         world.nodes += [FileNode(world, f"host{number}", lambda _: asyncio.sleep(0)) for number in range(2)]
         world.nodes[0].write_behind = True

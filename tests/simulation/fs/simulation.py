@@ -339,7 +339,7 @@ class FilesLife(ClusterRun):
                 "IDLE_TIMEOUT": 10.0,
             }
         world.unasked_flushes = rng.choice((0.0, 0.01))
-        world.feature_level_delay, world.paces = 0.5, (0.3, 1.0)
+        world.paces = (0.3, 1.0)
         world.log_segments, world.checkpoint_seconds = rng.choice(((4,), (4,), (12,))), rng.choice((60.0, 3.0))
         world.chunkservers += [MetaMachine(world, number) for number in range(1, rng.choice((4, 4, 5)))]
         world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if volumes]

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
-from curve_storage.block.chunkserver.copyset.pending_owners import PendingOwners
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
 from curve_storage.client.reachability import ReachabilityReporter
@@ -19,7 +18,7 @@ from curve_storage.consensus.raft.slow_disk import SlowDiskDetector
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import CurveError, StoreReadOnly
 from curve_storage.mds.restore import inventory as survey
-from curve_storage.mds.restore import procedure, volumes
+from curve_storage.mds.restore import volumes
 from curve_storage.mds.topology import metadata_version
 from tests.simulation.mutations.registry import CLUSTERS, FULL, HOSTILE, LASTING, apply_in_spite_of, mutation
 
@@ -31,9 +30,10 @@ def old_writers_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WriterTable, "epoch", lambda self, volume: 0)
 
 
-@mutation("At feature level 1, a leader ignores another volume's pending command for a chunk", HOSTILE, "race")
-def pending_commands_are_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(PendingOwners, "is_foreign", lambda self, group, chunk, volume: False)
+@mutation("A volume can change the chunks that are allocated to another volume", HOSTILE, "race")
+def foreign_chunks_can_be_changed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(AllocationTable, "is_foreign", lambda self, chunk, volume: False)
+    patch.setattr(AllocationTable, "permits", lambda self, chunk, volume: chunk in self.volumes)
 
 
 @mutation("A volume can write chunks that are allocated to no volume", HOSTILE, "allocation")
@@ -43,17 +43,12 @@ def unallocated_chunks_can_be_written(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("Checkpoints and Raft snapshots omit the chunk allocations", HOSTILE, "allocation")
 def checkpoints_omit_allocations(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(AllocationTable, "dump", lambda self: {})
+    patch.setattr(AllocationTable, "dump", lambda self: {"chunks": b"", "volumes": b""})
 
 
 @mutation("A claim after a restore is not compared with the copysets' allocations", HOSTILE, "claim")
 def claimed_segments_are_trusted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(volumes, "were_allocated", lambda survey, volume, segments: True)
-
-
-@mutation("A restore raises the segment counter above an invented chunk id", HOSTILE, "counter")
-def invented_ids_raise_the_counter(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(procedure, "_MAX_SERIAL_LEAD", 1 << 64)
 
 
 @mutation("A deposed leader serves reads", CLUSTERS)

@@ -27,7 +27,6 @@ from grpc import aio
 
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.errors import CurveError, DiskFailed
-from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.replica_server.disk.errors import disk_failed
 from tests.releases.kept import counterpart, package
 from tests.simulation.runtime.loop import RUNNING, Process, ProcessLoop, SimExecutor
@@ -174,8 +173,6 @@ def simulated(world: Any) -> Iterator[None]:
         for name in ("", *world.releases):
             _patch(name, disk, put)
         _machine(world.rng, disk, put)
-        if not getattr(world, "is_new_cluster", False):
-            put(FeatureLevelManager, "raise_for_first_pool", _keep_level)
         structlog.configure(
             processors=[structlog.processors.format_exc_info, trace],
             wrapper_class=structlog.make_filtering_bound_logger(20),
@@ -191,10 +188,6 @@ def simulated(world: Any) -> Iterator[None]:
         for target, name, value in reversed(undo):
             setattr(target, name, value)
         structlog.configure(**before)
-
-
-async def _keep_level(_levels: FeatureLevelManager) -> None:
-    """Leave the cluster at the oldest feature level, like one that was upgraded, so that both levels are simulated."""
 
 
 def _machine(rng: random.Random, disk: SimOs, put: Callable[[Any, str, Any], None]) -> None:

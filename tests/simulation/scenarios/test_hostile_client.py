@@ -15,8 +15,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client import metadata_backup
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import ChunkNotExist, CurveError, Fenced, InvalidArgument, PermissionDenied
-from curve_storage.feature_level import LEVEL
-from curve_storage.mds.volumes import chunk_allocations, chunk_ids
+from curve_storage.mds.volumes import chunk_ids
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
@@ -51,15 +50,8 @@ def perform(script: Script, scenario: Callable[[Script, Cluster], Awaitable[T]])
     return results[0]
 
 
-async def raise_level(_script: Script, cluster: Cluster) -> None:
-    await retry_until_ready(lambda: cluster.mds.admin.RaiseFeatureLevel(pb.Empty(), timeout=5))
-    await asyncio.sleep(3 * chunk_allocations.INTERVAL_SECONDS)
-
-
-def run(scenario: Callable[[Script, Cluster], Awaitable[T]], *, level: int = 1, copysets: int = 1) -> T:
+def run(scenario: Callable[[Script, Cluster], Awaitable[T]], *, copysets: int = 1) -> T:
     with scripted(3, copysets) as script:
-        if level > 1:
-            perform(script, raise_level)
         return perform(script, scenario)
 
 
@@ -101,8 +93,7 @@ def test_hostile_request_racing_with_a_first_write_destroys_no_data(kind: Messag
     assert run(partial(race_with_first_writes, kind)) == 0
 
 
-@pytest.mark.parametrize("level", [1, 2])
-def test_deleting_a_volume_keeps_listed_chunks_of_other_volumes(level: int) -> None:
+def test_deleting_a_volume_keeps_listed_chunks_of_other_volumes() -> None:
     async def scenario(script: Script, cluster: Cluster) -> bytes:
         attacker, _, _ = await create(cluster, "/attacker")
         victim, _, chunk = await create(cluster, "/victim")
@@ -114,17 +105,17 @@ def test_deleting_a_volume_keeps_listed_chunks_of_other_volumes(level: int) -> N
         await asyncio.sleep(3)
         return bytes(await victim.read(0, BLOCK_SIZE))
 
-    assert run(scenario, level=level) == SECRET
+    assert run(scenario) == SECRET
 
 
-def test_invented_ids_neither_exhaust_the_counter_nor_can_be_claimed_after_a_restore() -> None:
+def test_invented_ids_can_be_neither_written_nor_claimed_after_a_restore() -> None:
     async def scenario(script: Script, cluster: Cluster) -> None:
         attacker, group, _ = await create(cluster, "/attacker")
-        await attacker._data.mutate(MessageType.CHUNK_WRITE, group, 2**64 - 2**24, 0, BLOCK_SIZE, SECRET)
+        with refused(PermissionDenied):
+            await attacker._data.mutate(MessageType.CHUNK_WRITE, group, 2**64 - 2**24, 0, BLOCK_SIZE, SECRET)
         pairs = restore.records(script.world.etcd.backup())
         await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
-        state = await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
-        assert "chunks_invented" in [finding.kind for finding in state.findings]
+        await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
         _, _, latest = await create(cluster, "/victim")
 
         session = attacker._session
@@ -198,7 +189,7 @@ async def attack_chunk(attacker: BlockVolume, group: int, chunk: int) -> None:
     named = msgspec.msgpack.encode({"group": group, "chunk": chunk})
     with refused(PermissionDenied, ChunkNotExist):
         await send(MessageType.CHUNK_CHECKSUMS, named)
-    forged = {"group": group, "chunks": [(chunk, session.volume_id)], "complete": False}
+    forged = {"group": group, "chunks": [(chunk, session.volume_id)]}
     for kind in (MessageType.ALLOCATE, MessageType.DELETE_VOLUME, MessageType.FENCE, MessageType.CHUNK_FETCH):
         with refused(PermissionDenied):
             await send(kind, msgspec.msgpack.encode(forged))
@@ -222,14 +213,10 @@ async def attack_volume(attacker: BlockVolume, victim: BlockVolume) -> None:
 
 
 def test_token_reaches_only_chunks_that_are_allocated_to_its_volume() -> None:
-    """One victim was created before the feature level was raised, and the other afterwards.
-
-    The protection must survive a replaced replica, a power loss and an MDS outage.
-    """
+    """The protection must survive a replaced replica, a power loss and an MDS outage."""
     with scripted(4) as script:
         world = script.world
         old, _, _ = perform(script, lambda _, cluster: create(cluster, "/old"))
-        perform(script, raise_level)
         attacker, _, _ = perform(script, lambda _, cluster: create(cluster, "/attacker"))
         new, _, _ = perform(script, lambda _, cluster: create(cluster, "/new"))
 
@@ -289,15 +276,14 @@ def test_claim_of_a_segment_that_was_not_allocated_to_the_volume_is_refused() ->
         await victim.write(GiB, SECRET)
         assert bytes(await victim.read(GiB, BLOCK_SIZE)) == SECRET
 
-    run(scenario, level=2)
+    run(scenario)
 
 
 def test_unclaimed_volume_can_write_all_its_chunks_after_a_restore() -> None:
-    """The backup predates the raised feature level, and the restore moves unwritten chunks to other copysets."""
+    """The backup lacks the volume, so the restore must rebuild its segment from the copysets."""
 
     async def scenario(script: Script, cluster: Cluster) -> None:
         pairs = restore.records(script.world.etcd.backup())
-        await raise_level(script, cluster)
         volume, _, _ = await create(cluster, "/unclaimed")
         await volume.close()
         await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
@@ -314,11 +300,5 @@ CHECKS: dict[str, Callable[[], None]] = {
     "race": partial(test_hostile_request_racing_with_a_first_write_destroys_no_data, MessageType.CHUNK_DELETE),
     "allocation": test_token_reaches_only_chunks_that_are_allocated_to_its_volume,
     "claim": test_claim_of_a_segment_that_was_not_allocated_to_the_volume_is_refused,
-    "counter": test_invented_ids_neither_exhaust_the_counter_nor_can_be_claimed_after_a_restore,
 }
 """The scenarios that must detect the mutations in `mutations/clusters.py`, by the mutation's focus."""
-
-
-def test_new_cluster_isolates_volumes_without_waiting_for_the_feature_level() -> None:
-    with scripted(3, is_new_cluster=True) as script:
-        assert script.world.term().context.tables.level == LEVEL

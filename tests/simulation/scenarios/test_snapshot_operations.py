@@ -316,16 +316,11 @@ def test_restore_of_a_backup_with_a_pending_operation_keeps_later_writes(
 
 
 @simulated
-async def test_restore_does_not_mistake_a_deallocation_for_a_rollback(admin: Administrator) -> None:
+async def test_restore_does_not_mistake_a_discarded_segment_for_a_rollback(admin: Administrator) -> None:
     await admin.create("/v", "aaaa")
     backup = admin.back_up_metadata()
     writer = await admin.open("/v")
     await writer.discard(GiB, CHUNK_SIZE)
-    session = writer._session
-    request = mds_pb2.DeallocateSegmentRequest(
-        volume_id=session.volume_id, offset=GiB, session=session.id, epoch=session.epoch
-    )
-    await admin.call(admin.mds.namespace.DeallocateSegment, request)
     await writer.close()
     await admin.write("/v", "...b")
     await admin.snapshot("/v@s")
@@ -343,7 +338,6 @@ async def discard_second_segment(admin: Administrator) -> None:
 def test_claim_of_a_superseded_writer_keeps_the_empty_segments_of_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(admin: Administrator) -> None:
         await admin.create("/v", "aaax")
-        await admin.until("claims can be verified", lambda: "allocations_complete_1" in admin.tables.counters)
         await discard_second_segment(admin)
         request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path="/v"), node="node")
         volume = (await admin.call(admin.mds.namespace.AttachVolume, request)).volume
@@ -450,7 +444,6 @@ def test_writes_that_a_restore_takes_for_rolled_back_are_kept_until_it_is_accept
 
     async def scenario(admin: Administrator) -> None:
         await admin.create("/v", "aaa.")
-        await admin.until("all allocations are sent", lambda: "allocations_complete_1" in admin.tables.counters)
         await admin.snapshot("/v@s")
         older = admin.back_up_metadata()
         await admin.write("/v", "bbbb")

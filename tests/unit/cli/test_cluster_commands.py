@@ -23,13 +23,11 @@ from curve_storage.cli.lookup import find_mount
 from curve_storage.clock import ManualClock
 from curve_storage.config import EtcdConfig
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.cluster_service import AdminService, ScheduleService, TopologyService
 from curve_storage.mds.api.volume_service import NamespaceService
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
-from curve_storage.mds.state.records import LevelRecord
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.units import GiB, MiB, format_quantity, parse_size
@@ -145,7 +143,6 @@ def test_epochs_appear_only_in_structured_output(site: Site) -> None:
 
 def test_metaservers_are_listed_and_counted_separately(site: Site) -> None:
     assert "metaservers" not in site.curve("status")
-    asyncio.run(site.cluster.term.context.state.commit(LevelRecord(level=LEVEL)))
     asyncio.run(site.cluster.add_disks(3, kind=mds_pb2.POOL_KIND_META))
     site.cluster.disks[3].up = False
     asyncio.run(site.cluster.beats(6))

@@ -21,7 +21,6 @@ from curve_csi.server.interceptor import CsiInterceptor
 from curve_storage.clock import ManualClock
 from curve_storage.mds.api.cluster_service import add_services
 from curve_storage.mds.leader_term import LeaderTerm
-from curve_storage.mds.state.records import LevelRecord
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.mds_client import MdsClient
@@ -152,7 +151,6 @@ async def test_command_in_attach_error_releases_volume_from_lost_node(driver: Dr
 async def test_read_write_many_volume_is_published_to_each_node_separately(
     pooled: Cluster, driver: Driver, parameters: dict[str, str], ownership: str
 ) -> None:
-    await pooled.term.context.state.commit(LevelRecord(level=2))
     controller, many = (
         driver.controller,
         csi.VolumeCapability(block={}, access_mode={"mode": "MULTI_NODE_MULTI_WRITER"}),

@@ -1,4 +1,7 @@
-"""Tests for raising the cluster feature level and rejecting daemons below it."""
+"""Tests for raising the cluster feature level and rejecting daemons below it.
+
+Most of them run the MDS as a release that supports the level after this one.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,8 @@ from dataclasses import replace
 import pytest
 
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
-from curve_storage.feature_level import LEVEL, Feature, FeatureLevel
-from curve_storage.mds import health
+from curve_storage.feature_level import LEVEL, OLDEST, FeatureLevel
+from curve_storage.mds import feature_level, health
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import LevelRecord
 from curve_storage.mds.topology.registry import Registration
@@ -17,6 +20,12 @@ from curve_storage.mds.view.builder import LazyCopysetViews
 from curve_storage.mds.view.reports import ServerReport
 
 DAY = 86400.0
+NEXT = LEVEL + 1
+
+
+@pytest.fixture
+def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feature_level, "LEVEL", NEXT)
 
 
 async def registered(cluster: object, levels: list[int]) -> None:
@@ -36,36 +45,38 @@ async def pass_time(cluster: object, work: Callable[[], object], seconds: float,
         await work()  # type: ignore[misc]
 
 
+@pytest.mark.usefixtures("next_release")
 async def test_level_rises_a_day_after_the_last_daemon_was_upgraded(cluster) -> None:  # type: ignore[no-untyped-def]
-    await registered(cluster, [LEVEL, LEVEL, 0])
-    members = {"m1": LEVEL, "m2": 0}
+    await registered(cluster, [NEXT, NEXT, OLDEST])
+    members = {"m1": NEXT, "m2": OLDEST}
     levels = levels_of(cluster, members)
     await pass_time(cluster, levels.run_once, 3 * DAY)
-    assert cluster.term.context.tables.level == 1
+    assert cluster.term.context.tables.level == OLDEST
     assert "MDS m2, chunkserver 3 (s3)" in levels.note()
     with pytest.raises(FailedPrecondition, match="not supported by MDS m2"):
         await levels.raise_now()
-    members["m2"] = LEVEL
+    members["m2"] = NEXT
     await pass_time(cluster, levels.run_once, DAY)
-    assert cluster.term.context.tables.level == 1, "one chunkserver has not come back yet"
-    await registered(cluster, [LEVEL, LEVEL, LEVEL])
+    assert cluster.term.context.tables.level == OLDEST, "one chunkserver has not come back yet"
+    await registered(cluster, [NEXT, NEXT, NEXT])
     await pass_time(cluster, levels.run_once, DAY - 3600)
-    assert cluster.term.context.tables.level == 1
+    assert cluster.term.context.tables.level == OLDEST
     assert "until then a rollback to the previous release is possible" in levels.note()
     await pass_time(cluster, levels.run_once, 2 * 3600)
-    assert cluster.term.context.tables.level == LEVEL
+    assert cluster.term.context.tables.level == NEXT
     assert levels.note() == "" and levels.pending_level() is None
 
 
+@pytest.mark.usefixtures("next_release")
 async def test_level_countdown_survives_failover_except_via_old_release(cluster) -> None:  # type: ignore[no-untyped-def]
-    await registered(cluster, [LEVEL])
-    members = {"m1": LEVEL}
+    await registered(cluster, [NEXT])
+    members = {"m1": NEXT}
     await pass_time(cluster, levels_of(cluster, members).run_once, DAY / 2)
     await cluster.lead()
     levels = levels_of(cluster, members)
     await levels.run_once()
     assert levels.pending_level().left == pytest.approx(DAY / 2, abs=DAY / 20)  # type: ignore[union-attr]
-    # This leader never checks feature levels, like an MDS of release 0.1.
+    # This leader never checks feature levels, like an MDS that does not support the next one.
     await cluster.lead()
     await cluster.lead()
     levels = levels_of(cluster, members)
@@ -73,28 +84,30 @@ async def test_level_countdown_survives_failover_except_via_old_release(cluster)
     assert levels.pending_level().left == DAY  # type: ignore[union-attr]
 
 
+@pytest.mark.usefixtures("next_release")
 async def test_level_can_be_raised_manually_while_automatic_increase_is_disabled(cluster) -> None:  # type: ignore[no-untyped-def]
-    await registered(cluster, [LEVEL])
+    await registered(cluster, [NEXT])
     with pytest.raises(Unavailable, match="not discovered the other MDSs"):
         await levels_of(cluster, {}).raise_now()
-    levels = levels_of(cluster, {"m1": LEVEL})
+    levels = levels_of(cluster, {"m1": NEXT})
     await cluster.term.scheduler_loop.set_enabled("level", False)
     await pass_time(cluster, levels.run_once, 3 * DAY)
-    assert cluster.term.context.tables.level == 1 and "increase is disabled" in levels.note()
+    assert cluster.term.context.tables.level == OLDEST and "increase is disabled" in levels.note()
     await levels.raise_now()
-    assert cluster.term.context.tables.level == LEVEL
+    assert cluster.term.context.tables.level == NEXT
     await levels.raise_now()
     await cluster.lead()
-    assert cluster.term.context.tables.level == LEVEL, "it is stored"
+    assert cluster.term.context.tables.level == NEXT, "it is stored"
 
 
+@pytest.mark.usefixtures("next_release")
 async def test_chunkserver_below_cluster_level_is_rejected_with_remedy(pooled) -> None:  # type: ignore[no-untyped-def]
     disk = pooled.disks[0]
-    disk.state = ServerReport()
+    disk.state = ServerReport(level=OLDEST)
     term = pooled.term
-    await term.context.state.commit(LevelRecord(level=LEVEL))
+    await term.context.state.commit(LevelRecord(level=NEXT))
     with pytest.raises(
-        FailedPrecondition, match=f"only feature level 1, but the cluster is at level {LEVEL}.*Upgrade it"
+        FailedPrecondition, match=f"only feature level 1, but the cluster is at level {NEXT}.*Upgrade it"
     ):
         await disk.register()
     with pytest.raises(FailedPrecondition, match="Upgrade it"):
@@ -104,41 +117,48 @@ async def test_chunkserver_below_cluster_level_is_rejected_with_remedy(pooled) -
         disk.secret,
         address=disk.address,
         full=True,
-        beat=ServerReport(level=LEVEL),
+        beat=ServerReport(level=NEXT),
         replicas=(),
         mark=disk.mark,
     )
-    assert answer.level == LEVEL
+    assert answer.level == NEXT
 
 
 @pytest.mark.parametrize("obstacle", [None, "old chunkserver", "old MDS", "disabled"])
+@pytest.mark.usefixtures("next_release")
 async def test_level_rises_with_the_first_pool_of_a_new_cluster(cluster, obstacle: str | None) -> None:  # type: ignore[no-untyped-def]
-    await registered(cluster, [LEVEL, LEVEL, 0 if obstacle == "old chunkserver" else LEVEL])
-    levels = levels_of(cluster, {"m1": LEVEL, "m2": 0 if obstacle == "old MDS" else LEVEL})
+    await registered(cluster, [NEXT, NEXT, OLDEST if obstacle == "old chunkserver" else NEXT])
+    levels = levels_of(cluster, {"m1": NEXT, "m2": OLDEST if obstacle == "old MDS" else NEXT})
     if obstacle == "disabled":
         await cluster.term.scheduler_loop.set_enabled("level", False)
     await levels.raise_for_first_pool()
-    assert cluster.term.context.tables.level == (LEVEL if obstacle is None else 1)
+    assert cluster.term.context.tables.level == (NEXT if obstacle is None else OLDEST)
 
 
 async def test_mds_below_cluster_level_refuses_to_lead(cluster) -> None:  # type: ignore[no-untyped-def]
-    await cluster.term.context.state.commit(LevelRecord(level=LEVEL + 1))
-    with pytest.raises(
-        NewerVersion, match=f"feature level {LEVEL + 1}, but this MDS supports only up to level {LEVEL}"
-    ):
+    await cluster.term.context.state.commit(LevelRecord(level=NEXT))
+    with pytest.raises(NewerVersion, match=f"feature level {NEXT}, but this MDS supports only up to level {LEVEL}"):
         await cluster.lead()
 
 
-def test_features_are_disabled_below_their_level() -> None:
+@pytest.mark.usefixtures("next_release")
+async def test_volumes_of_clients_below_the_cluster_level_are_counted(pooled) -> None:  # type: ignore[no-untyped-def]
+    term = pooled.term
+    await term.namespace.create_volume("/v", 1 << 30)
+    opened = await term.attachments.open("/v", 0, epoch=0, write=True, client="c", timeout=1, level=OLDEST)
+    assert term.feature_levels.sessions_behind() == 0
+    await term.context.state.commit(LevelRecord(level=NEXT))
+    assert term.feature_levels.sessions_behind() == 1
+    await term.attachments.refresh(opened.entry.id, opened.session.id, level=NEXT)
+    assert term.feature_levels.sessions_behind() == 0
+
+
+def test_level_that_a_daemon_has_learned_never_decreases() -> None:
     level = FeatureLevel()
-    assert not level.allows(Feature.STOP_AT_UNKNOWN)
-    with pytest.raises(FailedPrecondition, match=r"feature level 2 is required .*, but the cluster is at level 1"):
-        level.require(Feature.STOP_AT_UNKNOWN)
-    level.update(2)
-    # An MDS of release 0.1 reports level 0, which must not lower the known level.
-    level.update(0)
-    assert level.allows(Feature.STOP_AT_UNKNOWN)
-    assert max(feature.level for feature in Feature) == LEVEL
+    assert level.number == OLDEST
+    level.update(NEXT)
+    level.update(OLDEST)
+    assert level.number == NEXT
 
 
 async def test_halted_replicas_are_reported_and_not_made_leader(pooled) -> None:  # type: ignore[no-untyped-def]

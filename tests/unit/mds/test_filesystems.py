@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
-from curve_storage.feature_level import LEVEL
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.mds.restore.filesystems import reconcile
-from curve_storage.mds.state.records import META, LevelRecord
+from curve_storage.mds.state.records import META
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.inventory import PartitionInventory
 
@@ -19,7 +18,6 @@ MOUNT = pb.Mount(id=77, node="node1", path="/mnt")
 
 
 async def with_metaservers(cluster: Any) -> Any:
-    await cluster.term.context.state.commit(LevelRecord(level=LEVEL))
     await cluster.add_disks(3, kind=META)
     await cluster.term.topology.create_pool("files", copysets=2, kind=META)
     return cluster.term.filesystems
@@ -27,9 +25,6 @@ async def with_metaservers(cluster: Any) -> Any:
 
 async def test_filesystem_create_reports_missing_prerequisites(cluster: Any) -> None:
     known = cluster.term.filesystems
-    with pytest.raises(FailedPrecondition, match="feature-level raise"):
-        await known.create("a", "/store", {}, "")
-    await cluster.term.context.state.commit(LevelRecord(level=LEVEL))
     with pytest.raises(FailedPrecondition, match="no pool of metaservers"):
         await known.create("a", "/store", {}, "")
     for name, store in (("a/b", "/store"), ("", "/store"), ("a", ""), ("a", "relative"), ("a", "s3://")):

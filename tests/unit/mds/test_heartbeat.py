@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unauthenticated, Unavailable
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
 from curve_storage.mds.state.records import PoolRecord, decode
 from curve_storage.mds.topology.heartbeat import OrderKind
@@ -278,19 +277,17 @@ async def test_interrupted_replacement_resumes_on_only_available_chunkserver(poo
     assert [(step.kind, step.target, step.old) for step in steps] == [(StepKind.CHANGE_PEER, 4, lost.id)]
 
 
-async def test_scheduler_does_not_wait_for_0_1_leader_to_cancel_copy(pooled: Cluster) -> None:
-    """Release 0.1 does not support that order, so waiting would block the replacement of a lost member."""
+async def test_scheduler_removes_a_leftover_learner(pooled: Cluster) -> None:
     await pooled.add_disks(1)
     key, (_, members, leader) = min(pooled.groups.items())
     half = ReplicaReport(leader=False, term=2, epoch=1, voters=members, learners=(4,))
     pooled.disks[3].replicas[key] = half
     leads = next(d for d in pooled.disks if d.id == leader)
     leads.replicas[key] = replace(half, leader=True)
-    for level, kinds in ((0, []), (LEVEL, [StepKind.REMOVE_PEER])):
-        leads.state = replace(leads.state, level=level)
-        for disk in pooled.disks:
-            await disk.beat(obey=False)
-        assert [step.kind for step in pooled.term.scheduler_loop.run_once() if step.copyset == key] == kinds
+    for disk in pooled.disks:
+        await disk.beat(obey=False)
+    steps = pooled.term.scheduler_loop.run_once()
+    assert [step.kind for step in steps if step.copyset == key] == [StepKind.REMOVE_PEER]
 
 
 async def test_chunkserver_receives_only_one_replica_copy_at_a_time(cluster: Cluster) -> None:

@@ -8,16 +8,15 @@ import pytest
 
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.mds.state import records
-from curve_storage.mds.state.records import ChunkServerRecord, EntryRecord, LevelRecord, decode, encode
+from curve_storage.mds.state.records import EntryRecord, decode, encode
 from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.state.tables import ClusterState
-from tests.releases.kept import package
 
 ENTRY = EntryRecord(id=16, parent=1, name="v", size=1 << 30)
 
 
 def sealed(key: str, body: bytes, version: int = 1) -> bytes:
-    seed = crc32c.crc32c(key.encode(), 0 if version == 1 else crc32c.crc32c(bytes((version,))))
+    seed = crc32c.crc32c(key.encode(), crc32c.crc32c(bytes((version,))))
     return bytes((0xC5, version)) + crc32c.crc32c(body, seed).to_bytes(4, "little") + body
 
 
@@ -47,18 +46,6 @@ async def test_unknown_record_type_or_format_prevents_loading_state() -> None:
         assert "Run the version" in caught.value.todo
     with pytest.raises(Corruption):
         decode("state/mirror/1", sealed("state/mirror/2", body))
-
-
-def test_release_0_1_0_reads_records_written_before_feature_level_is_raised() -> None:
-    old = package("0.1.0", "mds.records")
-    server = ChunkServerRecord(
-        id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", physical_pool="p", poolset="d", level=2
-    )
-    for record in (ENTRY, server):
-        read = old.decode(record.key, encode(record))
-        assert decode(record.key, old.encode(read)).key == record.key
-    with pytest.raises(Corruption, match="newer version"):
-        old.decode(LevelRecord(level=2).key, encode(LevelRecord(level=2)))
 
 
 def test_field_count_table_matches_record_definitions() -> None:

@@ -9,13 +9,12 @@ from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, InUse, NotFound
 from curve_storage.mds.restore.pools import unrecorded
-from curve_storage.mds.state.records import LevelRecord, SegmentRecord, pack_ids
+from curve_storage.mds.state.records import SegmentRecord, pack_ids
 from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.units import GiB
 
 
 async def second_pool(cluster: Any) -> Any:
-    await cluster.term.context.state.commit(LevelRecord(level=2))
     pool = await cluster.term.topology.create_pool("second", copysets=4)
     await cluster.beats(3)
     return pool
@@ -45,10 +44,6 @@ async def test_deleted_pool_replicas_are_removed_after_mds_failover(pooled: Any)
 
 async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
     core = pooled.term.context
-    # Release 0.1.0 would misread the tombstone of a deleted pool, so deletion requires feature level 2.
-    with pytest.raises(FailedPrecondition, match="feature level 2"):
-        await delete_pool(core, "default")
-    await core.state.commit(LevelRecord(level=2))
     with pytest.raises(NotFound):
         await delete_pool(core, "other")
     volume = await pooled.term.namespace.create_volume("/a", GiB)

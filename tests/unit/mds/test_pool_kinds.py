@@ -11,7 +11,7 @@ from curve_storage.errors import AlreadyExists, FailedPrecondition
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api import convert
 from curve_storage.mds.state import records
-from curve_storage.mds.state.records import BLOCK, LevelRecord
+from curve_storage.mds.state.records import BLOCK
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB
@@ -40,15 +40,7 @@ def test_records_without_kind_field_decode_as_block_kind(monkeypatch: pytest.Mon
         assert record.kind == BLOCK
 
 
-async def test_non_block_pools_require_feature_level_2(cluster: Any) -> None:
-    with pytest.raises(FailedPrecondition, match="feature level 2"):
-        await cluster.add_disks(1, kind=META)
-    with pytest.raises(FailedPrecondition, match="feature level 2"):
-        await cluster.term.topology.create_pool("files", kind=META)
-
-
 async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
-    await cluster.term.context.state.commit(LevelRecord(level=LEVEL))
     await cluster.add_disks(4)
     await cluster.add_disks(4, capacity=900 * GiB, kind=META)
     assert len({disk.id for disk in cluster.disks}) == 8, "ids are raft's node ids: one counter"
@@ -87,7 +79,6 @@ async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
 
 
 async def test_disk_cannot_change_its_kind(cluster: Any) -> None:
-    await cluster.term.context.state.commit(LevelRecord(level=LEVEL))
     await cluster.add_disks(1)
     disk = cluster.disks[0]
     disk.kind = META

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from array import array
+from collections import defaultdict
 from collections.abc import Awaitable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -21,16 +22,18 @@ from curve_storage.errors import (
     PermissionDenied,
     Unavailable,
 )
+from curve_storage.feature_level import LEVEL
+from curve_storage.mds import feature_level
 from curve_storage.mds.api import convert
-from curve_storage.mds.restore import filesystems, load_backup, writer_claims
+from curve_storage.mds.restore import filesystems, load_backup, procedure, writer_claims
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.state.records import (
     DELETING,
     FilesystemRecord,
+    LevelRecord,
     MountRecord,
     RestoreRecord,
     SegmentRecord,
-    pack_ids,
 )
 from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.state.tables import Tables
@@ -58,11 +61,17 @@ class RestoreHarness:
         # Each chunk ID maps to the chunk's copyset and the ID of the volume that owns it.
         self.chunks: dict[int, tuple[tuple[int, int], int]] = {}
         self.writers: dict[int, VolumeWriter] = {}
+        # The volume ID of each allocated chunk, by Raft group.
+        self.allocated = defaultdict[int, dict[int, int]](dict)
+        self.level = LEVEL
         self.keyring = Keyring.generate()
         usual = cluster.call
 
         async def call(address: str, type: int, meta: bytes, timeout: float) -> bytes:
             await usual(address, type, meta, timeout)
+            if type == MessageType.ALLOCATE:
+                request = msgspec.msgpack.decode(meta)
+                self.allocated[request["group"]].update(request["chunks"])
             return self._inventory(msgspec.msgpack.decode(meta)) if type == MessageType.INVENTORY else b""
 
         patch.setattr(cluster, "call", call)
@@ -70,7 +79,11 @@ class RestoreHarness:
     def _inventory(self, wish: dict[str, Any]) -> bytes:
         mine = array("Q", [chunk for chunk, (key, _) in self.chunks.items() if key == split_group(wish["group"])])
         owners = [self.chunks[chunk][1] for chunk in wish["owners"]]
-        return msgspec.msgpack.encode(Inventory(mine.tobytes(), owners, list(self.writers.values())))
+        allocated = self.allocated[wish["group"]]
+        inventory = Inventory(mine.tobytes(), owners, list(self.writers.values()), level=self.level)
+        inventory.allocated_chunks = array("Q", allocated).tobytes()
+        inventory.allocated_volumes = array("Q", allocated.values()).tobytes()
+        return msgspec.msgpack.encode(inventory)
 
     @property
     def term(self) -> Any:
@@ -167,7 +180,7 @@ def scene(pooled: Cluster, monkeypatch: pytest.MonkeyPatch) -> RestoreHarness:
 def test_chunk_id_encodes_segment_index() -> None:
     first = chunk_ids.first_chunk((1 << 37) - 1, 65535)
     assert (chunk_ids.index_of(first + 63), chunk_ids.serial_of(first + 63)) == (65535, (1 << 37) - 1)
-    assert first + 63 < 1 << 62 and chunk_ids.index_of((3 << 30) << 20) is None
+    assert first + 63 < 1 << 62
 
 
 async def test_live_writer_keeps_its_segments_after_restore(scene: RestoreHarness) -> None:
@@ -262,11 +275,11 @@ async def test_writer_without_written_chunks_can_claim_after_restore(scene: Rest
     assert scene.term.segments.get(opened.entry.id, 0) == segment
 
 
-async def test_deallocated_segment_is_replaced_by_newer_allocation(scene: RestoreHarness) -> None:
+async def test_freed_segment_is_replaced_by_newer_allocation(scene: RestoreHarness) -> None:
     opened = await scene.opened("/a")
-    old, session = await scene.write(opened, 0), opened.session
+    old = await scene.write(opened, 0)
     backup = dict(scene.cluster.pairs)
-    await scene.term.segments.deallocate(old.volume, 0, session=session.id, epoch=session.epoch)
+    await scene.term.context.state.commit(old.as_freed(), delete=[old])
     new = await scene.write(opened, 0, 3)
     await scene.restore(backup)
     assert scene.term.segments.get(old.volume, 0).first_chunk == new.first_chunk
@@ -288,15 +301,31 @@ async def test_unknown_volumes_are_recovered_and_their_ids_not_reused(scene: Res
     assert new.entry.id > unseen.entry.id and (await scene.write(new, 0)).first_chunk > last.first_chunk
 
 
-async def test_chunks_without_encoded_position_are_reported(scene: RestoreHarness) -> None:
+async def test_chunks_of_an_unknown_volume_are_reported(scene: RestoreHarness) -> None:
     opened = await scene.opened("/a")
     volume, segment = opened.entry.id, await scene.write(opened, 0, 0)
     backup = {key: value for key, value in scene.cluster.pairs.items() if "/segment/" not in key}
-    scene.chunks |= {77: ((1, 1), volume), 99: ((1, 2), 0), segment.first_chunk + 1: ((1, 3), 0)}
+    scene.chunks |= {99: ((1, 2), 0), segment.first_chunk + 1: ((1, 3), 0)}
     await scene.restore(backup)
-    assert scene.found == [("chunks_nameless", 0), ("data_unplaced", volume)]
+    assert scene.found == [("chunks_nameless", 0)]
     assert scene.term.segments.get(volume, 0).copyset_ids()[1] == 3, "its segment tells whose it is"
-    assert scene.term.context.tables.freed[volume, 77].copysets == pack_ids([1])
+
+
+@pytest.mark.parametrize("known_to", ["etcd", "the copysets"])
+async def test_restore_does_not_lower_the_feature_level(
+    scene: RestoreHarness, known_to: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (feature_level, load_backup, procedure):
+        monkeypatch.setattr(module, "LEVEL", LEVEL + 1)
+    backup = dict(scene.cluster.pairs)
+    if known_to == "etcd":
+        await scene.term.context.state.commit(LevelRecord(level=LEVEL + 1))
+        await load_backup.load(scene.term.context, load_backup.verify_backup(backup), backup, RestoreRecord(id=1))
+        await scene.cluster.lead()
+    else:
+        scene.level = LEVEL + 1
+        await scene.begin(backup)
+    assert scene.term.context.tables.level == LEVEL + 1
 
 
 async def test_restore_suspends_recycle_bin_purge_and_resumes_deletions(scene: RestoreHarness) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from bench.scale.__main__ import measure
 from bench.scale.fake_cluster import CAPACITY, BigCluster, Size
+from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.config import MdsConfig
@@ -54,6 +55,7 @@ class SimulatedCluster(BigCluster):
             secret=tables.chunkservers[chunkserver].secret,
             address=self.address(chunkserver),
             full=full,
+            level=LEVEL,
             copysets=[
                 pb.CopysetReport(
                     pool_id=key[0], copyset_id=key[1], leader=self.leader[key] == chunkserver,

@@ -6,14 +6,13 @@ from typing import Any
 
 import pytest
 
-from curve_storage.errors import AlreadyExists, FailedPrecondition, Fenced, InUse, PermissionDenied
-from curve_storage.mds.state.records import EntryRecord, LevelRecord
+from curve_storage.errors import AlreadyExists, Fenced, InUse, PermissionDenied
+from curve_storage.mds.state.records import EntryRecord
 from curve_storage.units import GiB
 
 
 @pytest.fixture
 async def term(pooled: Any) -> Any:
-    await pooled.term.context.state.commit(LevelRecord(level=2))
     await pooled.term.namespace.create_volume("/v", GiB)
     return pooled.term
 
@@ -67,9 +66,3 @@ async def test_kinds_of_attachment_cannot_be_mixed(term: Any) -> None:
     await attach_alone()
     with pytest.raises(InUse, match="node a alone"):
         await share(term, "b")
-
-
-async def test_sharing_is_refused_while_an_older_mds_could_lead(term: Any) -> None:
-    await term.context.state.commit(LevelRecord(level=1))
-    with pytest.raises(FailedPrecondition, match="feature level 2"):
-        await share(term, "a")

@@ -17,12 +17,11 @@ from curve_storage.errors import (
     PoolsetFull,
     Unavailable,
 )
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.restore.snapshots import abandoned_segments, without_missed_snapshots
 from curve_storage.mds.snapshots import flushes, registry
 from curve_storage.mds.snapshots.clones import CloneTarget
-from curve_storage.mds.state.records import LevelRecord, SnapshotRecord
+from curve_storage.mds.state.records import SnapshotRecord
 from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
@@ -31,9 +30,9 @@ from curve_storage.wire.messages import MessageType
 from tests.unit.mds.conftest import MiniCluster
 
 
-async def open_writer(cluster: MiniCluster, volume: int, level: int = LEVEL) -> OpenedVolume:
+async def open_writer(cluster: MiniCluster, volume: int) -> OpenedVolume:
     return await cluster.term.attachments.open(
-        "", volume, epoch=0, write=True, client="db-host:42", timeout=5, level=level, host="machine"
+        "", volume, epoch=0, write=True, client="db-host:42", timeout=5, host="machine"
     )
 
 
@@ -45,38 +44,11 @@ async def take(cluster: MiniCluster, *volumes: int, name: str = "s", **options: 
 async def volume(pooled: MiniCluster) -> int:
     """Return the ID of the volume /v, which has one segment and no writer."""
     term = pooled.term
-    await term.context.state.commit(LevelRecord(level=LEVEL))
     entry = await term.namespace.create_volume("/v", 2 * GiB)
     session = (await open_writer(pooled, entry.id)).session
     await term.segments.allocate(entry.id, 0, session=session.id, epoch=session.epoch, timeout=5)
     await term.attachments.close(entry.id, session.id)
     return entry.id
-
-
-async def test_snapshots_and_clones_store_nothing_below_their_feature_level(pooled: MiniCluster) -> None:
-    entry = await pooled.term.namespace.create_volume("/v", GiB)
-    before = dict(pooled.pairs)
-    for request in (take(pooled, entry.id), pooled.term.clones.clone(entry.id, 0, CloneTarget("/c"), 5)):
-        with pytest.raises(FailedPrecondition, match="feature level 2 is required"):
-            await request
-    assert pooled.pairs == before
-
-
-async def test_old_writer_is_named_and_cannot_return_after_a_snapshot(pooled: MiniCluster, volume: int) -> None:
-    old = await open_writer(pooled, volume, level=0)
-    with pytest.raises(FailedPrecondition, match="db-host:42 is too old"):
-        await take(pooled, volume)
-    pooled.clock.advance(pooled.config.session_ttl + 1)
-    await take(pooled, volume)
-    for request in (pooled.term.attachments.refresh(volume, old.session.id), open_writer(pooled, volume, level=0)):
-        with pytest.raises(FailedPrecondition, match="too old"):
-            await request
-
-
-async def test_refresh_supplies_the_level_that_an_older_mds_did_not_record(pooled: MiniCluster, volume: int) -> None:
-    opened = await open_writer(pooled, volume, level=0)
-    await pooled.term.attachments.refresh(volume, opened.session.id, level=LEVEL)
-    assert not (await take(pooled, volume)).flushed
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "a@b", "a\n", "x" * 256])

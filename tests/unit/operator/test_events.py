@@ -72,15 +72,17 @@ def test_installation_stays_creating_without_warnings_until_the_metaservers_serv
     for _ in range(4):
         events += reconcile(world)
         world.run_all()
-    world.register(pool=True, level=1, health="unavailable", reasons=("there is no metaserver pool",))
+    for name in world.metaservers():
+        world.run(name, ready=False)
+    world.register(pool=True, health="unavailable", reasons=("there is no metaserver pool",))
     events += reconcile(world)
     assert (world.status().phase, world.status().health) == ("Creating", "Unavailable")
-    world.register(pool=True, level=2)
+    world.register(pool=True)
     events += reconcile(world)
     assert world.status().phase == "Creating" and "0/3 metaservers ready" in world.status().message
     world.run_all()
     world.register(
-        pool=True, level=2, pools=(PoolView("default", 3, 6, 6, 1, 0), PoolView(names.META_POOL, 3, 6, 6, 1, 0, True))
+        pool=True, pools=(PoolView("default", 3, 6, 6, 1, 0), PoolView(names.META_POOL, 3, 6, 6, 1, 0, True))
     )
     events += reconcile(world)
     assert events == [("Normal", "ClusterCreating"), ("Normal", "ClusterReady")]

@@ -11,7 +11,7 @@ import yaml
 from curve_operator import names
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.controllers.cluster import deletion, path_conflicts
-from curve_operator.model.actions import CreatePool, Delete, RaiseFeatureLevel
+from curve_operator.model.actions import CreatePool, Delete
 from curve_operator.model.observed import NO_MDS, FilesystemView, PoolView
 from curve_operator.model.placement import Node
 from curve_storage.config import parse
@@ -30,7 +30,7 @@ def places(world: Any) -> list[tuple[str, str]]:
 
 
 def serving(world: Any, **more: Any) -> None:
-    world.register(pool=True, level=2, pools=POOLS, **more)
+    world.register(pool=True, pools=POOLS, **more)
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def files(make_world: Any) -> Any:
 def start(world: Any) -> Any:
     """Start all daemons of a new cluster, and create both pools."""
     world.settle()
-    world.register(pool=True, level=2)
+    world.register(pool=True)
     world.step()
     world.run_all()
     serving(world)
@@ -115,7 +115,7 @@ class TestPlaces:
         world = make_world(spec)
         world.settle()
         world.resource["spec"] = {**spec, "metaserver": {}}
-        world.register(pool=True, level=2)
+        world.register(pool=True)
         assert applied(world.step()) == world.metaservers() != []
         paths = [slot.disk.path for slot in place_daemons(world.settings, world.observed()).metaservers]
         assert paths == ["/var/lib/curve-meta/curve_demo/meta0"] * 3
@@ -137,31 +137,16 @@ class TestPlaces:
 
 
 class TestStart:
-    def test_new_cluster_raises_feature_level_before_creating_pool(self, make_world: Any) -> None:
+    def test_new_cluster_creates_the_block_pool_and_the_metaserver_pool(self, make_world: Any) -> None:
         world = make_world(SPEC)
         for _ in range(4):
             world.step()
             world.run_all()
-        world.register(level=1, next_level=2)
-        kinds = {type(action) for action in world.step().actions}
-        assert RaiseFeatureLevel in kinds and CreatePool not in kinds and not world.metaservers()
-        world.register(level=2)
+        world.register()
         world.step()
-        assert len(world.metaservers()) == 3 and [pool.name for pool in world.pools_made] == ["default"]
-        world.run_all()
-        world.register(level=2, pool=True)
-        world.step()
+        assert len(world.metaservers()) == 3
+        assert [pool.name for pool in world.pools_made] == ["default", names.META_POOL]
         assert replace(world.pools_made[1], reason="") == CreatePool(names.META_POOL, 3, 3, 0, 0, meta=True)
-
-    def test_existing_cluster_stays_healthy_and_able_to_roll_back(self, world: Any) -> None:
-        world.settle()
-        world.resource["spec"] = SPEC
-        world.register(pool=True, level=1, next_level=2, level_note="rises in 23.0 h")
-        plan = world.step()
-        assert not applied(plan) and RaiseFeatureLevel not in {type(action) for action in plan.actions}
-        status = world.status()
-        assert (status.health, status.ready) == ("Healthy", "9/9")
-        assert "rises in 23.0 h" in next(item.message for item in status.conditions if item.type == "MetaserverReady")
 
     def test_generated_metaserver_config_is_valid(self, files: Any) -> None:
         name = files.metaservers()[0]
@@ -266,13 +251,6 @@ class TestDeletion:
 
 
 class TestWorker:
-    def test_worker_is_not_created_below_the_feature_level_of_file_systems(self, make_world: Any) -> None:
-        world = make_world(SPEC)
-        world.settle()
-        world.register(pool=True, level=1)
-        world.step()
-        assert WORKER not in world.objects
-
     def test_worker_is_an_administrator_and_leaves_a_failed_node_quickly(self, files: Any) -> None:
         pod = files.objects[WORKER]["spec"]["template"]["spec"]
         secrets = [each["secret"]["name"] for each in pod["volumes"][1]["projected"]["sources"] if "secret" in each]

@@ -38,7 +38,6 @@ class Cluster:
     def __init__(self, world: Any) -> None:
         self.world = world
         self.capacity: dict[str, int] = {}
-        self.tells_crowded = True
         self.groups: dict[tuple[int, int], CopysetView] = {}
         self.daemons: dict[int, str] = {}
         self.nodes: dict[int, str] = {}
@@ -132,7 +131,7 @@ class Cluster:
         pools = []
         for kind, name in self._pools.items():
             count = sum(key[0] == kind for key in self.groups)
-            shared = sum(group.key[0] == kind for group in find_zone_violations(view)) if self.tells_crowded else None
+            shared = sum(group.key[0] == kind for group in find_zone_violations(view))
             pools.append(PoolView(name, 3, count, count, 4 * TiB, 0 if kind else TiB, bool(kind), shared))
         world.mds = replace(world.mds, pools=tuple(pools))
         return bool(steps)
@@ -205,21 +204,15 @@ def test_zone_labels_are_adopted_without_colocating_replicas(make_world: Any) ->
     assert all(sorted(zones[member] for member in group.members) == [*"abc"] for group in cluster.groups.values())
 
 
-@pytest.mark.parametrize(
-    ("lack", "reason", "words"),
-    [
-        ("room", "InsufficientSpace", "insufficient space for 3 replicas of 1 TiB in 3 zones: add disks"),
-        ("mds", "Waiting", "upgraded first"),
-    ],
-)
-def test_status_explains_why_spreading_is_blocked(make_world: Any, lack: str, reason: str, words: str) -> None:
+def test_status_explains_why_spreading_is_blocked(make_world: Any) -> None:
     cluster = started(make_world, spec())
-    cluster.capacity, cluster.tells_crowded = {"n2": TiB} if lack == "room" else {}, lack != "mds"
+    cluster.capacity = {"n2": TiB}
     cluster.world.nodes.extend([Node("n1", {}), Node("n2", {})])
     cluster.run()
-    assert cluster.said()[0] == reason and words in cluster.said()[1]
+    assert cluster.said()[0] == "InsufficientSpace"
+    assert "insufficient space for 3 replicas of 1 TiB in 3 zones: add disks" in cluster.said()[1]
     assert cluster.world.status().health == "Healthy" and not any(d.target_zone for d in cluster.world.status().disks)
-    cluster.capacity, cluster.tells_crowded = {}, True
+    cluster.capacity = {}
     cluster.run(rounds=1)
     cluster.run()
     assert cluster.is_apart()

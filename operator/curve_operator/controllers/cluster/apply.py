@@ -25,7 +25,6 @@ from curve_operator.model.actions import (
     Delete,
     IssueCertificate,
     Plan,
-    RaiseFeatureLevel,
     RemoveOwners,
     Scale,
     SetAdminState,
@@ -121,8 +120,6 @@ def _describe(action: Action) -> str:
             return "write the token keyring"
         case CreatePool(name=name):
             return f"create pool {name}"
-        case RaiseFeatureLevel():
-            return "raise the feature level"
         case SetAdminState(id=daemon_id, state=state, workload=workload):
             return (
                 f"set daemon ID {daemon_id} of {workload} to {state}" if state else f"annotate StatefulSet {workload}"
@@ -194,9 +191,6 @@ async def _apply_action(
                 ),
                 timeout=POOL_TIMEOUT,
             )
-        case RaiseFeatureLevel():
-            client = await mds.client(settings, observed.get("Secret", settings.client_secret))
-            await client.admin.RaiseFeatureLevel(pb.Empty())
         case SetAdminState():
             await _set_admin_state(kube, mds, settings, observed, action)
         case ChangeEtcd():

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from curve_storage.block.chunkserver import inventory
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
@@ -82,7 +83,7 @@ class ChunkServer:
         self.pool = ChunkPool(config.data / "pool", config.pool, self._failed_in_thread, log_size=config.log.max_size)
         self.disk = DiskMonitor(config.data, self.pool, daemon.failed)
         self._context = context = CopysetContext(
-            self.pool, OpenFiles(config.open_chunks), daemon.io, self.disk, self.disk.failed
+            self.pool, OpenFiles(config.open_chunks), daemon.io, self.disk, self.disk.failed, CopysetSource, CopysetSink
         )
         self.copysets = BlockCopysets(config.data, context, trash_retention=config.trash_retention)
         self.pool.scan(self.copysets.count_chunk_files())
@@ -101,7 +102,7 @@ class ChunkServer:
             host.member_id, RemoteBlockFetcher(daemon.channels, daemon.address_book)
         )
         self.service = ChunkService(
-            host, self.copysets, self.pool, self.disk, self.repairer, self.statistics, daemon.level,
+            host, self.copysets, self.pool, self.disk, self.repairer, self.statistics,
             daemon.cluster_clock,
         )  # fmt: skip
         self.service.register(daemon.server)

@@ -7,7 +7,7 @@ from array import array
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.wire.inventory import Allocations, CloneRange, Inventory, InventoryRequest, VolumeCut, VolumeWriter
+from curve_storage.wire.inventory import CloneRange, Inventory, InventoryRequest, VolumeCut, VolumeWriter
 
 
 async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Inventory:
@@ -24,12 +24,13 @@ async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Invent
             owners.append(copyset.owner(chunk))
         return Inventory(owners=owners)
     table = copyset.writers.dump()
-    allocations = copyset.allocations.dump()
+    allocated = copyset.allocations.volumes
     layers = copyset.layers
     chunks = {file for file in (*copyset.chunks.ids(), *copyset.deferred.chunks()) if not is_layer(file)}
     chunks.update(chunk for chunk, stack in layers.stacks.items() if stack.layers or stack.origin)
     return Inventory(
-        allocations=Allocations(**allocations) if allocations else None,
+        allocated_chunks=array("Q", allocated).tobytes(),
+        allocated_volumes=array("Q", allocated.values()).tobytes(),
         chunks=array("Q", chunks).tobytes(),
         cuts=[VolumeCut(volume, cuts.version, cuts.sn, cuts.confirmed()) for volume, cuts in layers.volumes.items()],
         clones=_clone_ranges(layers),

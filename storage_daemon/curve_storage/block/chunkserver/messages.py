@@ -43,12 +43,11 @@ class DeleteVolumeMeta(msgspec.Struct):
 class AllocateMeta(msgspec.Struct):
     """The header of the MDS's request that tells a copyset which chunks it has allocated to which volumes.
 
-    `chunks` holds (chunk, volume) pairs. `complete` means that all allocations of the copyset have now been sent.
+    `chunks` holds (chunk, volume) pairs.
     """
 
     group: int
     chunks: list[tuple[int, int]]
-    complete: bool
 
 
 def decode(kind: type[StructT], meta: Buffer) -> StructT:

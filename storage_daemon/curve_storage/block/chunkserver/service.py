@@ -8,7 +8,7 @@ requests that must wait for a read barrier, the disk or another replica get a ta
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from functools import partial
 from time import perf_counter
 from typing import Any, Final
@@ -19,7 +19,6 @@ from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.holds import HeldResult
 from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER, PRESENT, is_layer
-from curve_storage.block.chunkserver.copyset.pending_owners import PendingOwners
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, fenced_error, not_allocated_error
 from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts, old_sequence_error
@@ -66,7 +65,6 @@ from curve_storage.errors import (
     PermissionDenied,
     Unavailable,
 )
-from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.wire.messages import (
@@ -103,17 +101,14 @@ class ChunkService:
         disk: DiskMonitor,
         repairer: Repairer,
         statistics: IoStatistics,
-        level: FeatureLevel,
         cluster_clock: Clock,
     ) -> None:
         self._host = host
-        self._level = level
         self._cluster_clock = cluster_clock
         self._copysets = copysets
         self._groups = copysets.by_group
         self._pool = pool
         self._admission = ChunkAdmission(pool)
-        self._pending = PendingOwners()
         self._notices = host.notices
         self._with_deferred_writes = copysets.with_deferred_writes
         self._peer_chunks = PeerChunkCache(repairer.has_file)
@@ -155,57 +150,83 @@ class ChunkService:
         length = len(request.payload)
         if length != meta.length:
             raise InvalidArgument(f"the payload has {length} bytes, but the request header specifies {meta.length}")
-        copyset = self._check_mutation(request, meta)
-        if copyset.applied_term != copyset.term:
-            self.spawn(request, self._after_election(request, copyset, self.write))
+        copyset = self._admit(request, meta, [(meta.chunk, meta.seq, meta.offset, length)], self.write)
+        if copyset is None:
             return
-        self.check_chunk(copyset, meta.chunk, meta.volume)
         file = meta.chunk
         if meta.sn or meta.volume in copyset.layers.volumes:
-            if not self._admit_sn(request, copyset, meta):
-                return
             file = _destination(copyset, meta, meta.chunk, meta.offset, length)
         if self._notices or self._with_deferred_writes:
             self.space.check(copyset, (file,))
         header = commands.WRITE_PREFIX + request.meta
         on_done = partial(self._on_written, request, started, 1)
         if copyset.chunks.exists(file):
-            self._submit(meta.group, meta.volume, (meta.chunk,), header, request.payload, on_done)
+            self._host.submit(meta.group, header, request.payload, on_done)
         else:
-            self._submit_new({file}, copyset, meta.volume, (meta.chunk,), header, request.payload, on_done)
+            self._submit_new({file}, copyset, header, request.payload, on_done)
 
     def write_vector(self, request: Request) -> None:
         """Propose a batch of writes as one command, so that they share a WAL record, a sync and the Raft messages."""
         started = perf_counter()
         meta, extents = unpack_vector(request.meta)
-        copyset = self._check_writer(request, meta)
-        if copyset.applied_term != copyset.term:
-            self.spawn(request, self._after_election(request, copyset, self.write_vector))
-            return
         total = 0
-        for chunk, seq, offset, length in extents:
-            _check_extent(offset, length, CHUNK_SIZE)
-            _check_sequence(meta.volume, seq, meta.low)
-            self.check_chunk(copyset, chunk, meta.volume)
-            total += length
+        for extent in extents:
+            total += extent[3]
         if len(request.payload) != total:
             raise InvalidArgument(
                 f"the payload has {len(request.payload)} bytes, but the request header specifies {total}"
             )
+        copyset = self._admit(request, meta, extents, self.write_vector)
+        if copyset is None:
+            return
         on_done = partial(self._on_written, request, started, len(extents))
         header = commands.WRITEV_PREFIX + request.meta
-        files = touched = [extent[0] for extent in extents]
+        files = [extent[0] for extent in extents]
         if meta.sn or meta.volume in copyset.layers.volumes:
-            if not self._admit_sn(request, copyset, meta):
-                return
             files = [_destination(copyset, meta, extent[0], extent[2], extent[3]) for extent in extents]
         if self._notices or self._with_deferred_writes:
             self.space.check(copyset, files)
         new = {file for file in files if not copyset.chunks.exists(file)}
         if new:
-            self._submit_new(new, copyset, meta.volume, touched, header, request.payload, on_done)
+            self._submit_new(new, copyset, header, request.payload, on_done)
         else:
-            self._submit(meta.group, meta.volume, touched, header, request.payload, on_done)
+            self._host.submit(meta.group, header, request.payload, on_done)
+
+    def _admit(
+        self,
+        request: Request,
+        meta: ChunkMeta | VectorMeta,
+        extents: list[Extent],
+        retry: Callable[[Request], None],
+        wait: bool = True,
+    ) -> Copyset | None:
+        """Check a write, discard or deletion. Return its copyset if it may be proposed now, or raise the refusal.
+
+        None means that the caller has nothing left to do: the request has been answered, or it is passed to `retry`.
+        That happens after an election, and if `wait` is false and the check of a chunk would have to read the disk.
+        """
+        volume = meta.volume
+        if request.identity is not None:
+            request.identity.check(VOLUME, volume, write=True, epoch=meta.epoch)
+        copyset = self._group(meta.group)
+        if not copyset.leader:
+            raise self._not_leader(meta.group)
+        if copyset.writers.is_fenced(volume, meta.epoch, meta.generation):
+            raise fenced_error(volume, copyset.writers.epoch(volume))
+        if self._disk.read_only:
+            raise self._disk.store_read_only()
+        if copyset.applied_term != copyset.term:
+            self.spawn(request, self._after_election(request, copyset, retry))
+            return None
+        for chunk, seq, offset, length in extents:
+            _check_extent(offset, length, CHUNK_SIZE)
+            _check_sequence(volume, seq, meta.low)
+            if not self.check_chunk(copyset, chunk, volume, wait):
+                retry(request)
+                return None
+        if (meta.sn or volume in copyset.layers.volumes) and not self._admit_sn(request, copyset, meta):
+            return None
+        return copyset
 
     def _admit_sn(self, request: Request, copyset: Copyset, meta: ChunkMeta | VectorMeta) -> bool:
         """Return whether a mutation's snapshot sequence number is current. If it is too old, answer the request.
@@ -218,8 +239,7 @@ class ChunkService:
             self._reply_to_mutation(request, copyset.holds.wrap(meta.volume, refusal), None)
             return False
         if meta.sn > cuts.sn and not (
-            self._level.allows(Feature.SNAPSHOTS)
-            and len(cuts.live) - len(cuts.confirmed()) < _MAX_PROVISIONAL_SNAPSHOTS
+            len(cuts.live) - len(cuts.confirmed()) < _MAX_PROVISIONAL_SNAPSHOTS
             # The MDS derives snapshot numbers from the time. A forged, higher number would block the next snapshot.
             and meta.sn <= max(cuts.confirmed_sn, int(self._cluster_clock.wall())) + 1
         ):
@@ -237,54 +257,17 @@ class ChunkService:
             raise self._not_leader(copyset.group)
         handler(request)
 
-    def _submit(
-        self,
-        group: int,
-        volume: int,
-        chunks: Sequence[int],
-        header: bytes,
-        payload: Buffer,
-        on_done: CompletionCallback,
-    ) -> None:
-        """Propose a Raft command for `volume`, and keep other volumes from its chunks until it is applied."""
-        # Once all allocations are known, applying the command checks the chunk's volume, so no tracking is needed.
-        if self._groups[group].allocations.complete:
-            self._host.submit(group, header, payload, on_done)
-            return
-        for chunk in chunks:
-            if self._pending.is_foreign(group, chunk, volume):
-                raise Unavailable(
-                    f"cannot modify chunk {chunk} yet: a request of another volume for the same chunk is in progress",
-                    where=f"volume {volume}",
-                    todo="Retry",
-                )
-        self._pending.add(group, chunks, volume)
-        try:
-            self._host.submit(group, header, payload, partial(self._on_command_done, group, chunks, on_done))
-        except CurveError:
-            self._pending.remove(group, chunks)
-            raise
-
-    def _on_command_done(
-        self, group: int, chunks: Sequence[int], on_done: CompletionCallback, result: Any, error: CurveError | None
-    ) -> None:
-        self._pending.remove(group, chunks)
-        on_done(result, error)
-
     def _submit_new(
         self,
         chunks: set[int],
         copyset: Copyset,
-        volume: int,
-        touched: Sequence[int],
         header: bytes,
         payload: Buffer,
         on_done: CompletionCallback,
     ) -> None:
         """Propose a write that creates `chunks`, or raise NoSpace if any replica lacks free files for them.
 
-        `touched` lists all chunks that the write changes, both new and existing. NEW_LAYER among `chunks` stands for
-        any growth of layers, which is admitted as long as a new chunk would be.
+        NEW_LAYER among `chunks` stands for any growth of layers, which is admitted as long as a new chunk would be.
         """
         group = copyset.group
         if not self._admission.admit(group, chunks, self.space.peer_capacity(copyset)):
@@ -292,7 +275,7 @@ class ChunkService:
                 raise self.space.peer_full_error(copyset)
             raise self._disk.no_space_error()
         try:
-            self._submit(group, volume, touched, header, payload, partial(self._on_created, chunks, group, on_done))
+            self._host.submit(group, header, payload, partial(self._on_created, chunks, group, on_done))
         except CurveError:
             self._admission.release(group, chunks)
             raise
@@ -317,17 +300,13 @@ class ChunkService:
         meta = unpack_chunk(request.meta)
         if prefix is commands.DELETE_PREFIX:
             meta = meta._replace(offset=0, length=CHUNK_SIZE)
-        copyset = self._check_mutation(request, meta)
-        if copyset.applied_term != copyset.term:
-            self.spawn(request, self._after_election(request, copyset, partial(self._chunk_mutation, prefix=prefix)))
-            return
-        if not self.check_chunk(copyset, meta.chunk, meta.volume, wait):
-            self.spawn(request, self._mutate_after_prefetch(request, prefix, copyset, meta.chunk))
-            return
-        if not self._admit_sn(request, copyset, meta):
-            return
-        header = commands.chunk_command(prefix, meta.pack())
-        self._submit(meta.group, meta.volume, (meta.chunk,), header, b"", partial(self._reply_to_mutation, request))
+        retry = partial(self._retry_mutation, prefix, meta)
+        if self._admit(request, meta, [(meta.chunk, meta.seq, meta.offset, meta.length)], retry, wait) is not None:
+            header = commands.chunk_command(prefix, meta.pack())
+            self._host.submit(meta.group, header, b"", partial(self._reply_to_mutation, request))
+
+    def _retry_mutation(self, prefix: bytes, meta: ChunkMeta, request: Request) -> None:
+        self.spawn(request, self._mutate_after_prefetch(request, prefix, self._group(meta.group), meta.chunk))
 
     async def _mutate_after_prefetch(self, request: Request, prefix: bytes, copyset: Copyset, chunk: int) -> None:
         await copyset.chunks.prefetch(chunk, copyset.context.io)
@@ -342,13 +321,10 @@ class ChunkService:
         )
 
     def allocate(self, request: Request) -> None:
-        """Handle the MDS's request to record which volume each of a copyset's chunks is allocated to.
-
-        The MDS sends it only when the cluster's feature level allows it.
-        """
+        """Handle the MDS's request to record which volume each of a copyset's chunks is allocated to."""
         meta = decode(AllocateMeta, request.meta)
         self._group(meta.group)
-        header, payload = commands.allocate(meta.chunks, meta.complete)
+        header, payload = commands.allocate(meta.chunks)
         self._host.submit(meta.group, header, payload, partial(self._reply_to_mutation, request))
 
     def delete_volume(self, request: Request) -> None:
@@ -364,15 +340,10 @@ class ChunkService:
         for chunk in meta.chunks:
             if copyset.chunks.exists(chunk):
                 await copyset.chunks.prefetch(chunk, copyset.context.io)
-        own = [
-            chunk
-            for chunk in meta.chunks
-            if copyset.owner(chunk) in (0, meta.volume) and not self._pending.is_foreign(meta.group, chunk, meta.volume)
-        ]
+        own = [chunk for chunk in meta.chunks if copyset.owner(chunk) in (0, meta.volume)]
         self._group(meta.group)  # The replica may have been removed in the meantime.
-        expired = copyset.writers.expired_tombstones() if self._level.allows(Feature.FORGET_DELETED) else ()
-        header, payload = commands.delete_volume(meta.volume, own, expired)
-        self._submit(meta.group, meta.volume, own, header, payload, partial(self._reply_to_mutation, request))
+        header, payload = commands.delete_volume(meta.volume, own, copyset.writers.expired_tombstones())
+        self._host.submit(meta.group, header, payload, partial(self._reply_to_mutation, request))
 
     def _reply_to_mutation(
         self, request: Request, refusal: HeldResult | CurveError | None, error: CurveError | None
@@ -387,25 +358,6 @@ class ChunkService:
         else:
             request.fail(error)
             request.flush()
-
-    def _check_mutation(self, request: Request, meta: ChunkMeta) -> Copyset:
-        _check_extent(meta.offset, meta.length, CHUNK_SIZE)
-        copyset = self._check_writer(request, meta)
-        _check_sequence(meta.volume, meta.seq, meta.low)
-        return copyset
-
-    def _check_writer(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
-        """Return the copyset if it may take writes from this client now, and raise the appropriate error otherwise."""
-        if request.identity is not None:
-            request.identity.check(VOLUME, meta.volume, write=True, epoch=meta.epoch)
-        copyset = self._group(meta.group)
-        if not copyset.leader:
-            raise self._not_leader(meta.group)
-        if copyset.writers.is_fenced(meta.volume, meta.epoch, meta.generation):
-            raise fenced_error(meta.volume, copyset.writers.epoch(meta.volume))
-        if self._disk.read_only:
-            raise self._disk.store_read_only()
-        return copyset
 
     def check_chunk(self, copyset: Copyset, chunk: int, volume: int, wait: bool = True) -> bool:
         """Raise PermissionDenied if the chunk is allocated to another volume, or another volume has written it.

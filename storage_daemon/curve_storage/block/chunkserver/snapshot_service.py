@@ -38,7 +38,7 @@ MetaT = TypeVar(
 
 
 class SnapshotService:
-    """The handlers for snapshots and clones. The MDS sends their requests only if the feature level allows it."""
+    """The handlers for snapshots and clones."""
 
     def __init__(self, host: ConsensusHost, chunks: ChunkService) -> None:
         self._host = host

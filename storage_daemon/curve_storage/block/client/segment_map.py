@@ -16,7 +16,7 @@ from typing import Final
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
-from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE
+from curve_storage.units import CHUNKS_PER_SEGMENT
 from curve_storage.wire.messages import group_id, split_group
 
 ABSENT_SECONDS: Final = 1.0
@@ -127,7 +127,3 @@ class SegmentMap:
 
     def __len__(self) -> int:
         return len(self._packed)
-
-
-def segment_offset(index: int) -> int:
-    return index * SEGMENT_SIZE

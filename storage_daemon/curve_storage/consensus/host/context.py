@@ -14,7 +14,6 @@ from curve_storage.consensus.host.metrics import HostMetrics
 from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import CurveError
-from curve_storage.feature_level import FeatureLevel
 from curve_storage.wire.channel import Channel
 
 
@@ -61,7 +60,6 @@ class RaftHostContext(Protocol):
     disk_watchdog: DiskWatchdog
     syncing: bool
     """Whether a write-ahead log batch is being written."""
-    level: FeatureLevel
 
     def schedule(self) -> None:
         """Have the Raft engine process its pending input and send its output when the event loop is next free."""

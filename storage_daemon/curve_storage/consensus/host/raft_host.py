@@ -57,7 +57,6 @@ from curve_storage.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from curve_storage.feature_level import FeatureLevel
 from curve_storage.telemetry import logs
 from curve_storage.wire.channel import Channel, ChannelPool
 from curve_storage.wire.messages import MessageType
@@ -87,7 +86,6 @@ class RaftHost:
         directory: The directory reserved for the WAL.
         on_fatal: Called after a sync or a state machine has failed. By default, the process exits.
         log_sync: Creates the writer of WAL batches.
-        level: The cluster's feature level, which decides whether newer WAL record types may be written.
     """
 
     def __init__(
@@ -103,13 +101,11 @@ class RaftHost:
         config: ConsensusConfig | None = None,
         on_fatal: Callable[[CurveError], None] = exit_process,
         log_sync: Callable[[BatchCallback], LogWriter] = AdaptiveLogWriter,
-        level: FeatureLevel | None = None,
     ) -> None:
         self.member_id = member_id
         self.clock = clock
         self.config = config or ConsensusConfig()
         self.metrics = HostMetrics()
-        self.level = level or FeatureLevel()
         self.fatal_error: CurveError | None = None
         self.notice: Callable[[], int] = lambda: 0
         self.notices: dict[int, int] = {}

@@ -4,8 +4,8 @@ A group may need old entries even after a checkpoint: they may be uncommitted be
 be kept for a member that is receiving a snapshot. Rewriting them at the end of the WAL frees the old segments, which
 all groups share.
 
-Small amounts are relocated in a single batch. Large amounts are copied over many batches, but only if the cluster's
-feature level allows it, the WAL is nearly full, and at least twice the copied size is freed.
+Small amounts are relocated in a single batch. Large amounts are copied over many batches, but only if the WAL is
+nearly full and at least twice the copied size is freed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from curve_storage.consensus.host.context import RaftHostContext
 from curve_storage.consensus.host.segment_preallocator import SegmentPreallocator
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import Corruption, CurveError
-from curve_storage.feature_level import Feature
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 
@@ -120,10 +119,7 @@ class Relocator:
 
         That is worthwhile if the WAL is nearly full and the copy frees at least twice its own size.
         """
-        host = self._host
-        wal, size = host.engine.log, host.config.log.segment_size
-        if not host.level.allows(Feature.LOG_COPIES):
-            return False
+        wal, size = self._host.engine.log, self._host.config.log.segment_size
         # Estimate the segments that the copy will fill, plus 50% for what other groups write in the meantime.
         copies = total * 3 // (2 * size) + 1
         return (

@@ -42,7 +42,7 @@ class Message:
             transfer that forces them.
         reject: In replies, the request was rejected. In vote requests, a leadership transfer forces the vote.
         hint: In a rejected append, the index to try next. In other replies to the leader, the lease granted in
-            nanoseconds, or 0 from versions that do not report it.
+            nanoseconds.
     """
 
     __slots__ = (

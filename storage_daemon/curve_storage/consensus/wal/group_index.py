@@ -253,9 +253,6 @@ class GroupLog:
         """Return the initial state of a Raft core whose log is replaced by the snapshot at `index` and `term`."""
         return RestoredState(self.term, self.vote, index, term, index, [], [(index, membership)], index)
 
-    def segment_of(self, index: int) -> int:
-        return self._positions[index - self.base_index - 1] >> 32
-
     def read(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
         """Read the entries from `low` to `high` inclusive, up to `max_bytes` but at least one. May raise Corruption."""
         entries: list[LogEntry] = []

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
-from curve_storage.feature_level import Feature
 from curve_storage.fs.metaserver import disk_full, inventory
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.kv_store import shared_cache
@@ -57,8 +55,6 @@ class MetaServer:
         disk = DiskHealth(config.data, daemon.failed)
         store = MetaStore(config.data, self.copysets, disk, config.reserve, daemon.clock)
         await daemon.connect()
-        if not daemon.identity.registered:
-            await self._wait_for_feature_level()
         await daemon.join(lambda: store.capacity)
         host = daemon.create_host(disk.failed)
         service = MetaService(host, self.copysets.by_group, store, daemon.cluster_clock)
@@ -72,24 +68,6 @@ class MetaServer:
         daemon.start(disk_full.watch(host, self.copysets.by_group, disk.failed))
         daemon.start_heartbeats(self.copysets, store)
         daemon.started(self.copysets)
-
-    async def _wait_for_feature_level(self) -> None:
-        """Wait until the cluster's feature level allows file systems.
-
-        The MDS refuses metaservers before that, because they would make a rollback to the previous release impossible.
-        """
-        daemon, needed = self.daemon, Feature.FILE_SYSTEMS.level
-        while True:
-            try:
-                if (await daemon.mds.admin.GetStatus(mds_pb2.Empty(), timeout=5.0)).feature_level.level >= needed:
-                    return
-                status = f"waiting for feature level {needed}: curve feature-level raise"
-            except CurveError as error:
-                status = f"waiting for the MDS: {error}"
-            if status != daemon.status:
-                log.warning(status)
-            daemon.status = status
-            await asyncio.sleep(0.5)
 
     async def stop(self) -> None:
         await self.daemon.stop()

@@ -35,7 +35,7 @@ def _rules(service: str, roles: frozenset[CallerRole], methods: str) -> dict[str
 RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("mds.v1.Namespace", _DAEMONS, "GetVolume OpenVolume RefreshSession CloseVolume"),
     **_rules("mds.v1.Namespace", _DAEMONS, "GetSegment ClaimVolume"),
-    **_rules("mds.v1.Namespace", _NODES, "DeallocateSegment AcquireVolume"),
+    **_rules("mds.v1.Namespace", _NODES, "AcquireVolume"),
     **_rules("mds.v1.Namespace", _ADMIN_ONLY, "CreateVolume CreateDirectory DeleteVolume RecoverVolume"),
     **_rules("mds.v1.Namespace", _ADMIN_ONLY, "RenameVolume UpdateVolume PurgeRecycleBin"),
     **_rules("mds.v1.Namespace", _VIEWERS, "ListDirectory ListRecycleBin"),
@@ -51,8 +51,7 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("mds.v1.Schedule", _VIEWERS, "GetStatus"),
     **_rules("mds.v1.Schedule", _ADMIN_ONLY, "SetScheduler RapidLeader"),
     **_rules("mds.v1.Admin", _DAEMONS | _VIEWERS, "GetLeader"),
-    # A metaserver polls the status until the cluster reaches the feature level that it needs.
-    **_rules("mds.v1.Admin", _SERVERS | _VIEWERS, "GetStatus"),
+    **_rules("mds.v1.Admin", _VIEWERS, "GetStatus"),
     **_rules("mds.v1.Admin", _ADMIN_ONLY, "RaiseFeatureLevel ListNodes FenceNode"),
     # The leader authorizes the relayed call itself.
     **_rules("mds.v1.Relay", _DAEMONS | _VIEWERS, "Call"),

@@ -6,7 +6,6 @@ from collections import Counter as Tally
 from collections.abc import Iterable
 from typing import cast
 
-from curve_storage.feature_level import supported_level
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import (
@@ -108,7 +107,7 @@ def chunkserver(context: MdsContext, record: ChunkServerRecord) -> pb.ChunkServe
         format_percent=state.beat.format_percent if state else 0,
         disk_path=record.disk_path,
         kind=cast("pb.PoolKind.ValueType", record.kind),
-        level=supported_level(record.level),
+        level=record.level,
     )
 
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from curve_storage.errors import InvalidArgument, NotFound
-from curve_storage.feature_level import Feature
+from curve_storage.feature_level import OLDEST
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.authorization import check_server
 from curve_storage.mds.api.base import Context, Service, calling_node, time_left
@@ -225,8 +225,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         _restrict_server(term, "", request.volume.id)
         check_server(claim.entry)
         await term.run(term.restore.claim(claim, time_left(context)))
-        # Claims and snapshots were added in the same release.
-        return await self._refresh(request.volume.id, request.session, Feature.SNAPSHOTS.level, context)
+        return await self._refresh(request.volume.id, request.session, OLDEST, context)
 
     async def _term_for_volume(self, volume: int, context: Context[Any, Any]) -> LeaderTerm:
         """Return the leader's services for a request about one volume, or raise Unavailable if it cannot be served yet.
@@ -277,12 +276,3 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         if found is None:
             return pb.GetSegmentReply(allocated=False)
         return pb.GetSegmentReply(allocated=True, segment=convert.segment(found))
-
-    async def DeallocateSegment(self, request: pb.DeallocateSegmentRequest, context: Context[Any, Any]) -> pb.Empty:
-        await self._run(
-            context,
-            lambda term: term.segments.deallocate(
-                request.volume_id, request.offset, session=request.session, epoch=request.epoch, node=calling_node()
-            ),
-        )
-        return pb.Empty()

@@ -26,7 +26,6 @@ from curve_storage.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.fs.protocol.requests.base import SCOPE
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
@@ -97,7 +96,7 @@ class FilesystemRegistry:
         Raises:
             InvalidArgument: The name, the object store or the number of partitions is not valid.
             AlreadyExists: The name is in use with a different object store.
-            FailedPrecondition: The name is being deleted, there is no metaserver pool, or the feature level is too low.
+            FailedPrecondition: The name is being deleted, or there is no metaserver pool.
         """
         context = self._context
         if not _NAME.fullmatch(name):
@@ -105,7 +104,6 @@ class FilesystemRegistry:
                 f"{name!r} is not a valid file system name",
                 todo="Use up to 128 letters, digits, dots, dashes and underscores",
             )
-        FeatureLevel(context.tables.level).require(Feature.FILE_SYSTEMS)
         store = store or context.config.file_store
         if not store:
             raise InvalidArgument(

@@ -12,11 +12,9 @@ from dataclasses import dataclass, field
 import msgspec
 
 from curve_storage.errors import CurveError
-from curve_storage.feature_level import Feature
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import FreedSegmentRecord, SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
-from curve_storage.mds.volumes import chunk_ids
 from curve_storage.units import CHUNKS_PER_SEGMENT
 from curve_storage.wire.inventory import DELETED, CloneRange, Inventory, InventoryRequest, PartitionInventory, VolumeCut
 from curve_storage.wire.messages import MessageType, group_id
@@ -74,7 +72,6 @@ class ClusterInventory:
         level: The highest feature level that any copyset has reached.
         allocated: The volume ID of each chunk that a copyset lists as allocated, but that belongs to no segment in the
             restored metadata. The key is (copyset, chunk ID).
-        complete: The copysets whose list of allocated chunks is known to be complete.
         unreached: The error for each copyset that did not respond.
         occupied: The IDs of all written or cloned chunks, divided by the number of chunks in a segment.
     """
@@ -83,7 +80,6 @@ class ClusterInventory:
     partitions: list[tuple[CopysetKey, PartitionInventory]] = field(default_factory=list)
     level: int = 0
     allocated: dict[tuple[CopysetKey, int], int] = field(default_factory=dict)
-    complete: set[CopysetKey] = field(default_factory=set)
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
     occupied: set[int] = field(default_factory=set)
 
@@ -128,12 +124,8 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
         inventory.unreached.pop(key, None)
         inventory.occupied.update(chunk // CHUNKS_PER_SEGMENT for chunk in array("Q", held.chunks))
         inventory.level = max(inventory.level, held.level)
-        if (table := held.allocations) is not None:
-            inventory.level = max(inventory.level, Feature.CHUNK_ALLOCATIONS.level)
-            pairs = zip(array("Q", table.chunks), array("Q", table.volumes), strict=True)
-            inventory.allocated.update({(key, chunk): volume for chunk, volume in pairs if not known(chunk)})
-            if table.complete:
-                inventory.complete.add(key)
+        pairs = zip(array("Q", held.allocated_chunks), array("Q", held.allocated_volumes), strict=True)
+        inventory.allocated.update({(key, chunk): volume for chunk, volume in pairs if not known(chunk)})
         inventory.partitions += [(key, partition) for partition in held.partitions]
         for chunk, owner in zip(chunks, owners, strict=True):
             inventory.volumes[owner].chunks[chunk] = key
@@ -170,7 +162,7 @@ def _find_owners(inventory: ClusterInventory) -> None:
         chunk // CHUNKS_PER_SEGMENT: volume
         for volume, traces in inventory.volumes.items()
         for chunk in traces.chunks
-        if volume and chunk_ids.index_of(chunk) is not None
+        if volume
     }
     nameless = inventory.volumes[0].chunks
     for chunk in list(nameless):

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument, NewerVersion, Unavailable
-from curve_storage.feature_level import LEVEL
+from curve_storage.feature_level import LEVEL, OLDEST
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import (
     PREFIX,
@@ -136,4 +136,6 @@ def _records_to_keep(context: MdsContext, pairs: Mapping[str, bytes], cluster: C
         old = decode(counter.key, pairs[counter.key]) if counter.key in pairs else None
         if not isinstance(old, CounterRecord) or old.reserved < reserved:
             kept.append(counter)
-    return [*kept, LevelRecord(level=LEVEL)] if tables.level == LEVEL else kept
+    level = LevelRecord(level=tables.level)
+    old = decode(level.key, pairs[level.key]) if level.key in pairs else None
+    return [*kept, level] if level.level > (old.level if isinstance(old, LevelRecord) else OLDEST) else kept

@@ -21,7 +21,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from curve_storage.errors import CurveError, Fenced, InvalidArgument, NotFound, NotLeader, Unavailable
-from curve_storage.feature_level import LEVEL, Feature
+from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
@@ -53,11 +53,6 @@ from curve_storage.units import SEGMENT_SIZE
 _POLL_INTERVAL = 0.25
 _UNSEEN_IDS = 1000
 """The number of chunkserver and pool IDs to skip, in case some were issued after the highest one that is seen."""
-_MAX_SERIAL_LEAD = 1 << 30
-"""The largest plausible lead of a segment's serial number over the restored counter and the clock.
-
-Serial numbers follow the wall time at 32 per second, so this is about one year.
-"""
 _STAMPS_PER_MS = 1 << 12
 """The factor that converts wall time in milliseconds into the metadata version (stamp) to use after a restore.
 
@@ -196,17 +191,11 @@ class RestoreProcedure:
         """
         context, cluster_inventory = self._context, self._inventory
         tables, now = context.tables, context.next_epoch(0)
-        # Clients choose the chunk IDs that they write to, so a forged, huge ID must not exhaust the counter.
-        limit = max(tables.counters.get(chunk_ids.SERIAL, 0), now << 5) + _MAX_SERIAL_LEAD
-        serials: list[int] = []
-        for volume, traces in sorted(cluster_inventory.volumes.items()):
-            possible = [serial for serial in map(chunk_ids.serial_of, traces.chunks) if serial <= limit]
-            serials += [*possible, *map(chunk_ids.serial_of, traces.allocated)]
-            if invented := len(traces.chunks) - len(possible):
-                await context.state.commit(restore_findings.chunks_invented(volume, invented))
+        chunks = (chunk for each in cluster_inventory.volumes.values() for chunk in (*each.chunks, *each.allocated))
+        serial = chunk_ids.serial_of(max(chunks, default=0))
         seen = {
             "entry": (max(cluster_inventory.volumes, default=0), STAMP_JUMP, now * 1000),
-            chunk_ids.SERIAL: (max(serials, default=0), STAMP_JUMP, (now << 5) + STAMP_JUMP),
+            chunk_ids.SERIAL: (serial, STAMP_JUMP, (now << 5) + STAMP_JUMP),
             "filesystem": (max((each.filesystem for _, each in cluster_inventory.partitions), default=0), 1, now),
             "chunkserver": (max([0, *tables.chunkservers, *tables.copysets_of]), _UNSEEN_IDS, 0),
             "pool": (max((key[0] for key in context.monitor.holders), default=0), _UNSEEN_IDS, 0),
@@ -216,15 +205,9 @@ class RestoreProcedure:
         await context.state.skip(chunk_ids.RESTORED_SERIAL, tables.counters[chunk_ids.SERIAL])
 
     async def _raise_level(self) -> None:
-        """Raise the restored feature level to the one that the copysets have already reached.
-
-        This must happen before any segment is allocated, because at that level the copysets may reject writes to chunks
-        that were not announced to them with an ALLOCATE request.
-        """
-        tables = self._context.tables
-        with_files = any(pool.kind != BLOCK for pool in tables.pools.values())
-        level = min(LEVEL, max(self._inventory.level, Feature.POOL_KINDS.level if with_files else 0))
-        if level > tables.level:
+        """Raise the restored feature level to the one that the copysets have already reached."""
+        level = min(LEVEL, self._inventory.level)
+        if level > self._context.tables.level:
             await self._context.state.commit(LevelRecord(level=level))
 
     # ---- Volumes
@@ -321,8 +304,8 @@ class RestoreProcedure:
         # Store the segments first, because the client is not asked to claim again once its session is recorded.
         if not self.running:
             late = volumes.layout(context.tables, volume, traces, claim.segments)
-            async with self._allocations.recording(late.segments, context.config.fence_timeout):
-                await context.state.commit_in_batches([*late.freed, *late.segments])
+            await self._allocations.announce(late.segments, context.config.fence_timeout)
+            await context.state.commit_in_batches([*late.freed, *late.segments])
         async with self._naming:
             more: list[EtcdRecord] = []
             if entry is None:
@@ -392,8 +375,6 @@ class RestoreProcedure:
         if traces.cuts:
             layout = snapshots.with_rollbacks(context.tables, entry, traces, layout, all_answered=not unreached)
         path, records = context.tables.path(entry), list[EtcdRecord]()
-        if layout.unplaced and entry.status != DELETING:
-            records.append(restore_findings.data_unplaced(entry.id, path, layout.unplaced))
         last = max((segment.index * SEGMENT_SIZE for segment in layout.segments), default=-1)
         if last >= entry.size:
             if (restore_findings.VOLUME, entry.id) not in context.tables.findings and entry.status != DELETING:
@@ -402,8 +383,8 @@ class RestoreProcedure:
         # The unwritten chunks of a segment that no writer has claimed may now be in other copysets than before.
         claimed = {segment.first_chunk for segment in claimed_segments}
         rebuilt = [segment for segment in layout.segments if segment.first_chunk not in claimed]
-        async with self._allocations.recording(rebuilt, context.config.fence_timeout):
-            await context.state.commit_in_batches([*records, *layout.freed, *layout.held, *layout.segments])
+        await self._allocations.announce(rebuilt, context.config.fence_timeout)
+        await context.state.commit_in_batches([*records, *layout.freed, *layout.held, *layout.segments])
         if entry.sn or traces.cuts:
             entry = context.tables.entries[entry.id]
             await context.state.commit_in_batches(
@@ -497,7 +478,6 @@ class RestoreProcedure:
         await context.state.commit_in_batches([*puts, *self._findings()])
         for start in range(0, len(deletes), MAX_CHANGES):
             await context.state.commit(delete=deletes[start : start + MAX_CHANGES])
-        await self._raise_level()
         assert tables.cluster is not None
         assert tables.restore is not None
         stamp = max(tables.counters.get(STAMP, 0), self._version_guard.latest) + STAMP_JUMP

@@ -1,7 +1,7 @@
 """Reconcile the restored records of snapshots, clones and rollbacks with the copysets. This module performs no I/O.
 
 The copysets know each volume's latest cut, the chunks that still depend on a source, and all allocated chunks. A newer
-segment at the index of an older one can only stem from a rollback (see `Segments.deallocate`), and its chunk IDs reveal
+segment at the index of an older one can only stem from a rollback (see `Segments`), and its chunk IDs reveal
 when that happened. The exception is a segment that an earlier restore has dropped (see `abandoned_segments`).
 
 A segment's *index* is its position in the volume. Its *serial number*, which is part of its chunk IDs, identifies the
@@ -83,8 +83,8 @@ def _allocated_indices(traces: VolumeTraces) -> dict[int, set[int]]:
     """Map the serial number of each operation after the backup to the segment indices that it fully allocated."""
     indices: defaultdict[int, set[int]] = defaultdict(set)
     for first, count in Counter(chunk - chunk % CHUNKS_PER_SEGMENT for chunk in traces.allocated).items():
-        if count == CHUNKS_PER_SEGMENT and (index := chunk_ids.index_of(first)) is not None:
-            indices[chunk_ids.serial_of(first)].add(index)
+        if count == CHUNKS_PER_SEGMENT:
+            indices[chunk_ids.serial_of(first)].add(chunk_ids.index_of(first))
     return indices
 
 
@@ -158,7 +158,7 @@ def with_rollbacks(
     """
     if is_still_pending(entry, traces):
         # The cleaner repeats the operation, with the same chunk IDs.
-        return SegmentLayout([], [], 0)
+        return SegmentLayout([], [])
     present = tables.segments.get(entry.id, {})
     history, incomplete = _segment_history(tables, entry.id, traces, layout)
     undone = []
@@ -182,7 +182,7 @@ def with_rollbacks(
             current.append(dated[-1])
     replaced = {each.first_chunk for each in layout.replaced}
     freed = [each for each in layout.freed if each.first_chunk not in replaced]
-    return SegmentLayout(current, freed, layout.unplaced, held=held)
+    return SegmentLayout(current, freed, held=held)
 
 
 def _rollback_serials(history: _History) -> set[int]:
@@ -231,7 +231,7 @@ def _segment_history(
     recorded = {each.first_chunk: each for each in tables.segments.get(volume, {}).values()}
     found = {each.first_chunk: each for each in (*layout.replaced, *layout.segments)} | recorded
     oldest = {found[first].index: first for first in sorted(found, reverse=True)}
-    allocated = {each - each % CHUNKS_PER_SEGMENT for each in traces.allocated if chunk_ids.index_of(each) is not None}
+    allocated = {each - each % CHUNKS_PER_SEGMENT for each in traces.allocated}
     incomplete = set()
     for first in allocated - recorded.keys() - tables.held.get(volume, {}).keys():
         copysets = traces.locate_segment(first)

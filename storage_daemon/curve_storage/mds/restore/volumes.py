@@ -1,8 +1,8 @@
 """Reconcile a volume's restored metadata with the chunks in the copysets and with what its writer reports.
 
-A chunk identifies its volume and its position in it. It does not reveal which copysets were assigned to the unwritten
-chunks of its segment, and the copysets record that only from feature level 2 on. A live writer still relies on the
-assignment, so it must either report it in a `WriterClaim` or be fenced before those copysets are chosen again.
+A chunk identifies its volume and its position in it, and each copyset lists the chunks that are allocated in it. A
+segment without data, or one in a copyset that does not respond, cannot be rebuilt completely from that. A live writer
+still relies on its segments, so it must either report them in a `WriterClaim` or be fenced.
 """
 
 from __future__ import annotations
@@ -49,8 +49,7 @@ class SegmentLayout:
 
     Attributes:
         segments: New or replaced segments.
-        freed: Chunks that have no position in the volume. They are deleted when the volume is removed.
-        unplaced: How many of those chunks may contain data of the volume.
+        freed: Segments that are out of use. Their chunks are deleted when the volume is removed.
         replaced: The segments among `freed` whose index has a newer segment.
         claimed: The segments that the writer has reported, by first chunk.
         held: The segments that a rollback has replaced.
@@ -58,7 +57,6 @@ class SegmentLayout:
 
     segments: list[SegmentRecord]
     freed: list[FreedSegmentRecord]
-    unplaced: int
     replaced: list[SegmentRecord] = field(default_factory=list)
     claimed: dict[int, SegmentRecord] = field(default_factory=dict)
     held: list[HeldSegmentRecord] = field(default_factory=list)
@@ -109,35 +107,23 @@ def layout(
     """Compute the segment records to store for a volume after a restore.
 
     They are derived from the restored segments, the chunks that copysets hold beyond those, and the segments that the
-    volume's writer has reported. If several segments have the same index, the newest is kept, because the older ones
-    must have been deallocated.
+    volume's writer has reported. If several segments have the same index, the newest is kept, because a rollback
+    must have replaced the older ones.
     """
     present = tables.segments.get(volume, {})
     freed = [each for each in tables.freed.values() if each.volume == volume]
     known = chunk_predicate([*present.values(), *freed, *tables.held_segments(volume), *claimed_segments])
-    found: set[int] = set()
-    unplaced = []
-    for chunk, key in sorted(traces.chunks.items()):
-        if known(chunk):
-            continue
-        if chunk_ids.index_of(chunk) is None:
-            unplaced.append(
-                FreedSegmentRecord(volume=volume, first_chunk=chunk, pool=key[0], copysets=pack_ids([key[1]]))
-            )
-        else:
-            found.add(chunk - chunk % CHUNKS_PER_SEGMENT)
-    latest, deallocated = dict(present), []
+    found = {chunk - chunk % CHUNKS_PER_SEGMENT for chunk in traces.chunks if not known(chunk)}
+    latest, replaced = dict(present), []
     rebuilt = [rebuild_segment(volume, first, traces.locate_segment(first)) for first in sorted(found)]
     for segment in (*rebuilt, *claimed_segments):
         other = latest.setdefault(segment.index, segment)
         if other.first_chunk != segment.first_chunk:
             old, latest[segment.index] = sorted((other, segment), key=lambda each: each.first_chunk)
-            deallocated.append(old)
+            replaced.append(old)
     new = [segment for index, segment in sorted(latest.items()) if present.get(index) is not segment]
     claimed = {each.first_chunk: each for each in claimed_segments}
-    return SegmentLayout(
-        new, [*(each.as_freed() for each in deallocated), *unplaced], len(unplaced), deallocated, claimed
-    )
+    return SegmentLayout(new, [each.as_freed() for each in replaced], replaced, claimed)
 
 
 def rebuild_segment(volume: int, first: int, chunks: dict[int, CopysetKey]) -> SegmentRecord:
@@ -145,7 +131,6 @@ def rebuild_segment(volume: int, first: int, chunks: dict[int, CopysetKey]) -> S
     used = sorted(set(chunks.values()))
     places = [chunks.get(number, used[number % len(used)])[1] for number in range(CHUNKS_PER_SEGMENT)]
     index = chunk_ids.index_of(first)
-    assert index is not None
     return SegmentRecord(volume=volume, index=index, pool=used[0][0], first_chunk=first, copysets=pack_ids(places))
 
 
@@ -158,14 +143,14 @@ def unrecorded(tables: Tables, volume: int, claimed: Sequence[SegmentRecord]) ->
 def were_allocated(inventory: ClusterInventory, volume: int, segments: Sequence[SegmentRecord]) -> bool:
     """Return whether the copysets confirm that segments missing from the metadata were allocated to this volume.
 
-    A copyset whose list of allocated chunks is incomplete can only show that another volume has a chunk.
+    Chunks in copysets that did not respond cannot be checked, and are accepted.
     """
     if not segments:
         return True
     for segment in segments:
         for chunk, copyset in segment.chunks():
             key = (segment.pool, copyset)
-            if inventory.allocated.get((key, chunk), 0 if key in inventory.complete else volume) != volume:
+            if key not in inventory.unreached and inventory.allocated.get((key, chunk)) != volume:
                 return False
     covered = chunk_predicate([*segments])
     others = (traces for owner, traces in inventory.volumes.items() if owner not in (0, volume))
@@ -190,18 +175,7 @@ def contradicts(tables: Tables, volume: int, claimed_segments: Sequence[SegmentR
         return True
     if any((each.pool, copyset) not in tables.copysets for each in new for copyset in set(each.copyset_ids())):
         return True
-    # These IDs encode the segment index, so only segments with the same index can collide.
-    if all(chunk_ids.index_of(each.first_chunk) is not None for each in new):
-        indices = {each.index for each in new}
-        taken = chunk_predicate(
-            [
-                volume_segments[index]
-                for volume_segments in tables.segments.values()
-                for index in volume_segments.keys() & indices
-            ]
-        )
-    else:
-        taken = chunk_predicate(
-            [each for volume_segments in tables.segments.values() for each in volume_segments.values()]
-        )
+    # Chunk IDs encode the segment index, so only segments with the same index can collide.
+    indices = {each.index for each in new}
+    taken = chunk_predicate([of_one[index] for of_one in tables.segments.values() for index in of_one.keys() & indices])
     return any(taken(each.first_chunk) or taken(each.first_chunk + CHUNKS_PER_SEGMENT - 1) for each in new)

@@ -79,7 +79,7 @@ def validate_claim(
     for segment in request.segments if session.write else ():
         inside = segment.index * SEGMENT_SIZE < context.config.max_volume_size
         ends = (segment.first_chunk, segment.first_chunk + CHUNKS_PER_SEGMENT - 1)
-        placed = {chunk_ids.index_of(chunk) for chunk in ends} in ({None}, {segment.index})
+        placed = {chunk_ids.index_of(chunk) for chunk in ends} == {segment.index}
         if not (inside and placed and len(segment.copyset_ids) == CHUNKS_PER_SEGMENT):
             raise InvalidArgument(
                 f"the client reported an invalid segment {segment.index} while reclaiming its volume after a metadata "

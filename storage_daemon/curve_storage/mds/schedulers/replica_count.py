@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from curve_storage.feature_level import OLDEST
 from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "replica"
@@ -23,7 +22,7 @@ def adjust_replica_counts(view: ClusterView) -> list[Step]:
         elif len(group.members) > group.replicas and view.has_quorum(group):
             surplus = _surplus(view, group)
             steps.append(view.add_step(Step(group.key, StepKind.REMOVE_PEER, surplus, scheduler=NAME, why="surplus")))
-        elif group.learners and len(view.alive(group)) == len(group.members) and _can_remove_learners(view, group):
+        elif group.learners and len(view.alive(group)) == len(group.members):
             # The learner was left behind when the leader changed during a membership change. It is kept while any
             # member is down, because its data may still be useful.
             learner = min(group.learners)
@@ -31,15 +30,6 @@ def adjust_replica_counts(view: ClusterView) -> list[Step]:
                 view.add_step(Step(group.key, StepKind.REMOVE_PEER, learner, scheduler=NAME, why="leftover learner"))
             )
     return steps
-
-
-def _can_remove_learners(view: ClusterView, group: CopysetView) -> bool:
-    """Return whether the copyset's leader runs a version that can remove a Raft learner.
-
-    Release 0.1 ignores such a request, and the pending operation would block the replacement of a lost member.
-    """
-    leader = view.nodes.get(group.leader)
-    return leader is not None and leader.level > OLDEST
 
 
 def _surplus(view: ClusterView, group: CopysetView) -> int:

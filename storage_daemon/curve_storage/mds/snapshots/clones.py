@@ -97,7 +97,6 @@ class Clones:
             OutOfRange: The size is smaller than that of the source.
             Unavailable: A copyset did not answer in time. The clone may be completed in the background.
         """
-        self._snapshots.require_feature()
         entry = self._find_existing(volume, sn, target)
         if entry is None:
             flushed = not sn and await self._snapshots.flush(volume)
@@ -205,7 +204,7 @@ class Clones:
         return self._namespace.find_volume("", volume)
 
     async def _with_pending_clone(self, entry: EntryRecord, snapshot: SnapshotRecord) -> EntryRecord:
-        serial = await chunk_ids.reserve_for_clone(self._context, entry.size, max(entry.sn, snapshot.sn + 1))
+        serial = await chunk_ids.reserve_for_clone(self._context, max(entry.sn, snapshot.sn + 1))
         return replace(
             entry,
             pending_clone=PendingClone(snapshot.volume, snapshot.sn, serial),
@@ -233,8 +232,8 @@ class Clones:
             if tables.snapshots[pending.volume][pending.sn].readable:
                 await self._caller.request_all(MessageType.CLONE, _clone_requests(volume, pending, sources), timeout)
             empty = [each for index, each in segments.items() if index not in sources]
-            async with self._allocations.recording(empty, timeout):
-                await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
+            await self._allocations.announce(empty, timeout)
+            await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
 
     def _new_segments(self, volume: int, pending: PendingClone, sources: dict[int, SegmentRecord]) -> list[EtcdRecord]:
         """Return the records that are still missing, in an order in which any prefix can be committed.

@@ -26,14 +26,13 @@ from curve_storage.errors import (
     NotFound,
     Unavailable,
 )
-from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.health import join_truncated
 from curve_storage.mds.snapshots.flushes import Flushes
 from curve_storage.mds.state.records import EntryRecord, SnapshotRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.volumes import paths
-from curve_storage.mds.volumes.cuts import Cut, Cuts, supports_snapshots
+from curve_storage.mds.volumes.cuts import Cut, Cuts
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 
@@ -85,9 +84,6 @@ class Snapshots:
 
     # ---- Creation
 
-    def require_feature(self) -> None:
-        FeatureLevel(self._tables.level).require(Feature.SNAPSHOTS)
-
     async def create(
         self,
         volumes: Sequence[int],
@@ -103,10 +99,8 @@ class Snapshots:
 
         Raises:
             AlreadyExists: The name must be unique, and other snapshots have it.
-            FailedPrecondition: A daemon or a volume's writer is too old.
             Unavailable: A copyset did not answer in time. No snapshot remains.
         """
-        self.require_feature()
         paths.check_snapshot_name(name)
         if not 0 < len(volumes) == len(set(volumes)) <= MAX_GROUP_SIZE:
             raise InvalidArgument(
@@ -159,13 +153,6 @@ class Snapshots:
         """Return the volume, or raise the reason why no snapshot of it can be taken."""
         entry = self._namespace.find_complete_volume(volume)
         where = self._tables.path(entry)
-        for writer in self._sessions.live_writers(volume):
-            if not supports_snapshots(writer.level):
-                raise FailedPrecondition(
-                    f"cannot take a snapshot: the volume's writer {writer.client} is too old for snapshots",
-                    where=where,
-                    todo=f"Upgrade Curve on {entry.attached_node or 'its node'}, or detach the volume",
-                )
         if len(self.select([volume])) >= MAX_SNAPSHOTS_PER_VOLUME:
             raise FailedPrecondition(
                 f"cannot take a snapshot: the volume has the maximum of {MAX_SNAPSHOTS_PER_VOLUME} snapshots",

@@ -1,8 +1,8 @@
 """The records that the MDS stores in etcd, and their encoding.
 
 A key has the form `state/<table>/<hex id>[/<hex id>]`. IDs have a fixed width, so that keys sort by ID. A value
-consists of a magic byte, the envelope version, a little-endian CRC32C of the key and the body, and the body as a
-MessagePack map. The checksum covers the key, so a value stored under the wrong key is detected too.
+consists of a magic byte, the envelope version, a little-endian CRC32C of the version, the key and the body, and
+the body as a MessagePack map. A value that is stored under the wrong key is therefore detected too.
 
 Fields are stored by name and must never be renamed or removed. New fields need defaults. Fields written by a newer
 version are preserved when a record is rewritten. Data that must stop an older version from leading goes into a new
@@ -19,6 +19,7 @@ import crc32c
 import msgspec
 
 from curve_storage.errors import Corruption, NewerVersion
+from curve_storage.feature_level import OLDEST
 
 ROOT_ID = 1
 RECYCLE_ID = 2
@@ -33,7 +34,7 @@ CREATED = 0
 DELETING = 1
 CLONING = 2
 BLOCK = 0
-"""The `PoolKind` of block pools, and the default for records that were written before pools had kinds."""
+"""The `PoolKind` of block pools."""
 META = 1
 
 
@@ -255,7 +256,7 @@ def unpack_ids(packed: bytes) -> tuple[int, ...]:
 
 
 class FreedSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
-    """A segment that was deallocated. Its chunks are deleted once more when the volume is removed."""
+    """A segment that a restore found to be out of use. Its chunks are deleted when the volume is removed."""
 
     volume: int
     first_chunk: int
@@ -279,7 +280,7 @@ class SessionRecord(EtcdRecord, frozen=True, kw_only=True):
     opened_ms: int = 0
     opener: int = 0
     attempt: int = 0
-    level: int = 0
+    level: int = OLDEST
 
     @property
     def key(self) -> str:
@@ -318,7 +319,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
     disk_failures: tuple[int, ...] = ()
     disk_failure: str = ""
     forgiven_ms: int = 0
-    level: int = 0
+    level: int = OLDEST
     kind: int = BLOCK
     kept_ms: int = 0
 
@@ -477,10 +478,7 @@ class ClusterRecord(EtcdRecord, frozen=True, kw_only=True):
 
 
 class LevelRecord(EtcdRecord, frozen=True, kw_only=True):
-    """The cluster's feature level, which is stored only once it has been raised.
-
-    An MDS of release 0.1 refuses to lead if this record exists.
-    """
+    """The cluster's feature level, which is stored only once it has been raised."""
 
     level: int
 
@@ -569,12 +567,8 @@ def _count_fields(body: memoryview) -> int:
 
 
 def _checksum(version: int, key: str, body: bytes | memoryview) -> int:
-    """Return the CRC32C of a record's key and body.
-
-    From envelope version 2 on it also covers the version, so that a newer format can be distinguished from corruption.
-    """
-    seed = 0 if version == 1 else crc32c.crc32c(bytes((version,)))
-    return int(crc32c.crc32c(body, crc32c.crc32c(key.encode(), seed)))
+    """Return a record's CRC32C. It covers the version, so that a newer format can be told from corruption."""
+    return int(crc32c.crc32c(body, crc32c.crc32c(bytes((version,)) + key.encode())))
 
 
 def encode(record: EtcdRecord) -> bytes:

@@ -71,23 +71,6 @@ def volume_recycled(volume: int, path: str) -> FindingRecord:
     return FindingRecord(kind=RECYCLED, id=volume, message=text)
 
 
-def data_unplaced(volume: int, path: str, chunks: int) -> FindingRecord:
-    text = (
-        f"{path} LACKS DATA: {chunks} chunks were allocated after the backup by an earlier version of the MDS. Their "
-        "position in the volume is unknown, so those ranges read as zeros. Restore a later backup, or restore the "
-        "volume's contents from a copy"
-    )
-    return FindingRecord(kind="data_unplaced", id=volume, message=text)
-
-
-def chunks_invented(volume: int, chunks: int) -> FindingRecord:
-    text = (
-        f"volume {volume} has written {chunks} chunks with ids that the MDS cannot have allocated. The restore did not "
-        "raise its counters to them. Check the MDS's clock, and whether a node that used the volume is compromised"
-    )
-    return FindingRecord(kind="chunks_invented", id=volume, message=text)
-
-
 def chunks_nameless(chunks: int) -> FindingRecord:
     text = (
         f"{chunks} chunks were written after the backup, but their volume cannot be identified, so that volume LACKS "

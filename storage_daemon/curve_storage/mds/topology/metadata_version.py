@@ -373,7 +373,7 @@ class MetadataVersionGuard:
         chosen = known if len(known) <= 2 * MAX_WITNESSES else self._context.rng.sample(known, 2 * MAX_WITNESSES)
 
         async def one(address: str) -> None:
-            # The chunkserver may be down, or too old to support this request.
+            # The chunkserver may be down.
             with suppress(CurveError):
                 await self._transport.call(address, MessageType.REPORT, b"", _REQUEST_TIMEOUT)
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, InUse, NotFound
-from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import BLOCK, PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
@@ -23,10 +22,9 @@ async def delete_pool(context: MdsContext, name: str) -> None:
     Raises:
         NotFound: There is no such pool.
         InUse: Volumes or file systems need the pool.
-        FailedPrecondition: A restore is unfinished, or the feature level is too low.
+        FailedPrecondition: A restore is unfinished.
     """
     tables = context.tables
-    FeatureLevel(tables.level).require(Feature.POOL_DELETION)
     async with context.topology_lock:
         pool = next((each for each in tables.pools.values() if each.name == name), None)
         if pool is None:

@@ -21,7 +21,7 @@ from curve_storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from curve_storage.feature_level import Feature, FeatureLevel
+from curve_storage.feature_level import OLDEST
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.feature_level import check_chunkserver
 from curve_storage.mds.schedulers import copyset_balance
@@ -58,7 +58,7 @@ class Registration:
     disk_path: str = ""
     capacity: int = 0
     version: str = ""
-    level: int = 0
+    level: int = OLDEST
     mark: MetadataMark = NO_MARK
     """The metadata version stored on the disk. Its cluster ID is empty for a new disk."""
     kind: int = BLOCK
@@ -168,16 +168,7 @@ class TopologyRegistry:
         beat = state.beat if state is not None else ServerReport(capacity=record.capacity, version=record.version)
         self._context.monitor.on_heartbeat(record.id, beat, self._context.clock.monotonic(), self._context.clock.wall())
 
-    def _check_kind(self, kind: int) -> None:
-        """Raise FailedPrecondition if the feature level does not allow this kind of pool.
-
-        An MDS that does not know pool kinds would treat every pool as a block pool.
-        """
-        if kind != BLOCK:
-            FeatureLevel(self._context.tables.level).require(Feature.POOL_KINDS)
-
     async def _register_new(self, registration: Registration) -> ChunkServerRecord:
-        self._check_kind(registration.kind)
         record = ChunkServerRecord(
             id=registration.id if registration.secret else await self._free_id(),
             uuid=registration.uuid,
@@ -286,7 +277,7 @@ class TopologyRegistry:
             await self._context.state.commit(*former[start : start + MAX_CHANGES])
 
     async def update_from_heartbeat(
-        self, record: ChunkServerRecord, *, address: str, capacity: int, version: str, level: int = 0, kept_ms: int = 0
+        self, record: ChunkServerRecord, *, address: str, capacity: int, version: str, level: int, kept_ms: int = 0
     ) -> ChunkServerRecord:
         """Store a chunkserver's address, capacity, version, feature level and disk age if its heartbeat changes them.
 
@@ -458,7 +449,6 @@ class TopologyRegistry:
         """
         if not name:
             raise InvalidArgument("a pool needs a name", todo="Specify a name")
-        self._check_kind(kind)
         replicas = replicas or DEFAULT_REPLICAS
         zones = zones or replicas
         physical_pool = physical_pool or DEFAULT_PHYSICAL_POOL

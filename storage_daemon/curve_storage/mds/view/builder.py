@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from curve_storage.feature_level import supported_level
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step
 from curve_storage.mds.view.operations import ChangeState
@@ -31,7 +30,6 @@ def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver:
         draining=record.admin != READWRITE or disk is DiskState.ERROR,
         writable=disk in (DiskState.NORMAL, DiskState.FORMATTING),
         warmed_up=monitor.is_warmed_up(chunkserver, now),
-        level=supported_level(record.level),
         free=beat.capacity - beat.used if beat.capacity else None,
         capacity=beat.capacity or None,
         per_copyset=beat.used // len(state.replicas) if state is not None and state.replicas else 0,

@@ -44,8 +44,8 @@ class ClusterClock:
     def record_sample(self, server: str, wall: float, count: Callable[[], int] = lambda: 1) -> None:
         """Record the current wall time of a server and update the correction.
 
-        The correction changes only after more than half of the servers have reported; older versions do not report
-        their time. Every heartbeat calls this, so large clusters recalculate at most once per second.
+        The correction changes only after more than half of the servers have reported. Every heartbeat calls this,
+        so large clusters recalculate at most once per second.
 
         Args:
             server: The name of the server.

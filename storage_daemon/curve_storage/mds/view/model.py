@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
-from curve_storage.feature_level import LEVEL
 from curve_storage.mds.state.records import BLOCK, Place
 from curve_storage.mds.state.tables import CopysetKey
 
@@ -69,7 +68,6 @@ class ChunkServerView:
         draining: Its replicas must be moved elsewhere.
         writable: Its disk accepts new data.
         warmed_up: It has been online for long enough to be given leaders.
-        level: The highest feature level that it supports.
         free: Its free bytes, or None if unknown.
         capacity: Its total bytes, or None if unknown.
         per_copyset: The average size of its replicas in bytes.
@@ -86,7 +84,6 @@ class ChunkServerView:
     draining: bool = False
     writable: bool = True
     warmed_up: bool = True
-    level: int = LEVEL
     free: int | None = None
     capacity: int | None = None
     per_copyset: int = 0

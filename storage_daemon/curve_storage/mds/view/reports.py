@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
+from curve_storage.feature_level import OLDEST
 from curve_storage.mds.state.records import CopysetRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.operations import ChangeState, LeaderReport
@@ -71,7 +72,7 @@ class ServerReport:
     version: str = ""
     failed_ms: int = 0
     failure: str = ""
-    level: int = 0
+    level: int = OLDEST
     now_ms: int = 0
     kept_ms: int = 0
     read_iops: int = 0

@@ -21,11 +21,10 @@ from dataclasses import dataclass
 import msgspec
 
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable
-from curve_storage.feature_level import Feature, FeatureLevel
+from curve_storage.feature_level import OLDEST
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, SessionRecord, SharedAttachment
 from curve_storage.mds.volumes import sharing
-from curve_storage.mds.volumes.cuts import supports_snapshots
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 
@@ -37,8 +36,8 @@ _ATTACHED_BY_LABEL = "attached-by"
 def attached_by(entry: EntryRecord) -> str:
     """Return the component that requested the volume's current attachment, or "" if that is unknown.
 
-    It is read from the label `attached-by`. The label includes the node name, because an older MDS leaves the label
-    unchanged when it attaches the volume elsewhere.
+    It is read from the label `attached-by`. The label includes the node name, because a restore of the metadata can
+    change the node and leave the label.
     """
     by, _, node = entry.labels.get(_ATTACHED_BY_LABEL, "").partition("@")
     return by if node == entry.attached_node else ""
@@ -178,7 +177,6 @@ class Attachments:
         """Attach a volume to a node, in addition to the nodes that share it. See `sharing.with_attachment`."""
         context = self._context
         _require_node_name(node, path)
-        FeatureLevel(context.tables.level).require(Feature.SHARED_VOLUMES)
         entry = self._namespace.find_volume(path, entry_id)
         async with context.locks.hold(entry.id):
             entry = self._namespace.find_complete_volume(entry.id)
@@ -271,7 +269,7 @@ class Attachments:
         opener: int = 0,
         attempt: int = 0,
         host: str = "",
-        level: int = 0,
+        level: int = OLDEST,
         node: str = "",
         shared_node: str = "",
     ) -> OpenedVolume:
@@ -295,8 +293,6 @@ class Attachments:
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_complete_volume(entry.id)
             check_node(entry, node)
-            if write:
-                self._check_writer_level(entry, level, client)
             where = self._context.tables.path(entry)
             if entry.epoch < epoch <= self._context.next_epoch(entry.epoch) and self._is_unused_since_restore(entry):
                 entry = await self._store(entry, epoch=epoch, generation=0, hosts=(), attach_epoch=0)
@@ -322,14 +318,6 @@ class Attachments:
                 entry, write=write, client=client, opener=opener, attempt=attempt, level=level
             )
             return self._issue_token(entry, session)
-
-    def _check_writer_level(self, entry: EntryRecord, level: int, client: str) -> None:
-        if entry.sn and not supports_snapshots(level):
-            raise FailedPrecondition(
-                f"{client or 'this client'} is too old to write to a clone or to a volume that has had a snapshot",
-                where=self._context.tables.path(entry),
-                todo=f"Upgrade Curve on {entry.attached_node or 'its node'}",
-            )
 
     def _is_unused_since_restore(self, entry: EntryRecord) -> bool:
         """Return whether the volume predates the last restore and has neither segments nor sessions.
@@ -386,17 +374,15 @@ class Attachments:
         )
         return entry
 
-    async def refresh(self, volume: int, session_id: str, node: str = "", level: int = 0) -> OpenedVolume:
+    async def refresh(self, volume: int, session_id: str, node: str = "", level: int = OLDEST) -> OpenedVolume:
         """Extend a session and issue a new access token for it. `level` is as in `open`."""
         entry = self._namespace.find_volume("", volume)
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
             # A session ID is not proof of access, because anyone can construct one.
             check_node(entry, node, write=session_id.startswith("w."))
-            if session_id.startswith("w."):
-                self._check_writer_level(entry, level, "")
             session = await self._sessions.renew(entry, session_id)
-            # A session lacks its level if an older MDS opened it, or if it has been recreated from its ID.
+            # A session lacks its level if it has been recreated from its ID.
             if session.level < level:
                 session = msgspec.structs.replace(session, level=level)
                 await self._context.state.commit(session)

@@ -1,50 +1,45 @@
 """Chunk IDs that encode their position in the volume, so that a restore can rebuild a lost segment record.
 
-    bit 61 set | segment serial number (37 bits) | segment index in the volume (18 bits) | chunk in segment (6 bits)
+    segment serial number (37 bits) | segment index in the volume (18 bits) | chunk in segment (6 bits)
 
-The chunk file records which volume the chunk belongs to. IDs from release 0.1 are smaller and encode no position. All
-IDs stay below 2**62, so that code compiled with mypyc keeps them unboxed.
+The chunk file records which volume the chunk belongs to. All IDs stay below 2**62, so that code compiled with mypyc
+keeps them unboxed.
 """
 
 from __future__ import annotations
 
-from curve_storage.errors import OutOfRange
 from curve_storage.mds.context import MAX_PLAUSIBLE_TIME, MdsContext
-from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, format_size
+from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS
 
 SERIAL = "segment"
 """The name of the counter of segment serial numbers."""
 RESTORED_SERIAL = "segment_at_restore"
 """Name of the counter that separates the serial numbers before the last restore from those after it."""
-_POSITION_FLAG = 1 << 61
-_MAX_SEGMENTS = 1 << 18
-_SERIAL_UNIT = _MAX_SEGMENTS * CHUNKS_PER_SEGMENT
+_SERIAL_UNIT = MAX_SEGMENTS * CHUNKS_PER_SEGMENT
 
 
 def first_chunk(serial: int, index: int) -> int:
     """Return the ID of the first chunk of the segment with this serial number and index."""
-    return _POSITION_FLAG + serial * _SERIAL_UNIT + index * CHUNKS_PER_SEGMENT
+    return serial * _SERIAL_UNIT + index * CHUNKS_PER_SEGMENT
 
 
-def index_of(chunk: int) -> int | None:
-    """Return the index of the chunk's segment in its volume, or None if the ID does not encode it."""
-    return chunk // CHUNKS_PER_SEGMENT % _MAX_SEGMENTS if chunk >= _POSITION_FLAG else None
+def index_of(chunk: int) -> int:
+    """Return the index of the chunk's segment in its volume."""
+    return chunk // CHUNKS_PER_SEGMENT % MAX_SEGMENTS
 
 
 def serial_of(chunk: int) -> int:
-    """Return the serial number of the chunk's segment, or 0 if the ID does not encode it."""
-    return max(0, chunk - _POSITION_FLAG) // _SERIAL_UNIT
+    """Return the serial number of the chunk's segment."""
+    return chunk // _SERIAL_UNIT
 
 
 async def reserve(context: MdsContext, index: int) -> int:
     """Reserve the chunk IDs of a new segment and return the first one.
 
-    The counters never fall behind the wall clock, so IDs that were issued just before a loss of metadata are not
+    The counter never falls behind the wall clock, so IDs that were issued just before a loss of metadata are not
     reused.
     """
     now = int(context.clock.wall())
-    if index >= _MAX_SEGMENTS:
-        return await context.state.reserve("chunk", CHUNKS_PER_SEGMENT, batch=CHUNKS_PER_SEGMENT * 256, floor=now << 20)
     return first_chunk(
         await context.state.reserve(SERIAL, batch=256, floor=now << 5 if now < MAX_PLAUSIBLE_TIME else 0), index
     )
@@ -55,14 +50,9 @@ def birth_of(serial: int) -> int:
     return serial >> 5
 
 
-async def reserve_for_clone(context: MdsContext, size: int, sn: int) -> int:
+async def reserve_for_clone(context: MdsContext, sn: int) -> int:
     """Reserve one serial number for all segments of a clone or rollback, whose `birth_of` is at least `sn`.
 
     The chunk IDs thereby tell a restore which snapshots were taken before a rollback and which after it.
     """
-    if size > (limit := _MAX_SEGMENTS * SEGMENT_SIZE):
-        raise OutOfRange(
-            f"cannot clone or roll back a volume of more than {format_size(limit)}",
-            todo="Make a full copy instead: curve volume clone SOURCE PATH --poolset NAME",
-        )
     return await context.state.reserve(SERIAL, batch=256, minimum=context.next_epoch(sn - 1) << 5)

@@ -10,18 +10,12 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from curve_storage.feature_level import Feature, supported_level
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import CutRequest, ReleaseRequest
-
-
-def supports_snapshots(client_level: int) -> bool:
-    """Return whether a client can write to a volume with snapshots. An older one would retry its writes forever."""
-    return supported_level(client_level) >= Feature.SNAPSHOTS.level
 
 
 @dataclass(frozen=True, slots=True)

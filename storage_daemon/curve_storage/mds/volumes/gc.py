@@ -3,9 +3,6 @@
 Volumes are purged from the recycle bin after the retention time. A volume keeps its segment records until every copyset
 has confirmed that the chunks are gone, so space is never counted as free too early. Every step is idempotent.
 A volume is not removed while it has snapshots, or while another volume shares its data.
-
-A client deletes the chunks of a segment before it deallocates that segment. The chunk IDs are nevertheless kept until
-the volume is removed, and are deleted again then in case anything was left behind.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""Look up the segments of volumes, allocate them on first write, and deallocate them on discard."""
+"""Look up the segments of volumes, and allocate them on first write."""
 
 from __future__ import annotations
 
 from collections import Counter as Tally
 
 from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
-from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.mds.state.tables import CopysetKey
@@ -24,7 +23,10 @@ MAX_SAMPLED_COPYSETS = 256
 
 
 class Segments:
-    """Looks up, allocates and deallocates segments, the 1 GiB units in which volumes are provisioned.
+    """Looks up and allocates segments, the 1 GiB units in which volumes are provisioned.
+
+    A segment stays allocated when its data is discarded. A snapshot may include it, and a restore of the metadata would
+    mistake its successor for a rollback.
 
     The `node` parameter of the methods is the node named in the caller's certificate; see `check_node`.
     """
@@ -81,24 +83,9 @@ class Segments:
                     copysets=pack_ids([copyset for _, copyset in copysets]),
                     born=entry.sn,
                 )
-                async with self._allocations.recording([segment], min(timeout, self._context.config.fence_timeout)):
-                    await self._context.state.commit(segment)
+                await self._allocations.announce([segment], min(timeout, self._context.config.fence_timeout))
+                await self._context.state.commit(segment)
             return segment
-
-    async def deallocate(self, volume: int, offset: int, *, session: str, epoch: int, node: str = "") -> None:
-        """Deallocate the segment that contains `offset`, whose chunks the client has already deleted.
-
-        The segment is kept if the feature level allows snapshots. A snapshot may include it, and a restore of the
-        metadata would mistake its successor for a rollback.
-        """
-        entry = self._namespace.find_volume("", volume)
-        async with self._context.locks.hold(volume):
-            entry = self._namespace.find_volume("", volume)
-            self._check_offset(entry, offset)
-            await self._check_writer(entry, session, epoch, node)
-            segment = self._context.tables.segments.get(volume, {}).get(offset // SEGMENT_SIZE)
-            if segment is not None and not FeatureLevel(self._context.tables.level).allows(Feature.SNAPSHOTS):
-                await self._context.state.commit(segment.as_freed(), delete=[segment])
 
     def _check_offset(self, entry: EntryRecord, offset: int) -> None:
         if offset >= entry.size:

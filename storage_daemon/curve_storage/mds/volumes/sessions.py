@@ -11,6 +11,7 @@ from __future__ import annotations
 import msgspec
 
 from curve_storage.errors import Aborted, Fenced, InvalidArgument
+from curve_storage.feature_level import OLDEST
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, SessionRecord
 from curve_storage.mds.state.store import MAX_CHANGES
@@ -52,7 +53,7 @@ class Sessions:
         return sum(len(s) for s in self._context.tables.sessions.values())
 
     async def open(
-        self, entry: EntryRecord, *, write: bool, client: str, opener: int = 0, attempt: int = 0, level: int = 0
+        self, entry: EntryRecord, *, write: bool, client: str, opener: int = 0, attempt: int = 0, level: int = OLDEST
     ) -> tuple[EntryRecord, SessionRecord]:
         """Create a session, and return it with the updated volume. The caller must hold the volume's lock.
 

@@ -72,7 +72,7 @@ class MetadataVersionFile:
     def needs_update(self, received: mds_pb2.MetadataMark, now_ms: int = 0) -> bool:
         """Return whether to rewrite the file, given the metadata version and the time in the MDS's heartbeat reply.
 
-        The result is False while a write is in progress, and for an older MDS, which sends no version.
+        The result is False while a write is in progress, and if the reply has no version.
         """
         late = bool(now_ms) and not self.pending_registrations and abs(now_ms - self.now_ms) >= _TIME_UPDATE_INTERVAL_MS
         late = late or self.election_timeout_ms != self._kept_timeout_ms

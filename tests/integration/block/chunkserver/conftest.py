@@ -218,7 +218,18 @@ class Cluster:
             lambda: self.mds.leader(number) and all(number in self.mds.reports.get(n, {}) for n in members),
             f"leader of copyset {number}",
         )
-        return group_id(POOL, number)
+        group = group_id(POOL, number)
+        await self._allocate(group)
+        return group
+
+    async def _allocate(self, group: int) -> None:
+        """Allocate the first chunks of a copyset to `VOLUME`, as the MDS does for a new segment."""
+        token = self.keyring.sign("cluster", epoch=0, rights="rw", expires=time.time() + 3600)
+        client = self.client(group)
+        client.pool = ChannelPool(token=lambda: token, client="mds")
+        self._pools.append(client.pool)
+        request = {"group": group, "chunks": [(chunk, VOLUME) for chunk in range(100)]}
+        await client.call(MessageType.ALLOCATE, msgspec.msgpack.encode(request))
 
     def client(self, group: int, **keys: Any) -> Client:
         client = Client(self, group, **keys)

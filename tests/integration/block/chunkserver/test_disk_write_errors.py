@@ -18,6 +18,7 @@ from curve_storage.block.chunkserver.config import PoolConfig
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset import state_machine as copyset_module
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import create_directory
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
@@ -63,11 +64,18 @@ async def test_checkpoint_fails_after_transient_write_error(failing: Disk, monke
         pass
     with ThreadPoolExecutor(1) as io:
         around = CopysetContext(
-            pool, OpenFiles(16), io, DiskMonitor(root, pool, failures.append), lambda error: failures.append(error)
+            pool,
+            OpenFiles(16),
+            io,
+            DiskMonitor(root, pool, failures.append),
+            lambda error: failures.append(error),
+            CopysetSource,
+            CopysetSink,
         )
         path = root / "copyset"
         create_directory(path, GROUP)
         copyset = Copyset(path, GROUP, around)
+        copyset.allocations.add([(1, 5)])
         meta = ChunkMeta(GROUP, 1, 5, 1, 1, 0, BLOCK_SIZE, 0, 1, 1)
         copyset.apply(1, 1, commands.WRITE_PREFIX + meta.pack(), memoryview(b"a" * BLOCK_SIZE))
         copyset.flush_applied()

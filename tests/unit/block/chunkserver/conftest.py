@@ -15,8 +15,10 @@ from typing import Any
 import pytest
 
 from curve_storage.block.chunkserver.config import PoolConfig
-from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset import checkpoint, commands
+from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets, create_directory
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
@@ -28,6 +30,8 @@ from curve_storage.units import MiB
 from curve_storage.wire.messages import ChunkMeta
 
 GROUP = (1 << 32) | 7
+ALLOCATIONS = [(chunk, 5) for chunk in range(100)]
+"""The chunks that tests may write without allocating them, with their volume."""
 
 
 class InlineExecutor(Executor):
@@ -164,7 +168,9 @@ class Disk:
         self.pool._check_margin = margin  # type: ignore[method-assign]
         self.monitor = DiskMonitor(self.root, self.pool, self.failures.append)
         self.files = OpenFiles(self.open_limit)
-        self.around = CopysetContext(self.pool, self.files, InlineExecutor(), self.monitor, self.failures.append)
+        self.around = CopysetContext(
+            self.pool, self.files, InlineExecutor(), self.monitor, self.failures.append, CopysetSource, CopysetSink
+        )
         self.copysets = BlockCopysets(self.root, self.around, trash_retention=300)
         self.pool.scan(self.copysets.count_chunk_files())
         self.settle()
@@ -177,7 +183,12 @@ class Disk:
         return self.copysets.path(group)
 
     def create(self, group: int = GROUP) -> Copyset:
+        """Create a copyset whose initial checkpoint has the `ALLOCATIONS`, so that its log need not contain them."""
         create_directory(self.path(group), group)
+        table = AllocationTable()
+        table.add(ALLOCATIONS)
+        meta = checkpoint.CopysetMeta(group, allocations=table.dump())
+        (self.path(group) / checkpoint.FILE).write_bytes(checkpoint.encode(meta))
         return Copyset(self.path(group), group, self.around)
 
     def load(self, group: int = GROUP) -> Copyset:
@@ -223,6 +234,7 @@ def parts() -> SimpleNamespace:
     """Expose this module's helpers to test modules, which cannot import conftest."""
     return SimpleNamespace(
         GROUP=GROUP,
+        ALLOCATIONS=ALLOCATIONS,
         Disk=Disk,
         FakeHost=FakeHost,
         InlineExecutor=InlineExecutor,

@@ -16,7 +16,6 @@ from curve_storage.block.chunkserver.snapshot_service import SnapshotService
 from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.clock import SystemClock
 from curve_storage.consensus.api import Membership
-from curve_storage.feature_level import FeatureLevel
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.channel import Channel, ChannelPool
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
@@ -45,11 +44,15 @@ class Node:
         book = SimpleNamespace(address=self.addresses.get)
         self.repairer = Repairer(node, RemoteBlockFetcher(self.channels, book))
         self.statistics = IoStatistics()
-        self.level = FeatureLevel()
         self.service = ChunkService(
-            self.host, self.copysets, self.disk.pool, self.disk.monitor, self.repairer, self.statistics, self.level,
+            self.host,
+            self.copysets,
+            self.disk.pool,
+            self.disk.monitor,
+            self.repairer,
+            self.statistics,
             SystemClock(),
-        )  # fmt: skip
+        )
         self.service.loading = False
         self.server = Server(verifier=TokenVerifier(keyring, SystemClock()))
         self.service.register(self.server)
@@ -64,6 +67,7 @@ class Node:
     async def start(self) -> None:
         self.address = f"127.0.0.1:{await self.server.start('127.0.0.1', 0)}"
         self.copysets.create(self.parts.GROUP, Membership(voters=(self.host.member_id,)), self.host)
+        self.machine.allocations.add(self.parts.ALLOCATIONS)
 
     async def stop(self) -> None:
         for pool in [*self.clients, self.channels]:

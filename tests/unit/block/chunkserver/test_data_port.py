@@ -102,6 +102,7 @@ async def test_chunk_is_accessible_only_to_its_volume(node: Node, reopened: bool
     """Tokens name a volume but no chunks, so the chunkserver must check ownership itself."""
     group, owner, other = node.parts.GROUP, node.client(), node.client(volume_scope(6))
     await write(node, owner, 1, 0, block(1))
+    await call(node.client("cluster"), MessageType.ALLOCATE, packed(group=group, chunks=[(200, 6), (1, 6)]))
     vector = VECTOR.pack(group, 6, 1, 1, 0, 1) + EXTENT.pack(1, 1, 0, BLOCK_SIZE)
     for kind, meta, payload in (
         (MessageType.CHUNK_READ, node.meta(1, 0, BLOCK_SIZE, volume=6), b""),
@@ -111,13 +112,30 @@ async def test_chunk_is_accessible_only_to_its_volume(node: Node, reopened: bool
         (MessageType.CHUNK_READV, vector, b""),
         (MessageType.CHUNK_WRITEV, vector, block(2)),
     ):
-        if reopened:  # known from the file's header alone, as after a restart
+        if reopened:  # as after a restart
             await node.machine.checkpoint()
             node.machine.load()
-        with pytest.raises(PermissionDenied, match="belongs to volume 5"):
+        with pytest.raises(PermissionDenied, match="chunk 1 is not allocated to volume 6"):
             await call(other, kind, meta, payload)
     assert await read(node, owner, 1, 0, BLOCK_SIZE) == block(1)
-    await write(node, other, 2, 0, block(3), volume=6)
+    await write(node, other, 200, 0, block(3), volume=6)
+
+
+async def test_new_copyset_refuses_chunks_that_are_not_allocated(node: Node) -> None:
+    node.machine.load()  # Return to the state in which the copyset was created.
+    with pytest.raises(PermissionDenied, match="chunk 1 is not allocated to volume 5"):
+        await write(node, node.client(), 1, 0, block(1))
+    assert not node.machine.chunks.exists(1)
+
+
+async def test_remaining_chunk_of_a_deleted_volume_cannot_be_read_by_another(node: Node) -> None:
+    """The MDS deletes chunks in batches, and the first batch drops all of the volume's allocations."""
+    await write(node, node.client(), 1, 0, block(1))
+    await call(node.client("cluster"), MessageType.DELETE_VOLUME, packed(group=node.parts.GROUP, volume=5, chunks=[2]))
+    await node.machine.checkpoint()
+    node.machine.load()
+    with pytest.raises(PermissionDenied, match="belongs to volume 5"):
+        await read(node, node.client(volume_scope(6)), 1, 0, BLOCK_SIZE, volume=6)
 
 
 @pytest.mark.parametrize("kind", [MessageType.CHUNK_READ, MessageType.CHUNK_READV, MessageType.CHUNK_DISCARD])

@@ -16,7 +16,7 @@ from curve_storage.block.chunkserver.store import ChunkStore
 from curve_storage.clock import ClusterClock, ManualClock
 from curve_storage.consensus.api import Membership
 from curve_storage.errors import DiskFailed, Unavailable
-from curve_storage.feature_level import LEVEL, Feature, FeatureLevel
+from curve_storage.feature_level import LEVEL, FeatureLevel
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.replica_server import copysets
 from curve_storage.replica_server.disk.address_book import AddressBook
@@ -325,7 +325,7 @@ async def test_unknown_orders_are_skipped_and_halted_replicas_are_reported(
     node.mds.reply.cluster_level = 2
     request = await node.beat(order(77), order(Order.CREATE, members=[1, 2, 3], epoch=4))
     assert request.level == LEVEL and GROUP in node.copysets.by_group
-    assert node.level.allows(Feature.STOP_AT_UNKNOWN)
+    assert node.level.number == 2
     (report,) = (await node.beat()).copysets
     assert not report.halted
     status = node.host.status

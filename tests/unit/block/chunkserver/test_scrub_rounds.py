@@ -84,6 +84,7 @@ async def test_replica_removal_during_scrub_is_not_a_disk_failure(
     host, voters, clock = parts.FakeHost(), Membership(voters=(1,)), ManualClock()
     disk.copysets.create(parts.GROUP, voters, host)
     copyset = disk.copysets.by_group[parts.GROUP]
+    copyset.allocations.add(parts.ALLOCATIONS)
     for chunk in (1, 2):
         header, data = parts.write(chunk, 0, bytes([chunk]) * BLOCK_SIZE, chunk)
         copyset.apply(chunk, 1, header, memoryview(data))

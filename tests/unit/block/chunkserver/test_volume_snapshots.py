@@ -12,7 +12,6 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
-from curve_storage.block.chunkserver.copyset import checkpoint
 from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER
 from curve_storage.block.chunkserver.disk.block_bitmap import to_mask
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
@@ -31,7 +30,6 @@ from curve_storage.errors import (
     PermissionDenied,
     SnapshotGone,
 )
-from curve_storage.feature_level import LEVEL
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.wire.inventory import CloneRange, InventoryRequest, VolumeCut
 from curve_storage.wire.messages import MessageType
@@ -139,9 +137,6 @@ async def test_write_with_an_old_number_is_refused_and_can_be_repeated(port: Por
 
 async def test_write_that_overtakes_its_cut_stays_out_of_the_snapshot(port: Port) -> None:
     await port.write(1, 0, 3)
-    with pytest.raises(Aborted, match="has not announced"):
-        await port.write(1, 0, 4, sn=21)
-    port.node.level.update(LEVEL)
     await port.write(1, 0, 4, sn=21)
     await port.cut()  # The deletion of snapshot 10 was delayed too.
     await port.compact()
@@ -162,6 +157,11 @@ async def test_older_cut_has_no_effect_and_a_deleted_snapshot_stays_deleted(port
         await port.clone(6, 100, 10)
 
 
+async def test_write_with_a_number_from_the_future_is_refused(port: Port) -> None:
+    with pytest.raises(Aborted, match="has not announced"):
+        await port.write(1, 0, 4, sn=int(SystemClock().wall()) + 3600)
+
+
 async def test_hold_survives_a_restart_and_delays_replies_until_its_release(port: Port) -> None:
     await port.cut(10, 20, hold_ms=60_000)
     await port.node.machine.checkpoint()
@@ -169,7 +169,8 @@ async def test_hold_survives_a_restart_and_delays_replies_until_its_release(port
     port.node.machine.load()
     writes = [asyncio.create_task(port.write(1, 0, 5, sn=sn)) for sn in (11, 21)]
     await port.send(MessageType.RELEASE, version=port.version - 1)
-    await port.write(50, 0, 1, volume=6, sn=0)
+    port.node.machine.allocations.add([(500, 6)])
+    await port.write(500, 0, 1, volume=6, sn=0)
     assert not any(each.done() for each in writes)
     await port.send(MessageType.RELEASE, version=port.version)
     refused, written = await asyncio.gather(*writes, return_exceptions=True)
@@ -305,18 +306,6 @@ async def test_inventory_reports_snapshots_and_unwritten_clones(port: Port) -> N
     assert inventory.cuts == [VolumeCut(VOLUME, 1, 11, [10]), VolumeCut(6, 0, 11, [])]
     assert inventory.clones == [CloneRange(100, 2, 6, 11, 1, VOLUME, 10)]
     assert sorted(memoryview(inventory.chunks).cast("Q")) == [1, 100, 101]
-
-
-async def test_checkpoint_keeps_the_old_format_until_the_first_snapshot(node: Node) -> None:
-    def version() -> int:
-        body = checkpoint.unseal(checkpoint.MAGIC, checkpoint.encode(node.machine.describe()), where="")
-        return msgspec.msgpack.decode(body)["version"]
-
-    port = Port(node)
-    await port.write(1, 0, 1)
-    assert version() == 1
-    await port.cut(10)
-    assert version() == 3
 
 
 async def test_chunk_show_decodes_a_layer_and_reports_a_corrupt_header(port: Port) -> None:

@@ -4,7 +4,7 @@ All replicas must make the same decision for every command, so decisions depend 
 conditions, such as a full disk or a corrupt block, affect only where this replica keeps the data.
 
 - `state_machine`, `commands`: applying the Raft log.
-- `writer_table`, `allocations`, `pending_owners`: fencing, duplicate detection and the ownership of chunks.
+- `writer_table`, `allocations`: fencing, duplicate detection and the ownership of chunks.
 - `layer_table`, `layer_stack`, `layer_commands`, `volume_cuts`, `holds`: snapshots and clones of volumes.
 - `chunk_directory`, `deferred_writes`: the replica's chunk files, and writes for which there is no space yet.
 - `checkpoint`, `change_index`: the files that a checkpoint writes next to the chunks.

@@ -1,9 +1,8 @@
 """Track when each chunk of a copyset last changed, so that a Raft snapshot can omit what the receiver has.
 
-The index is stored as checksummed MessagePack in the file `changes`, next to the checkpoint's `meta` file. Older
-versions leave that file untouched. It is ignored unless it matches `meta`, which it may not after an older version has
-run or after a crash between the two writes. Tracking then restarts at the checkpoint, and members that are further
-behind receive a full snapshot.
+The index is stored as checksummed MessagePack in the file `changes`, next to the checkpoint's `meta` file. It is
+ignored unless it matches `meta`, which it may not after a crash between the two writes. Tracking then restarts at the
+checkpoint, and members that are further behind receive a full snapshot.
 """
 
 from __future__ import annotations

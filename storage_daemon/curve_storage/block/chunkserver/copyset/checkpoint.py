@@ -19,14 +19,7 @@ from curve_storage.system.atomic_file import seal, unseal
 
 FILE = "meta"
 MAGIC = b"CURVECPM"
-VERSION = 1
-VERSION_WITH_DEFERRED = 2
-"""The checkpoint format version that is used only while committed writes are waiting for disk space.
-
-An older chunkserver then rejects the file instead of silently ignoring those deferred writes.
-"""
-VERSION_WITH_LAYERS = 3
-"""The checkpoint format version of a copyset that has had a snapshot or a clone."""
+VERSION = 3
 
 
 @dataclass(slots=True)
@@ -37,11 +30,11 @@ class CopysetMeta:
         index: The log index of the last applied entry.
         term: The term of that entry.
         chunks: The chunks that have a file.
-        missing_chunks: The chunks without a file, which must be fetched from another replica. Stored as "hollow".
+        missing_chunks: The chunks without a file, which must be fetched from another replica.
         since: For each missing chunk, the log index after which it has not changed, or 0 if unknown.
         owners: For each missing chunk, the volume that first wrote it, or 0 if unknown.
         incomplete_chunks: For each file that lacks blocks, its chunk ID, the log index after which those blocks have
-            not changed, and a bitmap of them. Stored as "unfilled".
+            not changed, and a bitmap of them.
         deferred: The result of `DeferredWrites.dump`.
         writers: The result of `WriterTable.dump`.
         allocations: The result of `AllocationTable.dump`.
@@ -58,28 +51,26 @@ class CopysetMeta:
     incomplete_chunks: list[tuple[int, int, bytes]] = field(default_factory=list)
     deferred: list[tuple[int, ChunkChange]] = field(default_factory=list)
     writers: dict[str, Any] = field(default_factory=lambda: {"fences": {}, "writers": {}})
-    allocations: dict[str, Any] = field(default_factory=dict)
+    allocations: dict[str, Any] = field(default_factory=lambda: {"chunks": b"", "volumes": b""})
     layers: dict[str, Any] = field(default_factory=dict)
 
 
 def encode(meta: CopysetMeta) -> bytes:
     body = {
-        "version": VERSION_WITH_DEFERRED if meta.deferred else VERSION,
+        "version": VERSION,
         "group": meta.group,
         "index": meta.index,
         "term": meta.term,
         "chunks": array("Q", meta.chunks).tobytes(),
-        "hollow": meta.missing_chunks,
+        "missing_chunks": meta.missing_chunks,
         "since": meta.since,
         "owners": meta.owners,
-        "unfilled": meta.incomplete_chunks,
+        "incomplete_chunks": meta.incomplete_chunks,
         "deferred": meta.deferred,
         "writers": meta.writers,
+        "allocations": meta.allocations,
+        "layers": meta.layers,
     }
-    if meta.allocations:
-        body["allocations"] = meta.allocations
-    if meta.layers:
-        body.update(version=VERSION_WITH_LAYERS, layers=meta.layers)
     return seal(MAGIC, msgspec.msgpack.encode(body))
 
 
@@ -88,7 +79,7 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
     body = unseal(MAGIC, data, where=where)
     try:
         state = msgspec.msgpack.decode(body, strict=False)
-        if state["version"] not in (VERSION, VERSION_WITH_DEFERRED, VERSION_WITH_LAYERS):
+        if state["version"] != VERSION:
             raise NewerVersion(
                 f"checkpoint format {state['version']} is not known to this version",
                 where=where,
@@ -101,14 +92,14 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
             index=state["index"],
             term=state["term"],
             chunks=list(chunks),
-            missing_chunks=list(state["hollow"]),
-            since=list(state.get("since", ())),
-            owners=list(state.get("owners", ())),
-            incomplete_chunks=[(chunk, since, blocks) for chunk, since, blocks in state.get("unfilled", ())],
-            deferred=[(chunk, ChunkChange(*change)) for chunk, change in state.get("deferred", ())],
+            missing_chunks=list(state["missing_chunks"]),
+            since=list(state["since"]),
+            owners=list(state["owners"]),
+            incomplete_chunks=[(chunk, since, blocks) for chunk, since, blocks in state["incomplete_chunks"]],
+            deferred=[(chunk, ChunkChange(*change)) for chunk, change in state["deferred"]],
             writers=state["writers"],
-            allocations=state.get("allocations", {}),
-            layers=state.get("layers", {}),
+            allocations=state["allocations"],
+            layers=state["layers"],
         )
     except (KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
         raise Corruption(

@@ -1,6 +1,6 @@
 """Track the chunk files of one copyset: which exist, which are open and which changed since the last checkpoint.
 
-A missing chunk ("hollow" in the checkpoint format and in metrics) exists in the replicated state but has no file on
+A missing chunk ("hollow" in metrics) exists in the replicated state but has no file on
 this disk. Either the file was lost, or the disk was full and the other replicas hold the data. It is fetched from
 another replica as soon as a file is available.
 

@@ -7,9 +7,8 @@ followed by:
 - WRITE, DISCARD, DELETE: the request's `ChunkMeta`, unchanged.
 - WRITEV: the batch's `VectorMeta` and extents, unchanged.
 - FENCE: the volume and the epoch.
-- DELETE_VOLUME: the volume and, from feature level 2, the deleted volumes whose tombstones expire. The payload lists
-  the chunk IDs.
-- ALLOCATE (feature level 2): the flag `complete` as one byte. The payload holds (chunk, volume) pairs.
+- DELETE_VOLUME: the volume, and the deleted volumes whose tombstones expire. The payload lists the chunk IDs.
+- ALLOCATE: nothing. The payload holds (chunk, volume) pairs.
 
 `layer_commands` describes the commands for snapshots and clones.
 """
@@ -81,7 +80,6 @@ def delete_volume(volume: int, chunks: Iterable[int], expired: Iterable[int] = (
     """Encode the Raft command that deletes a volume's chunks from a copyset, as a header and a payload.
 
     `expired` lists volumes that were deleted long ago and whose tombstones can be dropped (see `WriterTable.delete`).
-    It must be empty unless `Feature.FORGET_DELETED` is allowed.
     """
     header = PREFIX.pack(DELETE_VOLUME, VERSION) + _VOLUME.pack(volume)
     return header + array("Q", expired).tobytes(), array("Q", chunks).tobytes()
@@ -96,18 +94,14 @@ def parse_delete_volume(header: bytes, payload: Buffer) -> tuple[int, Sequence[i
     return volume, chunks, expired
 
 
-def allocate(allocations: Iterable[tuple[int, int]], complete: bool) -> tuple[bytes, bytes]:
-    """Encode the Raft command that allocates chunks to volumes, given as (chunk, volume) pairs, as header and payload.
-
-    `complete` means that the MDS has now sent all allocations of the copyset. Requires `Feature.CHUNK_ALLOCATIONS`.
-    """
-    payload = b"".join([_ALLOCATION.pack(chunk, volume) for chunk, volume in allocations])
-    return PREFIX.pack(ALLOCATE, VERSION) + bytes([complete]), payload
+def allocate(allocations: Iterable[tuple[int, int]]) -> tuple[bytes, bytes]:
+    """Encode the Raft command that allocates chunks, given as (chunk, volume) pairs, as a header and a payload."""
+    return PREFIX.pack(ALLOCATE, VERSION), b"".join([_ALLOCATION.pack(chunk, volume) for chunk, volume in allocations])
 
 
-def parse_allocate(header: bytes, payload: Buffer) -> tuple[list[tuple[int, int]], bool]:
-    """Decode an ALLOCATE command into its (chunk, volume) pairs and whether the MDS has now sent all allocations."""
-    return [(chunk, volume) for chunk, volume in _ALLOCATION.iter_unpack(payload)], header[PREFIX.size] != 0
+def parse_allocate(payload: Buffer) -> list[tuple[int, int]]:
+    """Decode the payload of an ALLOCATE command into its (chunk, volume) pairs."""
+    return [(chunk, volume) for chunk, volume in _ALLOCATION.iter_unpack(payload)]
 
 
 def operation(header: bytes) -> int:

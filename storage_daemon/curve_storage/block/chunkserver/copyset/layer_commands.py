@@ -1,4 +1,4 @@
-"""Encode and apply the Raft commands for snapshots and clones, which need feature level 2.
+"""Encode and apply the Raft commands for snapshots and clones.
 
 After the usual prefix (see `commands`), the header of MOVE holds the chunk, the source file and the target file (u64
 each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The other commands
@@ -8,19 +8,27 @@ have a MessagePack payload, whose type is listed in `_TYPES`.
 from __future__ import annotations
 
 from struct import Struct
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import msgspec
 
 from curve_storage.block.chunkserver.copyset import commands
-from curve_storage.block.chunkserver.copyset.layer_table import Move
-from curve_storage.block.chunkserver.copyset.writer_table import DELETED
+from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
+from curve_storage.block.chunkserver.copyset.holds import WriteHolds
+from curve_storage.block.chunkserver.copyset.layer_table import ChunkFiles, LayerTable, Move
+from curve_storage.block.chunkserver.copyset.writer_table import DELETED, WriterTable
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap, to_mask
 from curve_storage.errors import CurveError, PermissionDenied
 from curve_storage.wire.snapshots import CloneRequest, CutRequest, ReleaseRequest, RetireRequest, VolumeRequest
 
-if TYPE_CHECKING:
-    from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+
+class LayeredCopyset(ChunkFiles, Protocol):
+    """The parts of a copyset that these commands change."""
+
+    layers: LayerTable
+    writers: WriterTable
+    allocations: AllocationTable
+    holds: WriteHolds
 
 
 class Survey(msgspec.Struct):
@@ -55,7 +63,7 @@ def move_header(move: Move) -> bytes:
     return commands.PREFIX.pack(commands.MOVE, commands.VERSION) + fields
 
 
-def apply(copyset: Copyset, op: int, header: bytes, payload: memoryview) -> CurveError | None:
+def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) -> CurveError | None:
     """Apply one of OPERATIONS to a copyset, and return the reason if it is refused."""
     layers = copyset.layers
     if op == commands.MOVE:
@@ -89,7 +97,7 @@ def apply(copyset: Copyset, op: int, header: bytes, payload: memoryview) -> Curv
     return None
 
 
-def _clone(copyset: Copyset, request: CloneRequest) -> CurveError | None:
+def _clone(copyset: LayeredCopyset, request: CloneRequest) -> CurveError | None:
     pairs = [(first + step, source + step) for first, count, source in request.ranges for step in range(count)]
     is_foreign = copyset.allocations.is_foreign
     for chunk, source in pairs:
@@ -101,5 +109,5 @@ def _clone(copyset: Copyset, request: CloneRequest) -> CurveError | None:
             )
     refusal = copyset.layers.clone(request, pairs)
     if refusal is None:
-        copyset.allocations.add([(chunk, request.volume) for chunk, _ in pairs], False)
+        copyset.allocations.add([(chunk, request.volume) for chunk, _ in pairs])
     return refusal

@@ -30,7 +30,6 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from crc32c import crc32c
 
@@ -45,6 +44,7 @@ from curve_storage.block.chunkserver.copyset.chunk_directory import (
 from curve_storage.block.chunkserver.copyset.deferred_writes import DeferredWrites
 from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import ReceiverState, SnapshotDelta
 from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import ChunkMerger
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, PeerReplicas
 from curve_storage.block.chunkserver.disk.block_bitmap import extents
 from curve_storage.block.chunkserver.disk.chunk_file import (
     BLOCKS,
@@ -64,9 +64,6 @@ from curve_storage.replica_server.disk.errors import data_lost, disk_failed
 from curve_storage.replica_server.snapshot_install import INCOMING, UNCHANGED, complete, make_ready, retry_until_space
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
-
-if TYPE_CHECKING:
-    from curve_storage.block.chunkserver.copyset.state_machine import Copyset, PeerReplicas
 
 _MAX_RUN_BLOCKS = MiB // BLOCK_SIZE
 _BLANK_PAGE = bytes(HEADER_SIZE)

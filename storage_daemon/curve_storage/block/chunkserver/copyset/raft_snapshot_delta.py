@@ -1,7 +1,4 @@
-"""The messages with which the sender and the receiver of a Raft snapshot agree on what can be omitted.
-
-Versions that predate these messages always send and receive full snapshots.
-"""
+"""The messages with which the sender and the receiver of a Raft snapshot agree on what can be omitted."""
 
 from __future__ import annotations
 

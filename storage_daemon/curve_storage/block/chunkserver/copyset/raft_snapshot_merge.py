@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from crc32c import crc32c
 
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import (
     BLOCKS,
     DATA_START,
@@ -24,9 +24,6 @@ from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
 from curve_storage.errors import Aborted
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import BLOCK_SIZE, MiB
-
-if TYPE_CHECKING:
-    from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 
 _MAX_RUN_BLOCKS = MiB // BLOCK_SIZE
 

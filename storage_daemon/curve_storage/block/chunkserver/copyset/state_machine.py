@@ -26,7 +26,6 @@ from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange,
 from curve_storage.block.chunkserver.copyset.holds import HeldResult, WriteHolds
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
-from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
 from curve_storage.block.chunkserver.copyset.volume_cuts import old_sequence_error
 from curve_storage.block.chunkserver.copyset.writer_table import DELETED, WriteAdmission, WriterTable
 from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
@@ -74,7 +73,11 @@ class PeerReplicas(Protocol):
 
 
 class CopysetContext:
-    """The resources that all copysets of a chunkserver share. `io` runs syncs and blocking reads in threads."""
+    """The resources that all copysets of a chunkserver share.
+
+    `io` runs syncs and blocking reads in threads. `snapshot_source` and `snapshot_sink` create the two ends of a Raft
+    snapshot (see `raft_snapshot`).
+    """
 
     def __init__(
         self,
@@ -83,12 +86,16 @@ class CopysetContext:
         io: Executor,
         space: DiskSpace,
         on_failed: Callable[[CurveError], None],
+        snapshot_source: Callable[[Copyset, CopysetMeta], SnapshotSource],
+        snapshot_sink: Callable[[Copyset], SnapshotSink],
     ) -> None:
         self.pool = pool
         self.files = files
         self.io = io
         self.space = space
         self.on_failed = on_failed
+        self.snapshot_source = snapshot_source
+        self.snapshot_sink = snapshot_sink
         self.with_deferred_writes: set[Copyset] = set()
         """The copysets with committed writes that wait in memory because the disk has no space for them."""
         self.on_deferred: Callable[[Copyset], None] = lambda _: None
@@ -356,9 +363,9 @@ class Copyset:
             self.allocations.remove_volume(volume)
             return None
         if op == commands.ALLOCATE:
-            pairs, complete = commands.parse_allocate(header, payload)
+            pairs = commands.parse_allocate(payload)
             # A request that was delayed past the deletion of its volume must not leave entries behind.
-            self.allocations.add([pair for pair in pairs if self.writers.epoch(pair[1]) != DELETED], complete)
+            self.allocations.add([pair for pair in pairs if self.writers.epoch(pair[1]) != DELETED])
             return None
         error = commands.unknown_command_error(header)
         log.error(
@@ -639,10 +646,10 @@ class Copyset:
     async def snapshot(self) -> SnapshotSource:
         if self.has_deferred_writes:
             self.retry_deferred()
-        return CopysetSource(self, self.describe())
+        return self.context.snapshot_source(self, self.describe())
 
     async def restore(self) -> SnapshotSink:
-        return CopysetSink(self)
+        return self.context.snapshot_sink(self)
 
     @property
     def checkpoint_lock(self) -> asyncio.Lock:

@@ -82,11 +82,7 @@ class WriterTable:
         return list(islice(self._deleted, surplus)) if surplus > 0 else []
 
     def delete(self, volume: int, expired: Iterable[int] = ()) -> None:
-        """Reject all further requests for a volume, and drop the tombstones of the `expired` volumes.
-
-        The command lists the expired volumes explicitly, because replicas that ran an older version may have recorded
-        deletions in a different order.
-        """
+        """Reject all further requests for a volume, and drop the tombstones of the `expired` volumes."""
         self._writers.pop(volume, None)
         if volume not in self._deleted:
             # Reinsert the entry at the end, because `dump` preserves the order of deletion.

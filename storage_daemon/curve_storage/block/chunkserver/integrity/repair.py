@@ -273,7 +273,7 @@ def verify_reply(entries: Buffer, data: Buffer, count: int, where: str) -> tuple
     if not len(data) and not any(numbers):
         data = bytes(count * BLOCK_SIZE)
     if len(numbers) != count or len(data) != count * BLOCK_SIZE:
-        raise Corruption("the fetched blocks have the wrong length", where=where, todo="Upgrade the older chunkserver")
+        raise Corruption("the fetched blocks have the wrong length", where=where, todo="See that chunkserver's log")
     view = memoryview(data)
     for position, entry in enumerate(numbers):
         block = view[position * BLOCK_SIZE : (position + 1) * BLOCK_SIZE]

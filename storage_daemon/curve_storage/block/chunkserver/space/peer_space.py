@@ -7,8 +7,7 @@ system rejects even those.
 
 The bits of a notice are:
 
-- 0 to 13: one more than the number of new chunks that can be created. 0 means plenty, and is also what older versions
-  send.
+- 0 to 13: one more than the number of new chunks that can be created. 0 means plenty.
 - 14: preallocation is still in progress.
 - 15: too many writes are deferred. The other bits are then 1 if writes to existing files are accepted, and 0 if none
   are.
