@@ -162,10 +162,6 @@ class FakeKubelet:
     async def _start(self, pod: Mapping[str, Any]) -> subprocess.Popen[bytes]:
         name, (container,) = pod["metadata"]["name"], pod["spec"]["containers"]
         own = {"CURVE_ADVERTISE": f"{self.address(name)}:{container['ports'][0]['containerPort']}", "CURVE_NAME": name}
-        own |= {
-            each["name"]: self._local(pod, each["value"]) for each in container.get("env", ()) if "__" in each["name"]
-        }
-        own["CURVE_REQUIRE_ROLE"] = "true"
         environment = {each["name"]: own[each["name"]] for each in container.get("env", ()) if each["name"] in own}
         program, *arguments = container["command"]
         if component_of(pod) == names.FS_WORKER:

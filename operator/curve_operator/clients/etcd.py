@@ -166,6 +166,6 @@ def _channel(settings: ClusterSettings, observed: ObservedCluster, address: str)
     if not settings.tls:
         return aio.insecure_channel(address, options=options)
     files = (data(_secret(settings, observed), name) for name in ("ca.crt", "tls.key", "tls.crt"))
-    # "localhost" is the only name that the member certificates of every release contain.
+    # Members are reached by IP address. "localhost" is a name that every member's certificate contains.
     named = [*options, ("grpc.ssl_target_name_override", "localhost")]
     return aio.secure_channel(address, grpc.ssl_channel_credentials(*files), options=named)

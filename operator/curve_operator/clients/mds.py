@@ -105,7 +105,6 @@ async def fetch_mds_view(client: MdsClient, *, want_names: bool, volumes: bool =
             paths = tuple(entry.path for entry in listing.entries if not entry.directory)[:MAX_VOLUME_NAMES]
         filesystems: tuple[str, ...] = ()
         stores: tuple[str, ...] = ()
-        # An older MDS has neither metaserver pools nor the file system service.
         if any(pool.kind == pb.POOL_KIND_META for pool in status.pools):
             listed = await client.filesystems.List(filesystems_pb2.ListRequest(), timeout=TIMEOUT)
             filesystems = tuple(item.name for item in listed.filesystems)

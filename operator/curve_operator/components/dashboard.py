@@ -12,7 +12,6 @@ from curve_operator.model.observed import ObservedCluster, component_of, pod_fai
 from curve_operator.model.settings import ClusterSettings, DashboardSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import manifests
-from curve_operator.planning.downgrade_guard import NO_DOWNGRADE_LEVEL
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects
 
@@ -26,18 +25,6 @@ def parse_spec(reader: SpecReader) -> DashboardSettings | None:
     return DashboardSettings(given.actions.enabled, options_of(given, reader.common, {}))
 
 
-def should_run(settings: ClusterSettings, observed: ObservedCluster) -> bool:
-    """Return whether the operator should deploy the dashboard.
-
-    It must be enabled, and the cluster's feature level must rule out a rollback to release 0.1.0.
-
-    The MDS of that release would give the dashboard's certificate full access, and its operator would not delete the
-    dashboard. The level in the status keeps the dashboard running while no MDS answers, when it is needed most.
-    """
-    level = observed.mds.level or int(observed.status.get("featureLevel") or 0)
-    return settings.dashboard is not None and level >= NO_DOWNGRADE_LEVEL
-
-
 def plan_dashboard(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> None:
     """Plan the dashboard's objects, or their deletion. `plan_secrets` issues its certificate."""
     if settings.dashboard is None:
@@ -45,10 +32,8 @@ def plan_dashboard(settings: ClusterSettings, observed: ObservedCluster, plan: P
         for api, kind, each in (("apps/v1", "Deployment", name), ("v1", "Service", name), ("v1", "Secret", secret)):
             if observed.get(kind, each) is not None:
                 plan.add(Delete(api, kind, each, "the dashboard is disabled"))
-    elif should_run(settings, observed):
+    else:
         plan_objects(plan, [_service(settings), _workload(settings, settings.dashboard)], observed.get)
-    elif observed.status.get("poolCreated"):
-        plan.postponed.append("the dashboard starts")
 
 
 def notes(settings: ClusterSettings, observed: ObservedCluster) -> list[str]:

@@ -18,7 +18,7 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from curve_operator.components.base import PlanContext
-from curve_operator.model.actions import Delete, Plan
+from curve_operator.model.actions import Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
 from curve_operator.model.observed import ChunkserverView, component_of, host_path, is_up, ready_since
 from curve_operator.model.placement import ExistingDaemon
@@ -72,8 +72,7 @@ class _Availability:
 def pinned_components(settings: ClusterSettings) -> list[str]:
     """Return the names of the components whose pods are pinned to nodes because their data is on local disks.
 
-    Their shared PodDisruptionBudget is named after the first, which is the name that it had when each component had its
-    own budget.
+    Their shared PodDisruptionBudget is named after the first.
     """
     own_etcd = not settings.etcd.external and settings.etcd.claim is None
     enabled = {"chunkserver": settings.storage.enabled, "metaserver": settings.metaserver is not None, "etcd": own_etcd}
@@ -82,21 +81,10 @@ def pinned_components(settings: ClusterSettings) -> list[str]:
 
 def plan_budget(context: PlanContext, plan: Plan) -> None:
     settings, observed = context.settings, context.observed
-    first, *others = components = pinned_components(settings)
+    components = pinned_components(settings)
     plan_objects(
-        plan, [manifests.disruption_budget(settings, first, *compute_budget(context), components)], observed.get
+        plan, [manifests.disruption_budget(settings, components[0], *compute_budget(context), components)], observed.get
     )
-    for name in (f"{settings.name}-{component}" for component in others):
-        # Kubernetes never evicts a pod that two budgets select.
-        if observed.get("PodDisruptionBudget", name):
-            plan.add(
-                Delete(
-                    "policy/v1",
-                    "PodDisruptionBudget",
-                    name,
-                    f"its pods are now covered by PodDisruptionBudget {settings.name}-{first}",
-                )
-            )
 
 
 def compute_budget(context: PlanContext) -> Budget:

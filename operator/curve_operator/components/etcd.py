@@ -153,7 +153,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     done = plan_rollout(
         plan,
         "etcd member(s)",
-        [keep_root_user(context, workload(settings, each.name, each.node, token, trust)) for each in placed],
+        [workload(settings, each.name, each.node, token, trust) for each in placed],
         context.workload,
         gate=gate,
         pods=observed.pods_of,
@@ -165,12 +165,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     ):
         plan.add(change)
     nodes = [each.node for each in membership.voters]
-    if membership.inherited:
-        if context.etcd.uses_host_paths and (
-            better := context.etcd.placement.better_node(nodes, membership.shunned, context.now)
-        ):
-            plan.postponed.append(f"an etcd member will move to {better}")
-    elif observed.etcd.known and len(set(nodes)) < len(nodes) and context.etcd.uses_host_paths:
+    if observed.etcd.known and len(set(nodes)) < len(nodes) and context.etcd.uses_host_paths:
         moving = members > settings.etcd.count or context.etcd.placement.better_node(
             nodes, membership.shunned, context.now
         )
@@ -288,18 +283,6 @@ def workload(settings: ClusterSettings, name: str, node: str, token: str = "", t
         directory=rosters.directory(settings, name),
         tls=settings.tls_secret("etcd") if settings.tls else "",
     )
-
-
-def keep_root_user(context: PlanContext, desired: Manifest) -> Manifest:
-    """Return the manifest, adjusted so that a member that already runs as root continues to do so.
-
-    Its files are owned by root, and not every CSI driver applies fsGroup.
-    """
-    present = context.observed.get("StatefulSet", desired["metadata"]["name"])
-    if present is None or present["spec"]["template"]["spec"].get("securityContext", {}).get("runAsNonRoot"):
-        return desired
-    desired["spec"]["template"]["spec"].pop("securityContext", None)
-    return manifests.complete(context.settings, desired)
 
 
 def command(settings: ClusterSettings, name: str, token: str = "") -> list[str]:

@@ -8,13 +8,13 @@ from typing import Any
 from curve_operator import names
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
-from curve_operator.model.actions import ConditionUpdate, Delete, Plan
+from curve_operator.model.actions import ConditionUpdate, Plan
 from curve_operator.model.daemon_config import ETCD_TLS, KEYRING, TLS, dump, merge
 from curve_operator.model.observed import component_of
 from curve_operator.model.placement import ClusterLayout, SpreadProgress
 from curve_operator.model.settings import ClusterSettings, MdsSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
-from curve_operator.planning import legacy_certificate, manifests
+from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.mds_spread import plan_mds_spread
 from curve_operator.planning.rollout import plan_rollout
@@ -23,12 +23,6 @@ from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 NAME = "mds"
 WIPE_OPTION = ""
-ETCD_UNREACHABLE_PREFIX = "etcd does not answer at "
-"""The start of an MDS's /readyz reply when it cannot reach etcd. The wording is the same in all releases.
-
-The etcd endpoints that the MDS uses follow this text. An MDS of an older release reads the endpoints only at startup,
-and must be restarted if all have changed.
-"""
 REQUESTS = {"requests": {"cpu": "100m", "memory": "96Mi"}}
 
 
@@ -67,7 +61,6 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     settings, observed = context.settings, context.observed
     known = {node.name for node in observed.nodes}
     ready = count(context).ready
-    require_role = settings.tls and not legacy_certificate.is_needed(settings, observed)
     done = plan_rollout(
         plan,
         "MDS",
@@ -76,7 +69,6 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
                 settings,
                 tuple(name for name in settings.nodes if name in known),
                 context.membership.origin + context.membership.told,
-                require_role=require_role,
             )
         ],
         context.workload,
@@ -88,12 +80,6 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     )
     if plan_mds_spread(settings, observed, context.now, plan, may_act=done and earlier["etcd"].done):
         plan.spread.append(SpreadProgress(MOVING, "MDS pods that share a node are being moved, one at a time"))
-    if earlier["etcd"].serves and not settings.etcd.external:
-        for pod, text in observed.readiness_errors.items():
-            if text.startswith(ETCD_UNREACHABLE_PREFIX) and not any(
-                endpoint in text for endpoint in context.etcd_endpoints
-            ):
-                plan.add(Delete("v1", "Pod", pod, f"{pod} knows none of the current etcd members"))
     if not ready and settings.etcd.external and observed.readiness_errors:
         endpoints = ", ".join(settings.etcd.external)
         hint = f"if etcd at {endpoints} is not reachable, start it or correct spec.etcd.endpoints"
@@ -113,21 +99,17 @@ def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[s
     return []
 
 
-def workload(
-    settings: ClusterSettings, nodes: tuple[str, ...], origin: str = "", *, require_role: bool = False
-) -> Manifest:
+def workload(settings: ClusterSettings, nodes: tuple[str, ...], origin: str = "") -> Manifest:
     """Return the MDS's StatefulSet.
 
     Args:
         nodes: The nodes on which the MDS may run. Empty means any.
         origin: A token that changes when etcd is recreated or adopted, which restarts the MDS.
-        require_role: Whether the MDS rejects certificates that have no role.
     """
     options = settings.mds
     labels = names.labels(settings.name, "mds")
     # The hash omits the operator's own etcd members, because a running MDS picks up changes to them.
     config = configuration(settings, list(settings.etcd.external)) + origin
-    own = own_etcd_secret(settings)
     return manifests.render(
         settings,
         "elected.yaml.j2",
@@ -142,31 +124,25 @@ def workload(
         account="",
         affinity=manifests.affinity(settings, "mds", options.pods, *nodes),
         resources=options.pods.resources or REQUESTS,
-        require_role=legacy_certificate.REQUIRE_ROLE if require_role else "",
         ports={"rpc": options.port, "http": options.http_port},
         sources=manifests.projected_sources(settings, f"{settings.name}-mds", "mds.yaml", "mds"),
-        secrets={"etcd-tls": own or settings.etcd.external_secret},
-        # These paths are passed in the environment. Pods from before etcd had its own CA read the same configuration
-        # file but lack the volume.
-        etcd_files=ETCD_TLS if own else {},
+        secrets={"etcd-tls": etcd_secret(settings)},
     )
 
 
-def own_etcd_secret(settings: ClusterSettings) -> str:
-    """Return the Secret with the client certificate for the operator's own etcd, or "" if none is used."""
-    return settings.tls_secret(names.ETCD_CLIENT) if settings.tls and not settings.etcd.external else ""
+def etcd_secret(settings: ClusterSettings) -> str:
+    """Return the Secret with the client certificate for etcd, or "" if none is used."""
+    if settings.etcd.external:
+        return settings.etcd.external_secret
+    return settings.tls_secret(names.ETCD_CLIENT) if settings.tls else ""
 
 
 def etcd_configuration(settings: ClusterSettings, endpoints: list[str]) -> dict[str, Any]:
     etcd: dict[str, Any] = {"endpoints": endpoints}
     if settings.etcd.external:
         etcd["prefix"] = f"/curve/{settings.namespace}/{settings.name}/"
-        if settings.etcd.external_secret:
-            etcd["tls"] = ETCD_TLS
-    elif settings.tls:
-        # Copy the dict to avoid a YAML alias. With one, the variables that override these paths would override the
-        # MDS's own TLS paths too.
-        etcd["tls"] = dict(TLS)
+    if etcd_secret(settings):
+        etcd["tls"] = ETCD_TLS
     return etcd
 
 
@@ -181,5 +157,5 @@ def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
         "log_level": settings.log_level,
     }
     if settings.tls:
-        config["tls"] = TLS
+        config |= {"tls": TLS, "require_role": True}
     return dump(merge(config, settings.mds.pods.config))

@@ -114,12 +114,7 @@ class ReplicaServers:
             mounts.append({"name": "dev", "mountPath": "/dev"})
         # Mounting a device requires a privileged container. A directory requires only root's file access.
         security = {"privileged": True} if device else manifests.HOST_PATH_SECURITY_CONTEXT
-        # The file is optional, so that the pod can also start with an older operator's ConfigMap after a downgrade.
-        owner = {
-            "name": slot.name,
-            "items": [{"key": manifests.OWNER_FILE, "path": manifests.OWNER_FILE}],
-            "optional": True,
-        }
+        owner = {"name": slot.name, "items": [{"key": manifests.OWNER_FILE, "path": manifests.OWNER_FILE}]}
         pods, affinity = self._scheduling(slot)
         return manifests.render(
             settings,

@@ -10,7 +10,7 @@ from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components import mds
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
 from curve_operator.model.actions import Delete, Plan
-from curve_operator.model.daemon_config import ETCD_TLS, TLS, dump, merge
+from curve_operator.model.daemon_config import TLS, dump, merge
 from curve_operator.model.observed import component_of
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, SnapshotCloneSettings, options_of
@@ -127,7 +127,6 @@ def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
     # As for the MDS, a recreated etcd restarts the pods, but a change of its members does not.
     config = _configuration(settings, desired, list(settings.etcd.external)) + context.membership.origin
     labels = names.labels(settings.name, NAME)
-    own_etcd_secret = mds.own_etcd_secret(settings)
     return manifests.render(
         settings,
         "elected.yaml.j2",
@@ -142,15 +141,13 @@ def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
         account=desired.account,
         affinity=manifests.affinity(settings, NAME, desired.pods),
         resources=desired.pods.resources or REQUESTS,
-        require_role="",
         ports=_ports(desired),
         sources=manifests.projected_sources(settings, name, _FILE, NAME, keyring=False),
         secrets={
-            "etcd-tls": own_etcd_secret or settings.etcd.external_secret,
+            "etcd-tls": mds.etcd_secret(settings),
             "s3": desired.credentials_secret,
             "users": desired.users_secret,
         },
-        etcd_files=ETCD_TLS if own_etcd_secret else {},
     )
 
 

@@ -34,12 +34,12 @@ TERMINATION_LOG = Path("/dev/termination-log")
 OWNER_FILE = Path("/etc/curve/owner.json")
 """The file in which the operator passes the cluster's identity to this program.
 
-A file is used because older images reject unknown command-line options.
+Unlike a command-line option, it can change without a restart of the pod.
 """
 ETCD_DATABASE = Path("member", "member", "snap", "db")
 """The database file, relative to an etcd member's directory. A running etcd holds a lock on it."""
 ETCD_SERVICE = "ETCD_SERVICE"
-"""The environment variable with the DNS domain of this cluster's etcd members. Older operators do not set it."""
+"""The environment variable with the DNS domain of this cluster's etcd members."""
 _PEER = re.compile(rb'"peerURLs":\["https?://([^":/]+)')
 TOOL_TIMEOUT_SECONDS = 600
 """The timeout of external tools such as mkfs, in seconds."""
@@ -77,9 +77,6 @@ def load_owner(uid: str) -> Owner:
     """Return the owner that the operator wrote to `owner.json`. A non-empty `uid` overrides the one in the file."""
     try:
         known = json.loads(OWNER_FILE.read_text())
-    # Older operators do not write the file.
-    except FileNotFoundError:
-        return Owner(uid)
     except ValueError as error:
         raise DiskSetupError(
             f"{OWNER_FILE} is corrupt ({error}): delete the pod's ConfigMap, and the operator recreates it"
@@ -160,16 +157,8 @@ def serve(options: argparse.Namespace) -> None:
     device name may refer to another disk by then.
     """
     owner = load_owner("")
-    check_device(options.device)
-    # An older operator does not provide the cluster's identity, so no ownership marker could be written to a blank
-    # device.
-    if not owner.uid and not probe(options.device):
-        raise DiskSetupError(
-            f"{options.device} on {node_name()} is blank: delete the pod, so that its replacement formats the device"
-        )
     with _mounted(options.device, options.mount, _ensure_formatted(options.device, wipe=False)):
-        if owner.uid:
-            mark(options.mount, owner, str(options.device))
+        mark(options.mount, owner, str(options.device))
         os.execvp(options.run[0], options.run)
 
 
@@ -260,8 +249,8 @@ def wipe(options: argparse.Namespace) -> None:
 def _foreign_owner_reason(directory: Path, owner: Owner, what: str) -> str:
     """Return why a directory must not be wiped because it belongs to another cluster, or "" if it is this cluster's.
 
-    The caller must hold the chunkserver's lock file. The ownership marker alone is not proof: before markers contained
-    the cluster's name, another cluster could overwrite them. The cluster ID in the chunkserver's data is checked too.
+    The caller must hold the chunkserver's lock file. The ownership marker alone is not proof, because a recreated
+    cluster with the same name overwrites it. The cluster ID in the chunkserver's data is checked too.
 
     Raises:
         DiskSetupError: The owner cannot be determined.
@@ -336,7 +325,7 @@ def _wipe_etcd(directory: Path, skipped: list[str]) -> None:
             ours = os.environ.get(ETCD_SERVICE, "")
             peers = _peers(directory / ETCD_DATABASE)
             # One matching member suffices, because someone may have added another by IP address or by its full name.
-            if ours and peers and not any(f".{ours}." in f"{host}." for host in peers):
+            if peers and not any(f".{ours}." in f"{host}." for host in peers):
                 skipped.append(
                     f"{directory} on {node_name()} has metadata of another cluster (member {peers[0]}) "
                     "and was not modified"
@@ -377,8 +366,7 @@ def _wipe_device(device: Path, owner: Owner, scratch: Path, skipped: list[str]) 
         skipped.append(f"{device} on {node_name()} was not formatted by Curve and was not modified")
         return
     try:
-        # The store's lock is visible through every mount of the file system. It also detects a chunkserver of an older
-        # release, which does not take the device lock.
+        # The store's lock is visible through every mount of the file system.
         with _mounted(device, scratch, found), store_owner.locked(scratch / store_owner.STORE / store_owner.LOCK):
             foreign = _foreign_owner_reason(scratch, owner, str(device))
     except store_owner.InUse:
@@ -422,10 +410,8 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
                 f"({', '.join(others[:3])}{', …' if len(others) > 3 else ''}) "
                 "and was not modified. Name an empty directory in spec.storage"
             )
-    elif (
-        not our_data
-        and not any(item["cluster"] == owner.uid or (owner.name and item.get("name") == owner.name) for item in present)
-        and not _is_abandoned(directory, registered, present)
+    elif not our_data and not any(
+        item["cluster"] == owner.uid or (owner.name and item.get("name") == owner.name) for item in present
     ):
         other_cluster = present[0].get("name") or f"with the uid {present[0]['cluster']}"
         raise DiskSetupError(
@@ -442,25 +428,6 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
                 os.fsync(file.fileno())
             temporary.replace(directory / name)
             _sync_directory(directory)
-
-
-def _is_abandoned(directory: Path, registered: str | None, markers: Sequence[Mapping[str, str]]) -> bool:
-    """Return whether a directory that another CurveCluster has marked as its own is unused and can be taken over.
-
-    This requires that no chunkserver ever registered from it, that none is running, and that it holds only files
-    created before registration. The marker files must also be of a release that wrote no cluster name, so that the
-    owner cannot be distinguished from an earlier resource with our name.
-    """
-    if registered != "" or any(item.get("name") for item in markers):
-        return False
-    store = directory / store_owner.STORE
-    if store.is_dir() and not {entry.name for entry in store.iterdir()} <= store_owner.PRE_REGISTRATION_FILES:
-        return False
-    try:
-        with store_owner.locked(store / store_owner.LOCK):
-            return True
-    except store_owner.InUse:
-        return False
 
 
 def read_marker(directory: Path) -> str | None:

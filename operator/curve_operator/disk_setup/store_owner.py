@@ -18,8 +18,6 @@ STORE = "store"
 """The name of the chunkserver's data directory on a disk. It is next to the ownership marker file."""
 IDENTITY = "identity"
 LOCK = "lock"
-PRE_REGISTRATION_FILES = frozenset({IDENTITY, IDENTITY + ".copy", LOCK, "pool"})
-"""The files that a chunkserver creates before it registers with the MDS."""
 
 
 class InUse(Exception):

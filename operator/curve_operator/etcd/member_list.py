@@ -66,8 +66,6 @@ class MemberList:
         lost_since: Since when etcd has had no quorum.
         origin: The confirmation token with which etcd was last recreated.
         defragmented: When a member was last defragmented.
-        inherited: Whether the members were created by an older operator that knows only the initial members, and a
-            downgrade to it is still possible.
         told: The hash of the `etcd-members` annotation from which the initial members were taken.
     """
 
@@ -77,7 +75,6 @@ class MemberList:
     lost_since: datetime | None = None
     origin: str = ""
     defragmented: datetime | None = None
-    inherited: bool = False
     told: str = ""
 
     @property
@@ -105,10 +102,7 @@ def load_stored(settings: ClusterSettings, observed: ObservedCluster) -> MemberL
 
 
 def load_or_rebuild(settings: ClusterSettings, observed: ObservedCluster) -> MemberList:
-    """Return the stored member list, or rebuild it from the status and the StatefulSets.
-
-    Older releases did not write the ConfigMap.
-    """
+    """Return the stored member list, or rebuild it from the status and the StatefulSets if it is lost."""
     if found := load_stored(settings, observed):
         return found
     status = observed.status

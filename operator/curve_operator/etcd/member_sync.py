@@ -14,7 +14,6 @@ from curve_operator.model.etcd_status import CORRUPT
 from curve_operator.model.observed import ObservedCluster, parse_time, ready_replicas
 from curve_operator.model.placement import ClusterLayout, Node
 from curve_operator.model.settings import ClusterSettings
-from curve_operator.planning import downgrade_guard
 
 AVOID_NODE_DURATION = timedelta(hours=1)
 """How long a node is avoided after a new member failed to join on it."""
@@ -90,7 +89,6 @@ def sync_members(context: EtcdContext) -> MemberList:
         members=tuple(_update_downtime(context, membership, each) for each in membership.members),
         former=_former_members(context, membership),
         shunned={node: when for node, when in membership.shunned.items() if context.now - when < AVOID_NODE_DURATION},
-        inherited=_is_inherited(context, membership),
     )
     membership = replace(
         membership, lost_since=(membership.lost_since or context.now) if _has_lost_quorum(context, membership) else None
@@ -99,19 +97,6 @@ def sync_members(context: EtcdContext) -> MemberList:
         settings, membership
     )
     return _recreate_members(context, membership) if confirmed else membership
-
-
-def _is_inherited(context: EtcdContext, membership: MemberList) -> bool:
-    """Return whether the etcd members must stay as they are, so that a downgraded operator can manage them again.
-
-    Members created by an older operator do not read the member list. Once any member has been replaced, there is
-    nothing left to preserve.
-    """
-    settings, observed = context.settings, context.observed
-    containers = (item["spec"]["template"]["spec"]["containers"][0] for item in observed.workloads("etcd"))
-    older = membership.inherited or not all(each.get("env") for each in containers)
-    first = {settings.etcd_member(index) for index in range(settings.etcd.count)}
-    return older and set(membership.names) == first and downgrade_guard.is_downgrade_possible(observed)
 
 
 def _initial_members(context: EtcdContext, before: MemberList) -> MemberList:

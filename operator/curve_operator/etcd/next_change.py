@@ -156,11 +156,7 @@ def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange |
     # If etcd started empty on the wrong nodes, the administrator must point it to its old data. Until then, do not move
     # the empty members onto the nodes that hold that data.
     moves = context.uses_host_paths and observed.status.get("poolCreated") and not observed.cluster_id_mismatch
-    if (
-        moves
-        and not membership.inherited
-        and (node := context.placement.better_node(nodes, membership.shunned, context.now))
-    ):
+    if moves and (node := context.placement.better_node(nodes, membership.shunned, context.now)):
         return _add(context, membership, f"moving an etcd member to {node}")
     return None
 

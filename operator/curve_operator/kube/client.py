@@ -202,17 +202,6 @@ class KubeClient:
             if not version:
                 raise
 
-    async def remove_owners(
-        self, api: str, kind: str, name: str, namespace: str, owners: Sequence[str], annotations: Mapping[str, str]
-    ) -> None:
-        """Atomically remove the owner references with the UIDs `owners` and set the annotations."""
-        references = [{"$patch": "delete", "uid": uid} for uid in owners]
-        body = {"metadata": {"ownerReferences": references, "annotations": dict(annotations)}}
-        try:
-            await self._call("PATCH", _path(api, kind, namespace, name), body, "application/strategic-merge-patch+json")
-        except NotFound:
-            pass
-
     async def _call(
         self,
         method: str,

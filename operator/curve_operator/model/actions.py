@@ -36,17 +36,6 @@ class Delete:
 
 
 @dataclass(frozen=True)
-class RemoveOwners:
-    """Remove the owner references with these UIDs, so that the garbage collector does not delete the object."""
-
-    api: str
-    kind: str
-    name: str
-    owners: tuple[str, ...]
-    reason: str
-
-
-@dataclass(frozen=True)
 class ConfirmDeletion:
     """Annotate the cluster resource to record that nothing blocks its deletion.
 
@@ -172,7 +161,6 @@ class SetFinalizers:
 Action = (
     Apply
     | Delete
-    | RemoveOwners
     | Scale
     | StoreAuthority
     | IssueCertificate
@@ -214,8 +202,6 @@ class Plan:
     """The names of the daemons that were removed from the spec and whose StatefulSets this reconcile deletes."""
     spread: list[SpreadProgress] = field(default_factory=list)
     """Components whose pods still have to move to separate nodes."""
-    postponed: list[str] = field(default_factory=list)
-    """Changes that are postponed while a downgrade to the previous release is still possible."""
 
     def add(self, action: Action) -> None:
         self.actions.append(action)

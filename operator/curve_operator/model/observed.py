@@ -183,11 +183,6 @@ class ObservedCluster(ObservedResource):
     self_hosted_claims: frozenset[str] = frozenset()
     filesystems: tuple[FilesystemView, ...] = ()
     etcd: EtcdView = NO_ETCD
-    other_pods: Sequence[Manifest] = ()
-    """All pods in the namespace, which show who still uses the certificate that all clients shared in release 0.1.0.
-
-    They are read only while that certificate is waiting to be removed.
-    """
 
     @property
     def created(self) -> datetime:
@@ -214,7 +209,7 @@ class ObservedCluster(ObservedResource):
                     annotations.get(names.ANNOTATION_NODE, ""),
                     annotations.get(names.ANNOTATION_PATH, ""),
                     annotations.get(names.ANNOTATION_ZONE, ""),
-                    annotations.get(names.ANNOTATION_SERVER) or self._configured_server(item["metadata"]["name"]),
+                    annotations.get(names.ANNOTATION_SERVER, ""),
                     annotations.get(names.ANNOTATION_TARGET_ZONE, ""),
                 )
             )
@@ -223,7 +218,7 @@ class ObservedCluster(ObservedResource):
     def etcd_token(self) -> str:
         """Return the `--initial-cluster-token` of the existing members, or "" if there are none.
 
-        The members may have been created by an older release that derived the token differently.
+        The token contains the resource's UID, which changes if the resource is restored from a backup.
         """
         for item in self.workloads("etcd"):
             for container in item["spec"]["template"]["spec"]["containers"]:
@@ -255,10 +250,6 @@ class ObservedCluster(ObservedResource):
         """Return the node that holds each etcd member's data, according to its StatefulSet."""
         notes = {item["metadata"]["name"]: item["metadata"].get("annotations") or {} for item in self.workloads("etcd")}
         return {name: each[names.ANNOTATION_NODE] for name, each in notes.items() if each.get(names.ANNOTATION_NODE)}
-
-    def _configured_server(self, chunkserver: str) -> str:
-        """Return the server name in a chunkserver's configuration. Older releases wrote no annotation for it."""
-        return str(self.configuration(chunkserver, "chunkserver").get("server") or "")
 
     def configuration(self, daemon: str, component: str) -> dict[str, Any]:
         """Return the daemon's configuration from its ConfigMap, or an empty dict if it is missing or malformed."""

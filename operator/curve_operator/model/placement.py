@@ -63,8 +63,8 @@ class Slot:
 class ExistingDaemon:
     """A chunkserver or metaserver that already exists.
 
-    Only `planning.zone_spread` changes its zone and server. `server` is "" if an older release did not record it.
-    `node` is "" if the data is on a PVC, whose name is then in `path`.
+    Only `planning.zone_spread` changes its zone and server. `node` is "" if the data is on a PVC, whose name is then in
+    `path`.
     """
 
     name: str
@@ -209,16 +209,9 @@ FailureDomain = tuple[str, str]
 
 def _failure_domains(existing: Sequence[ExistingDaemon]) -> dict[str, dict[str, FailureDomain]]:
     """Return the original zone and server of each chunkserver, by node and name."""
-    zones: dict[str, set[str]] = {}
-    for item in existing:
-        zones.setdefault(item.server or item.node, set()).add(item.zone)
     found: dict[str, dict[str, FailureDomain]] = {}
     for item in existing:
-        server = item.server or item.node
-        # One server appears in several zones if an older release renamed it when nodes were added or removed.
-        if len(zones[server]) > 1:
-            server = f"{item.node}-{item.zone}"
-        found.setdefault(item.node, {})[item.name] = (item.zone, server)
+        found.setdefault(item.node, {})[item.name] = (item.zone, item.server)
     return found
 
 

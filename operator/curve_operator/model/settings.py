@@ -194,7 +194,6 @@ class ClusterSettings:
     snapshotclone: SnapshotCloneSettings | None = None
     dashboard: DashboardSettings | None = None
     backup: Backup | None = None
-    shared_certificate: bool | None = None
     notes: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
     labels: dict[str, str] = field(default_factory=dict)
@@ -225,12 +224,8 @@ class ClusterSettings:
         return f"{self.name}-admin-tls"
 
     @property
-    def shared_secret(self) -> str:
-        """The name of the Secret that the CSI driver mounts on every node.
-
-        It holds the CA certificates and, after an upgrade, may still hold the certificate that all clients shared in
-        release 0.1.0.
-        """
+    def trust_secret(self) -> str:
+        """The name of the Secret with the CA certificates, which the CSI driver mounts on every node."""
         return f"{self.name}-client-tls"
 
     @property

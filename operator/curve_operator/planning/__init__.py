@@ -3,7 +3,6 @@
 - `manifests` builds the desired Kubernetes objects, and `rollout` applies changes one failure domain at a time.
 - `scale_in` drains and removes disks.
 - `zone_spread`, `mds_spread` and `metaserver_placement` put replicas and pods on separate nodes.
-- `downgrade_guard` and `legacy_certificate` keep a rollback to release 0.1.0 possible.
 
 A change to a rendered pod template restarts the pods of every existing cluster when the operator is upgraded.
 """

@@ -47,14 +47,13 @@ async def accessible_namespaces(kube: KubeClient, namespaces: Sequence[str]) -> 
 def unmanaged_clusters(clusters: Sequence[Mapping[str, Any]], operator_id: str, watched: Sequence[str]) -> list[str]:
     """Return the namespace/name of each cluster that has been left without an operator.
 
-    These are the clusters outside the `watched` namespaces that this operator has managed, or an operator of release
-    0.1.0, which did not record its name.
+    These are the clusters outside the `watched` namespaces that this operator has managed.
     """
     return [
         f"{metadata['namespace']}/{metadata['name']}"
         for item in clusters
         if (metadata := item["metadata"])["namespace"] not in watched
-        and operator_of(item) in (operator_id, "")
+        and operator_of(item) == operator_id
         and names.FINALIZER in (metadata.get("finalizers") or ())
     ]
 

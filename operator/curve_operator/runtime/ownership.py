@@ -30,7 +30,7 @@ EVENT_REPEAT_SECONDS = 1800.0
 def operator_of(resource: Mapping[str, Any]) -> str:
     """Return the operator installation that manages a resource, as the namespace/name of that operator's Lease.
 
-    Return "" if the resource has no such annotation: no operator has reconciled it yet, or only one of release 0.1.0.
+    Return "" if the resource has no such annotation, because no operator has reconciled it yet.
     """
     return str((resource["metadata"].get("annotations") or {}).get(names.ANNOTATION_OPERATOR, ""))
 

@@ -161,50 +161,6 @@ async def test_a_corrected_image_reaches_every_pod(kubernetes: ControlPlane, kub
     await operator.close()
 
 
-async def test_cluster_of_earlier_operator_version_is_adopted_without_pod_restarts(
-    kubernetes: ControlPlane, kube: KubeClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Adoption removes the owner references from all objects."""
-    kubernetes.apply(resource("older", BASE))
-    operator = Operator(kube, "older")
-    found = await operator.resource()
-    assert found is not None
-    owner = {"apiVersion": API, "kind": "CurveCluster", "name": "older", "uid": found["metadata"]["uid"]}
-    apply = KubeClient.apply
-
-    async def as_before(self: KubeClient, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
-        older = json.loads(json.dumps(manifest))
-        older["metadata"]["ownerReferences"] = [{**owner, "controller": True, "blockOwnerDeletion": True}]
-        for name in names.ARGOCD_ANNOTATIONS:
-            del older["metadata"]["annotations"][name]
-        return await apply(self, older, manager)
-
-    monkeypatch.setattr(KubeClient, "apply", as_before)
-    await operator.round()
-    async with asyncio.timeout(60):
-        while not await operator.runs():
-            await asyncio.sleep(0.1)
-    pods, secrets = uids(await operator.pods()), uids(await kube.list("v1", "Secret", "default"))
-    monkeypatch.setattr(KubeClient, "apply", apply)
-
-    async def taken_over() -> bool:
-        objects = await operator.objects()
-        sets = [item for item in objects.values() if item["kind"] == "StatefulSet"]
-        return (
-            len(sets) == 7
-            and all(item["status"].get("readyReplicas") for item in sets if "mds" not in item["metadata"]["name"])
-            and not any(item["metadata"].get("ownerReferences") for item in objects.values())
-            and all(
-                names.ARGOCD_ANNOTATIONS.items() <= item["metadata"]["annotations"].items() for item in objects.values()
-            )
-        )
-
-    await operator.until("this version's cluster runs", taken_over)
-    assert pods <= uids(await operator.pods())
-    assert secrets <= uids(await kube.list("v1", "Secret", "default"))
-    await operator.close()
-
-
 async def test_confirmed_cleanup_deletes_only_etcd_pvcs(kubernetes: ControlPlane, kube: KubeClient) -> None:
     """Otherwise a recreated cluster would find metadata for chunks that no longer exist."""
     kubernetes.apply(resource("claimed", {**BASE, "etcd": {"volumeClaim": {}}, "cleanupConfirm": "Confirm"}))

@@ -25,7 +25,6 @@ from curve_operator.model.actions import (
     Delete,
     IssueCertificate,
     Plan,
-    RemoveOwners,
     Scale,
     SetAdminState,
     SetFinalizers,
@@ -76,7 +75,6 @@ class World:
         ]
         self.objects: dict[tuple[str, str], dict[str, Any]] = {}
         self.pods: list[dict[str, Any]] = []
-        self.other_pods: list[dict[str, Any]] = []
         self.mds: MdsView = NO_MDS
         self.volumes: tuple[str, ...] = ()
         self.claims: tuple[str, ...] = ()
@@ -101,7 +99,6 @@ class World:
             self.answers,
             claims=self.claims,
             filesystems=self.filesystems,
-            other_pods=self.other_pods,
         )
 
     def plan(self) -> Plan:
@@ -134,11 +131,6 @@ class World:
                 self.pods = [pod for pod in self.pods if pod["owner"] != name]
                 if (kind, name) == ("StatefulSet", settings.mds_service):
                     self.mds = NO_MDS
-            case RemoveOwners(kind=kind, name=name, owners=owners):
-                metadata = self.objects[kind, name]["metadata"]
-                metadata["ownerReferences"] = [
-                    each for each in metadata["ownerReferences"] if each["uid"] not in owners
-                ]
             case ConfirmDeletion():
                 self.resource["metadata"].setdefault("annotations", {})[names.ANNOTATION_CONFIRM] = settings.name
             case Apply(manifest=manifest):
@@ -283,13 +275,13 @@ class World:
                     state="normal",
                     format_percent=100,
                     disk_path="/data",
-                    version="0.1.0",
+                    version="1.2.3",
                     missed_heartbeats=ready_since(pod) is None,
                     copysets=9 * pool,
                 )
             )
         view = MdsView(
-            cluster_id="c-1", health="healthy", leader="demo-mds-0", chunkservers=tuple(found), versions=("0.1.0",)
+            cluster_id="c-1", health="healthy", leader="demo-mds-0", chunkservers=tuple(found), versions=("1.2.3",)
         )
         if pool:
             one = PoolView("default", 3, 24, 24, 3 << 40, 1 << 40)

@@ -66,8 +66,7 @@ def test_first_evicted_daemon_unblocks_its_whole_node(world: Any) -> None:
     assert budget(world, of="") == (0, [*on(world, "n1"), "demo-etcd-b"])
 
 
-def test_budgets_from_earlier_version_are_deleted(world: Any) -> None:
-    world.objects["PodDisruptionBudget", "demo-etcd"] = world.objects["PodDisruptionBudget", "demo-mds"]
+def test_pinned_components_share_one_budget(world: Any) -> None:
     world.step()
     assert sorted(name for kind, name in world.objects if kind == "PodDisruptionBudget") == [
         "demo-chunkserver",

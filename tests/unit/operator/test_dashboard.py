@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from cryptography import x509
@@ -16,10 +15,9 @@ DEPLOYMENT = ("Deployment", "demo-dashboard")
 SECRET = ("Secret", "demo-dashboard-tls")
 
 
-def enable(world: Any, level: int = 2) -> set[tuple[str, str]]:
+def enable(world: Any) -> set[tuple[str, str]]:
     """Enable the dashboard of a healthy cluster, and return the objects that this adds. Its pod does not start."""
     world.settle()
-    world.mds = replace(world.mds, level=level)
     world.step()
     before = set(world.objects)
     world.resource["spec"]["dashboard"] = {"enabled": True}
@@ -53,11 +51,6 @@ def test_dashboard_that_cannot_start_is_only_noted(world: Any) -> None:
     status = world.status()
     assert (status.phase, status.health, status.waiting_for) == ("Ready", "Healthy", [])
     assert "the dashboard is not ready: no such account" in status.notes
-
-
-def test_dashboard_is_postponed_while_a_rollback_is_possible(world: Any) -> None:
-    assert not enable(world, level=1) and not world.status().waiting_for
-    assert any(note.startswith("the dashboard starts when the feature level") for note in world.status().notes)
 
 
 def test_dashboard_is_created_while_no_mds_answers(world: Any) -> None:

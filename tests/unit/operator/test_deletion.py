@@ -5,10 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-import pytest
-
 from curve_operator import names
-from curve_operator.model.actions import ConfirmDeletion, Delete, RemoveOwners, Scale
+from curve_operator.model.actions import ConfirmDeletion, Delete, Scale
 from curve_operator.model.observed import NO_MDS
 from curve_operator.status.events import transitions
 from tests.unit.operator.plan_view import applied
@@ -43,24 +41,6 @@ class TestDeletion:
         assert not [key for key, item in world.objects.items() if item["metadata"].get("ownerReferences")]
         for item in world.objects.values():
             assert names.ARGOCD_ANNOTATIONS.items() <= item["metadata"]["annotations"].items()
-
-    @pytest.mark.parametrize("state", ["running", "paused", "invalid", "deleting"])
-    def test_owner_references_set_by_earlier_release_are_removed(self, world: Any, state: str) -> None:
-        world.settle()
-        other = {"kind": "Team", "uid": "t"}
-        for item in world.objects.values():
-            item["metadata"]["ownerReferences"] = [{"kind": names.KIND, "uid": "uid-1"}, other]
-        if state == "paused":
-            world.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
-        elif state == "invalid":
-            world.resource["spec"] = {**world.resource["spec"], "mds": {"port": 5, "httpPort": 5}}
-        elif state == "deleting":
-            world.register(pool=True, volumes=1, volume_names=("/a",))
-            self.delete(world)
-        plan = world.step()
-        assert {type(action) for action in plan.actions} == {RemoveOwners}
-        assert {str(item["metadata"]["ownerReferences"]) for item in world.objects.values()} == {str([other])}
-        assert not world.step().actions
 
     def test_volumes_block_deletion_and_cluster_keeps_running(self, world: Any) -> None:
         world.settle()

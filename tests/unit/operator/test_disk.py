@@ -19,14 +19,13 @@ def termination(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path.write_text("")
     monkeypatch.setattr(main, "TERMINATION_LOG", path)
     monkeypatch.setattr(main, "OWNER_FILE", tmp_path / "owner.json")
+    main.OWNER_FILE.write_text("{}")
     monkeypatch.setenv("NODE_NAME", "node-7")
     return path
 
 
 def prepare(folder: Path, cluster: str = "u1", name: str = "", cluster_id: str = "") -> int:
-    """Run `prepare`. Pods from older releases have no `name` or `cluster_id`."""
-    if name or cluster_id:
-        main.OWNER_FILE.write_text(json.dumps({"name": name, "clusterId": cluster_id}))
+    main.OWNER_FILE.write_text(json.dumps({"name": name, "clusterId": cluster_id}))
     return main.main(["prepare", "--cluster", cluster, "--mount", str(folder)])
 
 
@@ -97,7 +96,6 @@ def test_recreated_cluster_with_same_name_adopts_directory(folder: Path) -> None
 def test_directory_of_another_cluster_is_neither_adopted_nor_wiped(folder: Path, termination: Path, name: str) -> None:
     assert prepare(folder, "u1", name="ns/demo") == 0
     register(folder, "c-1")
-    main.OWNER_FILE.unlink()
     assert prepare(folder, "u2", name=name, cluster_id="c-2" if name else "") == 1
     text = termination.read_text()
     assert "belongs to another CurveCluster, ns/demo" in text and "node-7" in text and "spec.storage" in text
@@ -106,30 +104,13 @@ def test_directory_of_another_cluster_is_neither_adopted_nor_wiped(folder: Path,
     assert (folder / "store" / "chunk").read_text() == "data"
 
 
-def test_legacy_marker_is_replaced_when_cluster_id_matches(folder: Path) -> None:
-    """Older releases stored only the UID, so ownership is proven by the MDS cluster ID."""
-    (folder / main.MARKER).write_text(json.dumps({"cluster": "u1"}))
+def test_marker_of_another_name_is_replaced_when_cluster_id_matches(folder: Path) -> None:
+    """The cluster was recreated under another name, and has its metadata back."""
+    (folder / main.MARKER).write_text(json.dumps({"cluster": "u1", "name": "ns/old"}))
     register(folder, "c-1")
     assert prepare(folder, "u2", name="ns/demo") == 1, "the MDS has not answered yet: nobody can tell"
     assert prepare(folder, "u2", name="ns/demo", cluster_id="c-1") == 0
     assert main.read_marker(folder) == "u2"
-
-
-def test_unused_directory_with_legacy_marker_is_adopted(folder: Path) -> None:
-    """A legacy marker has no resource name, so the directory is adopted only if it is unlocked and holds no data."""
-    (folder / main.MARKER).write_text(json.dumps({"cluster": "u1"}))
-    store = folder / "store"
-    identity.load(store)
-    (store / "lock").touch()
-    with (store / "lock").open() as running:
-        fcntl.flock(running, fcntl.LOCK_EX)
-        assert prepare(folder, "u2", name="ns/demo") == 1
-    (store / "copysets").mkdir()
-    assert prepare(folder, "u2", name="ns/demo") == 1, "there are data, whatever became of the identity"
-    (store / "copysets").rmdir()
-    assert prepare(folder, "u2", name="ns/demo") == 0
-    assert main.read_marker(folder) == "u2"
-    assert prepare(folder, "u3", name="ns/other") == 1, "now it has a name"
 
 
 def test_missing_marker_is_restored_when_cluster_id_matches(folder: Path) -> None:
@@ -144,7 +125,7 @@ def test_missing_marker_is_restored_when_cluster_id_matches(folder: Path) -> Non
 def test_wipe_checks_cluster_id_despite_overwritten_marker(
     folder: Path, termination: Path, capsys: pytest.CaptureFixture[str], known: str, code: int
 ) -> None:
-    """Older releases let a second cluster overwrite the marker. `known` is empty if the deleted cluster never ran."""
+    """A recreated cluster overwrites the marker. `known` is empty if that cluster never ran."""
     prepare(folder, "u2")
     register(folder, "c-1")
     assert wipe(folder, "u2", known) == code

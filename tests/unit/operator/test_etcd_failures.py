@@ -108,24 +108,13 @@ def test_power_outage_including_operator_replaces_no_member(start: Any) -> None:
     assert C not in etcd.members
 
 
-@pytest.mark.parametrize("end", ["level", "loss", "made by this release"])
-def test_members_from_previous_release_move_only_after_rollback_is_ruled_out(start: Any, end: str) -> None:
+def test_members_on_one_node_move_to_added_nodes(start: Any) -> None:
     etcd = start(1)
     world = etcd.world
-    world.mds = replace(world.mds, level=1)
     world.nodes += [replace(world.nodes[0], name=name) for name in ("n1", "n2")]
     world.resource["spec"]["nodes"] = ["n0", "n1", "n2"]
-    if end != "made by this release":
-        for name in (A, B, C):
-            del world.objects["StatefulSet", name]["spec"]["template"]["spec"]["containers"][0]["env"]
-        etcd.run(8, 600)
-        assert not etcd.changes and etcd.plan.postponed and not etcd.plan.waiting and not etcd.plan.spread
-    if end == "level":
-        world.mds = replace(world.mds, level=2)
-    elif end == "loss":
-        etcd.empty(B)
     etcd.run(30, 120)
-    assert etcd.nodes() == ["n0", "n1", "n2"] and not etcd.plan.postponed
+    assert etcd.nodes() == ["n0", "n1", "n2"]
 
 
 def test_recreated_resource_asks_for_annotation_and_then_finds_its_members(start: Any) -> None:

@@ -15,7 +15,6 @@ from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import compute_budget
 from curve_operator.controllers.cluster.deletion import wipe_jobs
 from curve_operator.controllers.cluster.status import _health
-from curve_operator.model.actions import Delete
 from curve_operator.model.etcd_status import CORRUPT, NOSPACE
 from curve_operator.model.observed import NO_MDS
 from curve_operator.model.placement import Node
@@ -263,13 +262,6 @@ def test_recreated_cluster_uses_members_from_annotation(make_world: Any) -> None
         world.step()
     assert world.observed().etcd_nodes() == {A: "n2", "demo-etcd-3f09c1": "n0", C: "n1"}
     assert "new" not in world.objects["ConfigMap", "demo-etcd"]["data"].values()
-
-
-def test_mds_that_knows_no_current_etcd_member_is_restarted(world: Any) -> None:
-    world.settle()
-    ours = world.status().endpoints.etcd[0]
-    world.answers = {f"demo-mds-{index}": f"etcd does not answer at {at}: no" for index, at in enumerate((ours, "x:1"))}
-    assert [action.name for action in world.plan().actions if isinstance(action, Delete)] == ["demo-mds-1"]
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -138,7 +138,7 @@ def test_manual_changes_are_reverted(world: Any, key: Any, path: Any, value: Any
 
 
 def test_recreated_cluster_gets_new_etcd_token(world: Any) -> None:
-    """A running etcd keeps its token, even from an older release, because a member without data needs it."""
+    """A running etcd keeps its token, because a member without data needs it."""
 
     def tokens() -> set[str]:
         members = [world.objects["StatefulSet", f"demo-etcd-{letter}"] for letter in "abc"]
@@ -327,8 +327,8 @@ class TestRollout:
         world.resource["spec"] = {**world.resource["spec"], "storage": {**SPEC["storage"], "config": {"a": "1"}}}
         assert applied(world.step()) == world.chunkservers()[:1]
 
-    def test_pod_management_policy_matches_earlier_releases(self, world: Any) -> None:
-        """The policy is immutable, so changing it would stop either version from updating the other's workloads."""
+    def test_pod_management_policy_is_stable(self, world: Any) -> None:
+        """The policy is immutable, so changing it would stop a new version from updating the existing workloads."""
         world.settle()
         found = {name: item["spec"].get("podManagementPolicy") for (_, name), item in world.objects.items()
                  if item["kind"] == "StatefulSet"}  # fmt: skip

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from curve_operator import names
-from curve_operator.model.actions import Apply
-from curve_operator.planning import manifests
 from tests.support.chart_objects import only, rendered
 from tests.support.operator_pods import pod_of, role_of, workloads
 
@@ -55,17 +52,3 @@ def test_only_pods_that_mount_file_systems_are_privileged() -> None:
         "volumehost": {"privileged", "/dev", "folder", "hostPID"},
         "keeper": {"root", "folder"},
     }
-
-
-def test_etcd_member_with_root_owned_pvc_keeps_running_as_root(make_world: Any) -> None:
-    """Not every CSI driver applies fsGroup."""
-    world = make_world({"storage": DIRECTORY["storage"], "etcd": {"volumeClaim": {}}})
-    world.settle()
-    older = world.objects["StatefulSet", "demo-etcd-a"]
-    del older["spec"]["template"]["spec"]["securityContext"]
-    manifests.complete(world.settings, older)
-    assert not world.plan().updating
-    world.resource["spec"]["etcd"]["image"] = "etcd:next"
-    (change,) = [each.manifest for each in world.plan().actions if isinstance(each, Apply)]
-    assert change["metadata"]["name"] == "demo-etcd-a" and "securityContext" not in change["spec"]["template"]["spec"]
-    assert change["metadata"]["annotations"][names.ANNOTATION_TEMPLATE]

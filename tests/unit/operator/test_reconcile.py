@@ -262,8 +262,8 @@ def test_abandoned_clusters_in_unwatched_namespaces_are_listed() -> None:
         marks = {"annotations": {names.ANNOTATION_OPERATOR: operator}, "finalizers": finalizers}
         return {"metadata": {"namespace": namespace, "name": "c", **marks}}
 
-    started = [cluster(*each, names.FINALIZER) for each in (("own", "me"), ("a", "me"), ("b", ""), ("c", "other"))]
-    assert namespaces.unmanaged_clusters([*started, cluster("d", "")], "me", ["own"]) == ["a/c", "b/c"]
+    started = [cluster(*each, names.FINALIZER) for each in (("own", "me"), ("a", "me"), ("c", "other"))]
+    assert namespaces.unmanaged_clusters([*started, cluster("d", "me")], "me", ["own"]) == ["a/c"]
 
 
 async def test_operator_without_permissions_does_not_assume_all_namespaces(api: ApiInMemory) -> None:

@@ -17,7 +17,7 @@ def test_healthy_cluster_status_reports_readiness_capacity_and_endpoints(world: 
     status = world.status()
     assert (status.phase, status.health, status.ready) == ("Ready", "Healthy", "9/9")
     assert status.capacity.total == "3 TiB" and status.capacity.used == "1 TiB"
-    assert status.mds_leader == "demo-mds-0" and status.version == "0.1.0" and status.cluster_id == "c-1"
+    assert status.mds_leader == "demo-mds-0" and status.version == "1.2.3" and status.cluster_id == "c-1"
     assert [disk.state for disk in status.disks] == ["Ready"] * 3
     assert status.endpoints.client_config_map == "demo-client"
     conditions = {item.type: item.status for item in status.conditions}

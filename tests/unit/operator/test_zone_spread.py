@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -94,26 +93,11 @@ async def test_every_chunkserver_can_register_again_after_nodes_are_added_or_rem
             assert (item.zone, item.server) == (before.zone, before.server)
 
 
-async def test_server_names_changed_by_older_release_are_repaired(mds: Mds) -> None:
-    """That release named three servers in three zones `n0`, so the MDS rejected the second one to restart."""
-    first = place(1, [])
-    for slot in first.slots:
-        await mds.restart(slot)
-    await mds.restart(replace(first.slots[0], server="n0"))
-    renamed = [replace(item, server="n0") for item in running(first)]
-    for slot in place(3, renamed).slots:
-        await mds.restart(slot)
-
-
 def test_server_name_is_stored_on_statefulset(make_world: Any) -> None:
-    """For StatefulSets from older releases, it is read from the configuration."""
     world = make_world({"storage": {"nodeSelector": {}, "directories": DISKS}}, nodes=1)
     world.step()
     servers = {item.server for item in world.observed().existing("chunkserver")}
     assert servers == {"n0-zone1", "n0-zone2", "n0-zone3"}
-    for name in world.chunkservers():
-        del world.objects["StatefulSet", name]["metadata"]["annotations"][names.ANNOTATION_SERVER]
-    assert {item.server for item in world.observed().existing("chunkserver")} == servers
 
 
 def test_placement_survives_deletion_of_all_workloads(make_world: Any) -> None:

@@ -64,8 +64,7 @@ metadata:
 spec:
   policyName: {{ .Release.Namespace }}-curve-deletion
   validationActions: [Deny]
-{{- range $kind := list "CurveCluster" }}
-{{- $name := printf "%s-curve-namespace-%s" $.Release.Namespace (lower $kind) }}
+{{- $name := printf "%s-curve-namespace" .Release.Namespace }}
 ---
 # Deleting a namespace deletes its daemons and Secrets regardless of finalizers. This policy therefore checks each
 # cluster in the namespace, which it receives as a parameter.
@@ -73,11 +72,11 @@ apiVersion: admissionregistration.k8s.io/{{ $offered }}
 kind: ValidatingAdmissionPolicy
 metadata:
   name: {{ $name }}
-  labels: {{- include "curve.operator.labels" $ | nindent 4 }}
+  labels: {{- include "curve.operator.labels" . | nindent 4 }}
 spec:
   # With Fail, no namespace could be deleted while the CRD of this kind is missing.
   failurePolicy: Ignore
-  paramKind: {apiVersion: operator.curve.io/v1, kind: {{ $kind }}}
+  paramKind: {apiVersion: operator.curve.io/v1, kind: CurveCluster}
   matchConstraints:
     resourceRules:
     - apiGroups: [""]
@@ -104,20 +103,19 @@ spec:
       || (variables.volumes <= 0 && variables.filesystems == 0)
     message: a cluster in the namespace has volumes or file systems
     messageExpression: >-
-      '{{ $kind }} ' + params.metadata.name + ' in this namespace has ' + string(variables.volumes) + ' volume(s) and '
-      + string(variables.filesystems) + ' file system(s) in use. Delete them first, or lose them: kubectl annotate {{ lower $kind }} '
+      'CurveCluster ' + params.metadata.name + ' in this namespace has ' + string(variables.volumes) + ' volume(s) and '
+      + string(variables.filesystems) + ' file system(s) in use. Delete them first, or lose them: kubectl annotate curvecluster '
       + params.metadata.name + ' -n ' + params.metadata.namespace + ' operator.curve.io/confirm-deletion=' + params.metadata.name
 ---
 apiVersion: admissionregistration.k8s.io/{{ $offered }}
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: {{ $name }}
-  labels: {{- include "curve.operator.labels" $ | nindent 4 }}
+  labels: {{- include "curve.operator.labels" . | nindent 4 }}
 spec:
   policyName: {{ $name }}
   # Without a namespace, paramRef selects the objects in the request's namespace, which is the one being deleted.
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
   validationActions: [Deny]
-{{- end }}
 {{- end }}
 {{- end }}

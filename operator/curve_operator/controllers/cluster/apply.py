@@ -25,7 +25,6 @@ from curve_operator.model.actions import (
     Delete,
     IssueCertificate,
     Plan,
-    RemoveOwners,
     Scale,
     SetAdminState,
     SetFinalizers,
@@ -106,8 +105,6 @@ def _describe(action: Action) -> str:
             return f"apply {manifest['kind']} {manifest['metadata']['name']}"
         case Delete(kind=kind, name=name):
             return f"delete {kind} {name}"
-        case RemoveOwners(kind=kind, name=name):
-            return f"keep {kind} {name} from garbage collection"
         case ConfirmDeletion():
             return "confirm the deletion"
         case Scale(name=name, replicas=replicas):
@@ -146,8 +143,6 @@ async def _apply_action(
             return _resource_version(before) != _resource_version(after)
         case Delete(api=api, kind=kind, name=name, version=version):
             await kube.delete(api, kind, name, settings.namespace, version=version)
-        case RemoveOwners(api=api, kind=kind, name=name, owners=owners):
-            await kube.remove_owners(api, kind, name, settings.namespace, owners, names.ARGOCD_ANNOTATIONS)
         case ConfirmDeletion():
             # Include the UID, so that a recreated resource of the same name is not confirmed by mistake.
             mark = {"metadata": {"uid": settings.uid, "annotations": {names.ANNOTATION_CONFIRM: settings.name}}}

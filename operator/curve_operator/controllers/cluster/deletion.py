@@ -15,7 +15,6 @@ from curve_operator.model.actions import (
     ConfirmDeletion,
     Delete,
     Plan,
-    RemoveOwners,
     Scale,
     SetFinalizers,
 )
@@ -63,18 +62,6 @@ def plan_filesystems(settings: ClusterSettings, observed: ObservedCluster, now: 
             plan.add(Delete(names.API, names.FILESYSTEM_KIND, item.name, reason))
     plan.wait_for(f"file systems to be deleted: {names.abbreviate([item.name for item in empty_filesystems])}")
     return True
-
-
-def plan_owner_removal(observed: ObservedCluster, plan: Plan) -> None:
-    """Remove the owner references that earlier releases set on the cluster's objects.
-
-    With them, a foreground deletion of the resource would delete the objects immediately, despite the finalizer.
-    """
-    for (kind, name), item in sorted(observed.objects.items()):
-        references = item["metadata"].get("ownerReferences") or ()
-        owners = tuple(str(each["uid"]) for each in references if each.get("kind") == names.KIND)
-        if owners and kind != "Job":
-            plan.add(RemoveOwners(item["apiVersion"], kind, name, owners, "only the operator may delete this object"))
 
 
 def plan_teardown(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> None:

@@ -1,18 +1,9 @@
-"""Plan etcd's dedicated certificate authority (CA), which signs only for etcd, the MDS and the operator.
-
-Release 0.1.0 used the cluster CA for everything. Such a cluster migrates in three steps, and all parties trust each
-other at every step:
-
-1. Both CAs are trusted and the cluster CA signs. The etcd members and the MDS restart one at a time.
-2. The etcd CA signs, once a downgrade to the previous release is no longer possible.
-3. When the new certificates have reached the pods, the cluster CA is distrusted and the members restart again.
-"""
+"""Plan etcd's dedicated certificate authority (CA), which signs only for etcd, the MDS and the operator."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from curve_operator import names
 from curve_operator.components import etcd
@@ -21,25 +12,19 @@ from curve_operator.controllers.cluster.secrets import parse_authority, split_pe
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import Delete, IssueCertificate, Plan, StoreAuthority
 from curve_operator.model.observed import (
-    Manifest,
     ObservedCluster,
     component_of,
     is_restarting,
-    is_rolled_out,
     parse_time,
 )
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
-from curve_operator.planning import downgrade_guard
-
-SECRET_PROPAGATION_DELAY = timedelta(minutes=5)
-"""The time within which kubelets propagate a changed Secret to their pods."""
 
 
 def plan_etcd_ca(
     settings: ClusterSettings, observed: ObservedCluster, hosts: Sequence[str], now: datetime, plan: Plan
 ) -> None:
-    """Plan the creation, migration and rotation of the etcd CA and its certificates.
+    """Plan the creation and rotation of the etcd CA and its certificates.
 
     Args:
         hosts: The DNS names of the members. etcd resolves the names in a peer's certificate and requires the peer's
@@ -54,101 +39,44 @@ def plan_etcd_ca(
         trusted = dict.fromkeys(pem for item in existing.values() for pem in split_pem(data(item, "ca.crt")))
         plan.add(StoreAuthority(None, "the etcd CA does not exist yet", tuple(filter(tls.is_parsable, trusted)), name))
         return
-    shared = _trusted_cluster_ca(settings, observed, etcd_ca)
-    leaves, members = [data(item, "tls.crt") for item in existing.values()], data(existing[etcd.NAME], "tls.crt")
-    cluster_ca = parse_authority(observed.get("Secret", settings.ca_secret) or {})
-    if cluster_ca is None and members:
-        # This reconcile recreates the cluster CA. Only afterwards is it known whether etcd still depends on it.
-        return
-    migration_started = tls.is_signed_by(members, etcd_ca)
-    # Trust the cluster CA again if an older operator has put etcd back under it, or if it was rotated during the
-    # migration.
-    cluster_ca_certs = (
-        split_pem(cluster_ca.bundle())
-        if cluster_ca and not migration_started and (shared or tls.is_signed_by(members, cluster_ca))
-        else []
-    )
-    # A CA that the cluster no longer trusts may be compromised. Keep it only while members may still present a
-    # certificate that it signed.
-    past = (
-        cluster_ca
-        and tls.is_signed_by(members, cluster_ca)
-        and now - tls.issued_at(members) >= SECRET_PROPAGATION_DELAY
-    )
-    kept = (pem for pem in etcd_ca.retired if pem in cluster_ca_certs or not past)
-    if (retired := (*kept, *(pem for pem in cluster_ca_certs if pem not in etcd_ca.retired))) != etcd_ca.retired:
-        both = replace(etcd_ca, retired=retired)
-        plan.add(StoreAuthority(both, "etcd still uses the cluster CA", secret=name))
-        return
-    if migration_started and not etcd_ca.retired and not observed.etcd.known:
+    trusts_one_ca = tls.is_signed_by(data(existing[etcd.NAME], "tls.crt"), etcd_ca) and not etcd_ca.retired
+    if trusts_one_ca and not observed.etcd.known:
         _plan_restart(observed, name, plan)
     step, reason = tls.rotate(etcd_ca, name, now)
     # With an expired CA no member becomes ready, so the rotation cannot wait for the members to restart.
     expired = etcd_ca.current.certificate.not_valid_after_utc <= now
     if etcd_ca.upcoming and not expired and not _members_trust(observed, etcd_ca):
         step, reason = etcd_ca, ""
-    if shared and all(
-        tls.is_signed_by(leaf, etcd_ca) and now - tls.issued_at(leaf) >= SECRET_PROPAGATION_DELAY for leaf in leaves
-    ):
-        # Also drop CAs that the cluster has stopped trusting in the meantime, because they may be compromised.
-        step = replace(step, retired=tuple(pem for pem in step.retired if pem not in etcd_ca.retired))
-        shared, reason = None, "etcd no longer needs to trust the cluster CA"
     if reason:
         plan.add(StoreAuthority(step, reason, secret=name))
-    signer = step
-    if shared:
-        postponed = not migration_started and downgrade_guard.is_downgrade_possible(observed)
-        if postponed:
-            plan.postponed.append(
-                "etcd accepts every certificate of the cluster CA, and will migrate to a dedicated CA"
-            )
-        else:
-            plan.wait_for("etcd to migrate to its dedicated certificate authority")
-        if postponed or not (migration_started or _is_etcd_ca_distributed(settings, observed, step)):
-            others = (pem for pem in split_pem(step.bundle()) if pem != shared.current.cert)
-            signer = tls.Authority(shared.current, None, tuple(others))
     started = _members_trust(observed, step)
     for component, sans in desired:
         cert, key = data(existing[component], "tls.crt"), data(existing[component], "tls.key")
-        # Members that an older operator has put back under the cluster CA do not trust the etcd CA.
+        # A CA that has replaced a lost one must not sign before every member has restarted with it.
         known = started or tls.is_signed_by(cert, etcd_ca)
         cause = (
-            tls.renewal_reason(cert, signer, sans, now, known=known)
-            if cert and key
-            else "the certificate does not exist"
+            tls.renewal_reason(cert, step, sans, now, known=known) if cert and key else "the certificate does not exist"
         )
-        if shared and signer is step and not tls.is_signed_by(cert, etcd_ca):
-            cause = "all etcd members and MDS pods now trust the etcd CA"
-        if cause or sorted(split_pem(data(existing[component], "ca.crt"))) != sorted(split_pem(signer.bundle())):
+        if cause or sorted(split_pem(data(existing[component], "ca.crt"))) != sorted(split_pem(step.bundle())):
             plan.add(
-                _issue(settings, signer, component, sans, cause or "the CAs changed", None if cause else (cert, key))
+                _issue(settings, step, component, sans, cause or "the CAs changed", None if cause else (cert, key))
             )
 
 
 def plan_renewal(
     settings: ClusterSettings, observed: ObservedCluster, hosts: Sequence[str], now: datetime, plan: Plan
 ) -> None:
-    """Renew expiring etcd certificates of a paused or invalid cluster, each with the CA that signed it."""
-    secrets = (observed.get("Secret", name) or {} for name in (settings.etcd_ca_secret, settings.ca_secret))
-    authorities = [
-        each for each in map(parse_authority, secrets) if each and not tls.expires_soon(each.current.cert, now)
-    ]
+    """Renew the expiring etcd certificates of a paused or invalid cluster, without changing the CAs that they trust."""
+    etcd_ca = parse_authority(observed.get("Secret", settings.etcd_ca_secret) or {})
+    if etcd_ca is None or tls.expires_soon(etcd_ca.current.cert, now):
+        return
     for component, sans in _certificates(hosts):
         existing = observed.get("Secret", settings.tls_secret(component))
         cert = data(existing, "tls.crt")
-        signer = next((each for each in authorities if tls.is_signed_by(cert, each)), None)
-        if signer and tls.expires_soon(cert, now):
-            others = tuple(pem for pem in split_pem(data(existing, "ca.crt")) if pem != signer.current.cert)
-            plan.add(
-                _issue(
-                    settings,
-                    tls.Authority(signer.current, None, others),
-                    component,
-                    sans,
-                    "the certificate expires soon",
-                    None,
-                )
-            )
+        if tls.is_signed_by(cert, etcd_ca) and tls.expires_soon(cert, now):
+            others = tuple(pem for pem in split_pem(data(existing, "ca.crt")) if pem != etcd_ca.current.cert)
+            signer = tls.Authority(etcd_ca.current, None, others)
+            plan.add(_issue(settings, signer, component, sans, "the certificate expires soon", None))
 
 
 def _plan_restart(observed: ObservedCluster, secret: str, plan: Plan) -> None:
@@ -187,18 +115,6 @@ def _issue(
     return IssueCertificate(signer, secret, f"{settings.name}-{component}", tuple(sans), component, reason, keep)
 
 
-def _trusted_cluster_ca(
-    settings: ClusterSettings, observed: ObservedCluster, etcd_ca: tls.Authority
-) -> tls.Authority | None:
-    """Return the cluster CA if etcd still trusts it, otherwise None."""
-    cluster_ca = parse_authority(observed.get("Secret", settings.ca_secret) or {})
-    return cluster_ca if cluster_ca and any(pem in cluster_ca.bundle() for pem in etcd_ca.retired) else None
-
-
-def _members(observed: ObservedCluster) -> list[Manifest]:
-    return [item for item in observed.workloads(etcd.NAME) if item["spec"].get("replicas") != 0]
-
-
 def _members_trust(observed: ObservedCluster, authority: tls.Authority) -> bool:
     """Return whether every running member was started with this CA's trust bundle.
 
@@ -208,19 +124,6 @@ def _members_trust(observed: ObservedCluster, authority: tls.Authority) -> bool:
     return all(
         (item["spec"]["template"]["metadata"].get("annotations") or {}).get(names.ANNOTATION_TRUST, "") == trust
         and not is_restarting(item)
-        for item in _members(observed)
-    )
-
-
-def _is_etcd_ca_distributed(settings: ClusterSettings, observed: ObservedCluster, etcd_ca: tls.Authority) -> bool:
-    """Return whether every member trusts both CAs and every MDS mounts its dedicated etcd client certificate."""
-    members = _members(observed)
-    servers = observed.workloads("mds")
-    trust, secret = etcd.trust_hash(etcd_ca.bundle()), settings.tls_secret(names.ETCD_CLIENT)
-    annotations = [item["spec"]["template"]["metadata"].get("annotations") or {} for item in members]
-    volumes = [item["spec"]["template"]["spec"]["volumes"] for item in servers]
-    return (
-        all(map(is_rolled_out, [*members, *servers]))
-        and all(each.get(names.ANNOTATION_TRUST) == trust for each in annotations)
-        and all(any((one.get("secret") or {}).get("secretName") == secret for one in each) for each in volumes)
+        for item in observed.workloads(etcd.NAME)
+        if item["spec"].get("replicas") != 0
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -25,7 +25,6 @@ from curve_operator.model.observed import (
 )
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
-from curve_operator.planning import legacy_certificate
 from curve_storage.errors import CurveError
 
 KINDS = (
@@ -77,23 +76,17 @@ async def observe(
     observed = replace(
         observed, etcd=await etcd.fetch_status(settings, observed, load_or_rebuild(settings, observed).names)
     )
-    if settings.tls and settings.shared_certificate is None and legacy_certificate.is_present(settings, observed):
-        observed = replace(observed, other_pods=await kube.list("v1", "Pod", settings.namespace, keep=_with_volumes))
     return await with_dependents(kube, settings, await backup.check_backup_claim(kube, settings, observed))
 
 
-def _strip_unused_fields(item: dict[str, Any], of_pods: Container[str] = ("nodeName",)) -> dict[str, Any]:
+def _strip_unused_fields(item: dict[str, Any]) -> dict[str, Any]:
     """Strip the fields that planning never reads. On large clusters they account for most of the memory used."""
     item["metadata"].pop("managedFields", None)
     if item["kind"] == "Pod" and "spec" in item:
-        item["spec"] = {key: value for key, value in item["spec"].items() if key in of_pods}
+        item["spec"] = {key: value for key, value in item["spec"].items() if key == "nodeName"}
     if item["kind"] == "Node" and "status" in item:
         item["status"].pop("images", None)
     return item
-
-
-def _with_volumes(pod: dict[str, Any]) -> dict[str, Any]:
-    return _strip_unused_fields(pod, ("nodeName", "volumes"))
 
 
 async def observe_path_conflicts(
@@ -129,9 +122,6 @@ async def _observe_mds(
     if ready_replicas(objects.get(("StatefulSet", settings.mds_service))) == 0:
         return NO_MDS
     secret = objects.get(("Secret", settings.client_secret))
-    if secret is None and "tls.key" in (shared := objects.get(("Secret", settings.shared_secret), {})).get("data", ()):
-        # The first reconcile after an upgrade from 0.1.0 has only the legacy shared certificate.
-        secret = shared
     if settings.tls and secret is None:
         return NO_MDS
     try:

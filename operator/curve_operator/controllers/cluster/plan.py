@@ -31,7 +31,6 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
         # objects created for it.
         finalizers = (*observed.finalizers, names.FINALIZER)
         plan.add(SetFinalizers(finalizers, "deletion must first check for remaining volumes"))
-    deletion.plan_owner_removal(observed, plan)
     if observed.deleting:
         found = find_deletion_blockers(settings, observed)
         if found:

@@ -7,14 +7,13 @@ from datetime import datetime
 from typing import Any
 
 from curve_operator import names
-from curve_operator.components import COMPONENTS, dashboard, etcd
+from curve_operator.components import COMPONENTS, etcd
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import IssueCertificate, Plan, StoreAuthority, StoreKeyring
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
-from curve_operator.planning import legacy_certificate
 from curve_storage.rpc.caller_identity import ADMINISTRATOR, VIEWER
 
 
@@ -39,10 +38,8 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
     step, reason = tls.rotate(authority, settings.name, now)
     if reason:
         plan.add(StoreAuthority(step, reason))
-    shared = legacy_certificate.is_needed(settings, observed)
-    if not shared:
-        _plan_node_trust_bundle(settings, observed, step, plan)
-    for component, sans in _certificates(settings, observed, shared=shared):
+    _plan_node_trust_bundle(settings, observed, step, plan)
+    for component, sans in _certificates(settings):
         common_name, name = f"{settings.name}-{component}", settings.tls_secret(component)
         existing = observed.get("Secret", name)
         cert, key = data(existing, "tls.crt"), data(existing, "tls.key")
@@ -73,47 +70,38 @@ def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: date
     if authority is None or tls.expires_soon(authority.current.cert, now):
         # A new certificate cannot outlive its CA, so renewing would not help.
         return
-    for component, sans in _certificates(settings, observed, shared=True):
+    for component, sans in _certificates(settings):
         name = settings.tls_secret(component)
-        # The administrator's Secret is missing after an upgrade from 0.1.0.
-        missing = name == settings.client_secret and observed.get("Secret", name) is None
-        if missing or tls.expires_soon(data(observed.get("Secret", name), "tls.crt"), now):
-            cause = (
-                f"certificate of {component}: "
-                f"{'the certificate does not exist' if missing else 'the certificate expires soon'}"
-            )
+        if tls.expires_soon(data(observed.get("Secret", name), "tls.crt"), now):
+            cause = f"certificate of {component}: the certificate expires soon"
             plan.add(IssueCertificate(authority, name, f"{settings.name}-{component}", tuple(sans), component, cause))
 
 
 def list_expiries(settings: ClusterSettings, observed: ObservedCluster) -> dict[str, datetime]:
     """Return when each existing CA and certificate expires, by the name of its component."""
     secrets = {"ca": settings.ca_secret, "etcd-ca": settings.etcd_ca_secret}
-    components = [etcd.NAME, names.ETCD_CLIENT, *(name for name, _ in _certificates(settings, observed, shared=True))]
+    components = [etcd.NAME, names.ETCD_CLIENT, *(name for name, _ in _certificates(settings))]
     secrets |= {component: settings.tls_secret(component) for component in components}
     found = {role: data(observed.get("Secret", name), "tls.crt") for role, name in secrets.items()}
     return {role: tls.expires_at(cert) for role, cert in found.items() if tls.is_parsable(cert)}
 
 
-def _certificates(settings: ClusterSettings, observed: ObservedCluster, *, shared: bool) -> list[tuple[str, list[str]]]:
+def _certificates(settings: ClusterSettings) -> list[tuple[str, list[str]]]:
     """Return the component name and the subject alternative names of each certificate that the CA issues."""
     found: list[tuple[str, list[str]]] = [each for one in COMPONENTS for each in one.certificates(settings)]
-    if dashboard.should_run(settings, observed):
+    if settings.dashboard is not None:
         found.append((names.DASHBOARD, [VIEWER.uri]))
-    return [*found, ("admin", [ADMINISTRATOR.uri]), *([("client", [])] if shared else [])]
+    return [*found, ("admin", [ADMINISTRATOR.uri])]
 
 
 def _plan_node_trust_bundle(
     settings: ClusterSettings, observed: ObservedCluster, authority: tls.Authority, plan: Plan
 ) -> None:
     """Plan the Secret that CSI node plugins mount, so that it holds only the CA certificates and no private key."""
-    existing = observed.get("Secret", settings.shared_secret)
-    if data(existing, "tls.key"):
-        cause = "removing the legacy shared certificate because nodes now have their own"
-    elif data(existing, "ca.crt") != authority.bundle():
+    existing = observed.get("Secret", settings.trust_secret)
+    if data(existing, "ca.crt") != authority.bundle():
         cause = "trust bundle of nodes: " + ("the CAs changed" if existing else "the Secret does not exist")
-    else:
-        return
-    plan.add(IssueCertificate(authority, settings.shared_secret, "", (), "client", cause, keep=(b"", b"")))
+        plan.add(IssueCertificate(authority, settings.trust_secret, "", (), "client", cause, keep=(b"", b"")))
 
 
 def _plan_keyring(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:

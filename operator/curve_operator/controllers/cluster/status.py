@@ -29,7 +29,7 @@ from curve_operator.model.observed import ObservedCluster, pod_failure
 from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Slot
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.names import META_POOL
-from curve_operator.planning import downgrade_guard, legacy_certificate, zone_spread
+from curve_operator.planning import zone_spread
 from curve_operator.status.publisher import NEGATIVE_CONDITIONS, merge_conditions
 from curve_storage.units import format_size
 
@@ -87,9 +87,7 @@ def build_status(
             *settings.notes,
             *layout.notes,
             *old_kernels.notes(observed.nodes),
-            *legacy_certificate.notes(settings, observed),
             *dashboard.notes(settings, observed),
-            *downgrade_guard.notes(plan.postponed),
         ],
         old_kernel_nodes=old_kernels.listed(observed.nodes),
         ready=f"{running}/{desired}",

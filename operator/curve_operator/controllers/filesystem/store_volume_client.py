@@ -14,7 +14,7 @@ from curve_operator.controllers.filesystem.actions import (
     VolumeCall,
 )
 from curve_operator.controllers.filesystem.observed import ReportedState, StoreVolume
-from curve_storage.errors import CurveError, NotFound, Unimplemented
+from curve_storage.errors import CurveError, NotFound
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import metadata_pb2
@@ -58,11 +58,7 @@ async def with_added_volumes(mds: MdsClient, reported: ReportedState, name: str)
 
 async def with_findings(mds: MdsClient, reported: ReportedState) -> ReportedState:
     """Return `reported` with the IDs of the volumes and file systems that a metadata restore has found."""
-    try:
-        findings = (await mds.metadata.GetState(metadata_pb2.Empty())).findings
-    # The MDS of release 0.1.0 does not support restores.
-    except Unimplemented:
-        return reported
+    findings = (await mds.metadata.GetState(metadata_pb2.Empty())).findings
     return replace(
         reported,
         found_volumes=tuple(each.id for each in findings if each.kind == "volume_found"),

@@ -1,0 +1,37 @@
+"""Tests that the pods on every node get no certificate with full access."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_operator.kube.secrets import data
+from tests.support.chart_objects import only, rendered
+
+
+def templates(setting: str) -> dict[str, Any]:
+    found = rendered("curve", "curve", {"cluster": {"name": "demo"}}, only("csi"), f"--set={setting}")
+    return {each["metadata"]["name"]: each["spec"]["template"] for each in found if "template" in each.get("spec", ())}
+
+
+def test_secret_that_nodes_mount_has_only_the_ca_certificates(world: Any) -> None:
+    world.settle()
+    secret = world.objects["Secret", "demo-client-tls"]
+    assert set(secret["data"]) == {"ca.crt"}
+    assert data(secret, "ca.crt") == data(world.objects["Secret", "demo-admin-tls"], "ca.crt")
+
+
+@pytest.mark.parametrize("off", ["csi.drivers.block=false", "csi.drivers.fs=false", "csi.logLevel=info"])
+def test_no_daemonset_pod_has_administrator_certificate(off: str) -> None:
+    found = templates(off)
+    for name, template in found.items():
+        assert ("demo-admin-tls" in str(template)) == name.endswith("csi-controller"), name
+    (asking,) = (each for each in found["curve-csi-node"]["spec"]["containers"] if "signer" in str(each["args"]))
+    (host,) = found["curve-volumehost"]["spec"]["containers"]
+    (directory,) = (each["value"] for each in host["env"] if each["name"] == "CURVE_NODE_CERTIFICATE_DIR")
+    assert f"--certificate-dir={directory}" in asking["args"]
+    for container in (asking, host):
+        mounts = {each["mountPath"]: each for each in container["volumeMounts"]}
+        assert "/etc/curve" in mounts and not mounts[str(Path(directory).parent)].get("readOnly")
