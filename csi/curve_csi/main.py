@@ -13,7 +13,6 @@ from grpc import aio
 from curve_csi.block import driver as block
 from curve_csi.fs import driver as fs
 from curve_csi.host.volumehost_client import VolumeHostClient
-from curve_csi.kube import client, credentials
 from curve_csi.kube.node_certificate import NodeCertificate
 from curve_csi.kube.nodes import create_node_directory
 from curve_csi.options import Options, parse
@@ -24,6 +23,7 @@ from curve_csi.server.interceptor import CsiInterceptor
 from curve_csi.server.registration import Registration, log_until_registered
 from curve_csi.snapshots import restore_claims
 from curve_csi.spec import topology
+from curve_kube import client, credentials
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.config import load

@@ -1,1 +1,4 @@
-"""The Kubernetes API client that the operator and the CSI drivers share."""
+"""The Kubernetes API client that the operator and the CSI drivers share.
+
+`credentials` finds the API server and the account to use, and `client` sends the requests.
+"""

@@ -100,7 +100,7 @@ async def _delete(kube: KubeClient, kind: str, namespace: str, name: str, deadli
             if not found["metadata"].get("deletionTimestamp"):
                 await kube.delete(names.API, kind, name, namespace)
         # An admission policy answers InvalidArgument for as long as the status still shows data.
-        except (InvalidArgument, Unavailable, DeadlineExceeded) as error:
+        except (InvalidArgument, Unavailable) as error:
             reason = str(error)
         if asyncio.get_running_loop().time() >= deadline:
             raise DeadlineExceeded(

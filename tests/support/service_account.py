@@ -1,4 +1,4 @@
-"""Helpers for testing Kubernetes clients that use a pod's service account against a local HTTPS server."""
+"""Helpers for testing Kubernetes clients against a local server."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from kubernetes.aio.client import Configuration
 from kubernetes.aio.config import incluster_config
 
+from curve_kube.credentials import ConfigurationLoader
 from curve_operator.pki import authority
 
 
@@ -29,3 +31,8 @@ def after_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     """Advance the clock by which the client library decides to reread the token."""
     later = SimpleNamespace(now=lambda: datetime.now() + timedelta(seconds=61))
     monkeypatch.setattr(incluster_config, "datetime", SimpleNamespace(datetime=later, timedelta=timedelta))
+
+
+def without_tls(port: int | None) -> ConfigurationLoader:
+    """Return the configuration for a local HTTP server that asks for no credentials."""
+    return lambda: Configuration(host=f"http://127.0.0.1:{port}")

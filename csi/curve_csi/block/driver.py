@@ -15,12 +15,12 @@ from curve_csi.block.ownership_api import OwnershipApi
 from curve_csi.block.snapshots.changed_blocks import SnapshotMetadataService
 from curve_csi.block.snapshots.groups import GroupControllerService
 from curve_csi.host.volumehost_client import VolumeHostClient
-from curve_csi.kube import credentials
-from curve_csi.kube.client import KubeApi
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.services import BackgroundTask, Services
+from curve_kube import credentials
+from curve_kube.client import KubeApi
 from curve_storage.client.cluster import Cluster
 
 

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
-from curve_csi.kube.client import KubeApi
+from curve_kube.client import KubeApi
 from curve_storage.errors import (
     CurveError,
     FailedPrecondition,

@@ -8,10 +8,10 @@ from curve_csi.fs.mount_access import MountAccessPublisher
 from curve_csi.fs.node import NodeService
 from curve_csi.fs.node_mounts import NodeMounts
 from curve_csi.host.volumehost_client import VolumeHostClient
-from curve_csi.kube import client, credentials
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
 from curve_csi.services import BackgroundTask, Services
+from curve_kube import client, credentials
 from curve_storage.client.cluster import Cluster
 
 

@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Final, Protocol
 from urllib.parse import quote
 
-from curve_csi.kube import credentials
-from curve_csi.kube.client import KubeApi, Manifest
 from curve_csi.spec import topology
-from curve_storage.errors import PermissionDenied, Unavailable
+from curve_kube import credentials
+from curve_kube.client import KubeApi, Manifest
+from curve_storage.errors import PermissionDenied, Unauthenticated, Unavailable
 
 _MAX_ATTEMPTS: Final = 4
 """The number of attempts for one lookup. Several connections in a row may lead to the API server of a failed node."""
@@ -60,7 +60,7 @@ class KubernetesNodes:
                     return await self._api.get(path)
             return await self._api.get(path)
         # The driver lacks the permission, not its caller, so the caller should retry.
-        except PermissionDenied as error:
+        except (PermissionDenied, Unauthenticated) as error:
             raise Unavailable(
                 error.what, where=node, todo="Check that the driver's ClusterRole allows get on nodes"
             ) from error

@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from curve_csi.kube import credentials
-from curve_csi.kube.client import KubeApi
 from curve_csi.options import Options
 from curve_csi.recovery import node_inventory
 from curve_csi.recovery.claim_labels import ClaimLabeler
@@ -15,6 +13,8 @@ from curve_csi.recovery.dead_mounts import DeadMountRecovery
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.lost_nodes import LostNodeRecovery
 from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
+from curve_kube import credentials
+from curve_kube.client import KubeApi
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs

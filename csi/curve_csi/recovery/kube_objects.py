@@ -8,11 +8,11 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from curve_csi.kube.client import KubeApi, Manifest
 from curve_csi.recovery import pod_policy
 from curve_csi.recovery.pod_policy import Pod
+from curve_kube.client import KubeApi, Manifest
 from curve_storage.clock import Clock
-from curve_storage.errors import Aborted, CurveError
+from curve_storage.errors import AlreadyExists, CurveError
 from curve_storage.telemetry import logs
 
 _NODES = "/api/v1/nodes"
@@ -213,7 +213,7 @@ class KubeObjects:
         }
         try:
             # A conflict means that another controller replica has already created the event.
-            with suppress(Aborted):
+            with suppress(AlreadyExists):
                 await self._api.create(f"/api/v1/namespaces/{subject.get('namespace', 'default')}/events", event)
             self._recorded_events[1].add(digest)
         except CurveError as error:

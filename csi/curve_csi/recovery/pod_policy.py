@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from curve_csi.block import volume_id as block_id
 from curve_csi.fs import volume_id as fs_id
-from curve_csi.kube.client import Manifest
+from curve_kube.client import Manifest
 from curve_storage.errors import CurveError
 
 UNREACHABLE = "node.kubernetes.io/unreachable"

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from curve_csi.kube import credentials
-from curve_csi.kube.client import KubeApi, Manifest
 from curve_csi.snapshots import handles
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
+from curve_kube import credentials
+from curve_kube.client import KubeApi, Manifest
 from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL

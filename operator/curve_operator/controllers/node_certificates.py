@@ -17,9 +17,10 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from curve_kube.client import Manifest
 from curve_operator import names
 from curve_operator.controllers.cluster.secrets import parse_authority
-from curve_operator.kube.client import KubeClient, Manifest
+from curve_operator.kube.client import KubeClient
 from curve_operator.pki import authority as tls
 from curve_storage.errors import CurveError, PermissionDenied, Unavailable
 from curve_storage.rpc.caller_identity import Caller, CallerRole

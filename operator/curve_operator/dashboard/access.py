@@ -7,8 +7,9 @@ from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from curve_kube.client import Manifest
 from curve_operator import names
-from curve_operator.kube.client import KubeClient, Manifest
+from curve_operator.kube.client import KubeClient
 from curve_storage.dashboard.backend import Scope, User
 from curve_storage.errors import PermissionDenied, Unauthenticated
 

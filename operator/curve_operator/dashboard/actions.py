@@ -9,9 +9,10 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from curve_kube.client import Manifest
 from curve_operator import names
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess, Permission
-from curve_operator.kube.client import KubeClient, Manifest
+from curve_operator.kube.client import KubeClient
 from curve_operator.status.events import EventText
 from curve_operator.status.publisher import StatusPublisher
 from curve_storage.dashboard.backend import Action, ActionKind, User

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 import aiohttp
 
+from curve_kube.client import Manifest
 from curve_operator import inventory, names
-from curve_operator.kube.client import Manifest
 from curve_storage.diagnosis.kube import Database, DatabaseMember
 from curve_storage.system.network import join_address
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 
+from curve_kube.client import Manifest
 from curve_operator import inventory, names
 from curve_operator.dashboard.databases import fetch_databases
-from curve_operator.kube.client import KubeClient, Manifest
+from curve_operator.kube.client import KubeClient
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.config import ClientConfig
 from curve_storage.diagnosis.collect import collect_state

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from curve_operator import names
-from curve_operator.kube.client import wait_for_wake
 from curve_operator.metrics import CLUSTERS, DURATION, ERRORS, FILESYSTEMS, RECONCILES
 from curve_storage.aio.backoff import Backoff
 from curve_storage.clock import Clock
@@ -95,7 +94,7 @@ class WorkQueue:
         namespace, name = key
         wait, backoff = 0.0, Backoff(2.0, MAX_BACKOFF)
         while True:
-            woken = await wait_for_wake(wait, wake) if wait else True
+            woken = await _wait_for_wake(wait, wake) if wait else True
             if woken:
                 await asyncio.sleep(self._debounce)
                 wake.clear()
@@ -137,3 +136,13 @@ class WorkQueue:
         for table in (self._wakes, self._tasks, self._finished):
             table.pop(key, None)
         self._counted.dec()
+
+
+async def _wait_for_wake(seconds: float, wake: asyncio.Event) -> bool:
+    """Wait up to `seconds` for the event `wake`, clear it, and return whether it was set."""
+    try:
+        await asyncio.wait_for(wake.wait(), seconds)
+    except TimeoutError:
+        return False
+    wake.clear()
+    return True

@@ -21,13 +21,13 @@ import pytest
 import yaml
 
 from curve_csi.block.backend import BlockBackend
-from curve_csi.kube.client import KubeApi
-from curve_csi.kube.credentials import in_cluster_or_kubeconfig
 from curve_csi.main import Driver
 from curve_csi.options import parse
 from curve_csi.recovery.controller import Recovery, RecoveryTiming
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
+from curve_kube.client import KubeApi
+from curve_kube.credentials import in_cluster_or_kubeconfig
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -136,7 +136,7 @@ class NodeLossHarness:
         self.before_delete: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
     async def merge(self, path: str, changes: Any) -> None:
-        await self.api._call("PATCH", path, changes, headers={"Content-Type": "application/merge-patch+json"})
+        await self.api.call("PATCH", path, changes, headers={"Content-Type": "application/merge-patch+json"})
 
     async def kubelets(self) -> None:
         for name in NODES:

@@ -17,12 +17,12 @@ import yaml
 from cryptography import x509
 
 from curve_csi.fs import mount_access
-from curve_csi.kube import credentials
-from curve_csi.kube.client import KubeApi
-from curve_csi.kube.credentials import from_service_account
 from curve_csi.kube.node_certificate import NodeCertificate
 from curve_csi.main import Driver
 from curve_csi.options import parse
+from curve_kube import credentials
+from curve_kube.client import KubeApi
+from curve_kube.credentials import from_service_account
 from curve_operator import names
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.secrets import authority_data

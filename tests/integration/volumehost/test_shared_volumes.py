@@ -24,10 +24,10 @@ from curve_csi.block.node import NodeService
 from curve_csi.block.ownership_api import OwnershipApi
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
-from curve_csi.kube.client import KubeApi
-from curve_csi.kube.credentials import in_cluster_or_kubeconfig
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
+from curve_kube.client import KubeApi
+from curve_kube.credentials import in_cluster_or_kubeconfig
 from curve_storage.cli.connect import connect_mds
 from curve_storage.errors import DeadlineExceeded, FailedPrecondition, InUse, PermissionDenied, Unavailable
 from curve_storage.playground import Playground, PlaygroundOptions

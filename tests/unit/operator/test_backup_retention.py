@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 from aiohttp import test_utils, web
-from kubernetes.aio.client import ApiClient, Configuration
 
+from curve_kube.client import KubeApi
 from curve_operator.controllers.snapshot_schedule import plan, reconcile
 from curve_operator.kube.client import KubeClient
 from tests.support.chart_objects import rendered
+from tests.support.service_account import without_tls
 
 RELEASE = ("PATCH", "snapcontent-uid1")
 DELETE = ("DELETE", "night1")
@@ -48,11 +49,9 @@ async def reconciled(class_name: str, day: int, replies: dict[str, Any]) -> list
         reply = replies.get(request.url.name, {})
         return web.json_response(reply, status=404 if reply is None else 200)
 
-    async with (
-        test_utils.RawTestServer(answer) as server,
-        ApiClient(Configuration(host=f"http://{server.host}:{server.port}")) as client,
-    ):
-        await reconcile.reconcile_all(KubeClient(client), datetime(2027, 1, day, 12, tzinfo=UTC))
+    async with test_utils.RawTestServer(answer) as server:
+        api = KubeApi(without_tls(server.port), short_lived=True)
+        await reconcile.reconcile_all(KubeClient(api), datetime(2027, 1, day, 12, tzinfo=UTC))
     return changes
 
 

@@ -1,24 +1,19 @@
-"""Tests for the operator's Kubernetes client against a local HTTPS server: credentials, encoding and errors."""
+"""Tests for the operator's Kubernetes client against a local HTTPS server: credentials, encoding and timeouts."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 from aiohttp import test_utils, web
-from kubernetes.aio.config import incluster_config
 
-from curve_operator.kube import client
+from curve_kube import client, credentials
 from curve_operator.kube.client import KubeClient, connect
 from curve_storage.errors import (
-    Aborted,
     ConfigError,
-    CurveError,
-    DeadlineExceeded,
-    PermissionDenied,
-    Unauthenticated,
     Unavailable,
 )
 from tests.support.service_account import after_a_minute, serving_context
@@ -27,12 +22,15 @@ CONTINUE_TOKEN = "a+b/c=&d"
 
 
 async def respond(request: web.BaseRequest) -> web.Response:
-    """Echo the request. The object's name can instead select an HTTP status, or a response that never comes."""
+    """Echo the request, after a delay if the object's name is "slow". Send one watch event of each type."""
     name = request.path.rpartition("/")[2]
-    if name == "hanging":
-        await asyncio.Event().wait()
-    if name.isdigit():
-        return web.json_response({"message": "refused"}, status=int(name))
+    if name == "slow":
+        await asyncio.sleep(1)
+    if "watch" in request.query:
+        types = ("ADDED", "BOOKMARK", "MODIFIED", "DELETED", "ERROR")
+        return web.Response(
+            text="".join(json.dumps({"type": each, "object": {"message": each}}) + "\n" for each in types)
+        )
     if name == "pods":
         token = "" if "continue" in request.query else CONTINUE_TOKEN
         return web.json_response({"items": [dict(request.query)], "metadata": {"continue": token}})
@@ -46,8 +44,7 @@ async def kube(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     server = test_utils.RawTestServer(respond)
     await server.start_server(ssl=serving_context(tmp_path))
     (tmp_path / "token").write_text("first")
-    monkeypatch.setattr(incluster_config, "SERVICE_TOKEN_FILENAME", str(tmp_path / "token"))
-    monkeypatch.setattr(incluster_config, "SERVICE_CERT_FILENAME", str(tmp_path / "ca.crt"))
+    monkeypatch.setattr(credentials, "_SERVICE_ACCOUNT_DIRECTORY", tmp_path)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", str(server.port))
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
@@ -76,22 +73,24 @@ async def test_list_encodes_the_selector_and_the_continue_token(kube: KubeClient
     assert (first["labelSelector"], second["continue"]) == ("a/b=c,d in (e)", CONTINUE_TOKEN)
 
 
-@pytest.mark.parametrize(
-    ("status", "error"), [(401, Unauthenticated), (403, PermissionDenied), (409, Aborted), (503, Unavailable)]
-)
-async def test_http_status_is_mapped_to_error_class(kube: KubeClient, status: int, error: type[CurveError]) -> None:
-    with pytest.raises(error, match="refused"):
-        await kube.get("v1", "Node", str(status))
+async def test_watch_yields_only_existing_objects_until_an_error(kube: KubeClient) -> None:
+    events = kube.watch("v1", "Pod", "a=b", 1)
+    assert [await anext(events), await anext(events)] == [{"message": "ADDED"}, {"message": "MODIFIED"}]
+    with pytest.raises(Unavailable, match="watch failed: ERROR"):
+        await anext(events)
 
 
-async def test_hanging_request_times_out(kube: KubeClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "TIMEOUT", 0.05)
-    with pytest.raises(DeadlineExceeded):
-        await kube.get("v1", "Node", "hanging")
+async def test_read_gives_up_on_a_silent_server_sooner_than_a_change(
+    kube: KubeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "READ_TIMEOUT", 0.05)
+    with pytest.raises(Unavailable, match="Timeout"):
+        await kube.get("v1", "Node", "slow")
+    assert (await kube.patch("v1", "Node", "slow", "", {"a": 1}))["body"] == {"a": 1}
 
 
 async def test_missing_credentials_are_a_configuration_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(incluster_config, "SERVICE_TOKEN_FILENAME", str(tmp_path / "token"))
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "kubeconfig"))
     with pytest.raises(ConfigError, match="no Kubernetes credentials"):
         async with connect():

@@ -10,11 +10,12 @@ import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime
 
+from curve_kube.client import Manifest
 from curve_operator import names
 from curve_operator.api.cluster_status import Condition, ConditionStatus
 from curve_operator.api.snapshot_schedule import ScheduleSpec, ScheduleStatus
 from curve_operator.controllers.snapshot_schedule import plan
-from curve_operator.kube.client import KubeClient, Manifest
+from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
 from curve_storage.clock import Clock
 from curve_storage.errors import AlreadyExists, CurveError, NotFound

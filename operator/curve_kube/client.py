@@ -1,7 +1,7 @@
 """Requests and watches on the Kubernetes API, as plain JSON, through the official asynchronous client.
 
 The library provides authentication, TLS and transport. Its generated models are not used, because they would multiply
-the driver's memory usage. This module adds the timeouts and connection reuse that recovery from a node failure needs,
+the process's memory usage. This module adds the timeouts and connection reuse that recovery from a node failure needs,
 when the failed node may have run one of the API servers.
 """
 
@@ -18,8 +18,17 @@ from kubernetes.aio.client import ApiClient
 from kubernetes.aio.client.rest import RESTClientObject
 from kubernetes.aio.config import ConfigException
 
-from curve_csi.kube.credentials import ConfigurationLoader
-from curve_storage.errors import Aborted, CurveError, NotFound, PermissionDenied, Unavailable
+from curve_kube.credentials import ConfigurationLoader
+from curve_storage.errors import (
+    Aborted,
+    AlreadyExists,
+    CurveError,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
 
 Manifest = dict[str, Any]
 REQUEST_TIMEOUT: Final = 20.0
@@ -28,7 +37,7 @@ CONNECT_TIMEOUT: Final = 5.0
 """The connect timeout in seconds. For a while, the Service still routes to the API server of a failed node."""
 READ_TIMEOUT: Final = 5.0
 """The read timeout, in seconds, on a reused connection. It is short because that API server may have failed."""
-_MAX_CONNECTIONS: Final = 16
+_MAX_CONNECTIONS: Final = 32
 _KEEPALIVE_SECONDS: Final = 300.0
 _READ_BUFFER_BYTES: Final = 1 << 30
 """A limit for aiohttp's read buffer that is so high that it is never reached.
@@ -36,9 +45,16 @@ _READ_BUFFER_BYTES: Final = 1 << 30
 When aiohttp resumes reading after a full buffer, it restarts the read timer even at the end of a response. That timer
 then fails the next request on the connection.
 """
-_ERRORS: Final[Mapping[int, type[CurveError]]] = {403: PermissionDenied, 404: NotFound, 409: Aborted}
+_ERRORS: Final[Mapping[int, type[CurveError]]] = {
+    400: InvalidArgument,
+    401: Unauthenticated,
+    403: PermissionDenied,
+    404: NotFound,
+    409: Aborted,
+    410: Aborted,
+    422: InvalidArgument,
+}
 _METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
-_RETRY_HINT: Final = "The request will be retried"
 
 
 class _KeepAliveTransport(RESTClientObject):
@@ -49,18 +65,25 @@ class _KeepAliveTransport(RESTClientObject):
 
 
 class KubeApi:
-    """A Kubernetes API client for the CSI drivers.
+    """A client that addresses objects by their paths.
 
-    Methods raise Aborted for a conflict, PermissionDenied, NotFound, and Unavailable for any other failure.
+    Methods raise the CurveError that corresponds to the HTTP status, such as Aborted for a conflict. They raise
+    Unavailable for a timeout and for any other failure, in which case a change may still have been made. Retries are
+    therefore left to the caller. Only aiohttp repeats a GET, PUT or DELETE once if the server closes the connection.
 
     Connections are reused until `close`, because after a node failure a working connection is more reliable than a new
     one. Each watch has its own connection. With `short_lived`, so has each request; it then gets a longer timeout, and
     the client does not need to be closed.
+
+    `user_agent` also names the manager of the fields that the client sets.
     """
 
-    def __init__(self, access: ConfigurationLoader, *, short_lived: bool = False) -> None:
+    def __init__(
+        self, access: ConfigurationLoader, *, short_lived: bool = False, user_agent: str = "curve-csi"
+    ) -> None:
         self._access = access
         self._short_lived = short_lived
+        self._user_agent = user_agent
         self._slots = asyncio.Semaphore(_MAX_CONNECTIONS)
         self._open: set[ApiClient] = set()
         self._idle: list[ApiClient] = []
@@ -72,7 +95,8 @@ class KubeApi:
     async def watch(self, path: str, query: Mapping[str, str], seconds: int) -> AsyncIterator[Manifest]:
         """Yield watch events, each with the keys `type` and `object`, for the given number of seconds."""
         query = {**query, "watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(seconds)}
-        async with self._request("GET", path, None, query, total_timeout=seconds + REQUEST_TIMEOUT) as response:
+        timeout = aiohttp.ClientTimeout(seconds + REQUEST_TIMEOUT, sock_connect=CONNECT_TIMEOUT)
+        async with self._request("GET", path, None, query, timeout=timeout) as response:
             rest = b""
             async for part in response.content.iter_any():
                 *lines, rest = (rest + part).split(b"\n")
@@ -81,7 +105,7 @@ class KubeApi:
 
     async def read(self, path: str, **query: str) -> Manifest:
         """Return an object that must exist, or one page of a list."""
-        return await self._call("GET", path, query=query)
+        return await self.call("GET", path, query=query)
 
     async def get(self, path: str) -> Manifest | None:
         try:
@@ -91,44 +115,50 @@ class KubeApi:
 
     async def items(self, path: str, *, only_metadata: bool = False, **query: str) -> list[Manifest]:
         headers = {"Accept": _METADATA} if only_metadata else {}
-        return (await self._call("GET", path, query=query, headers=headers))["items"] or []
+        return (await self.call("GET", path, query=query, headers=headers))["items"] or []
 
     async def create(self, path: str, manifest: Manifest) -> Manifest:
-        return await self._call("POST", path, manifest)
+        return await self.call("POST", path, manifest)
 
     async def patch(self, path: str, observed: Manifest, changes: Manifest) -> Manifest:
         """Apply a merge patch and return the result. Raise Aborted if the object has changed since `observed`."""
         metadata = {**changes.get("metadata", {}), "resourceVersion": observed["metadata"]["resourceVersion"]}
         headers = {"Content-Type": "application/merge-patch+json"}
-        return await self._call("PATCH", path, {**changes, "metadata": metadata}, headers=headers)
+        return await self.call("PATCH", path, {**changes, "metadata": metadata}, headers=headers)
 
     async def patch_status(self, path: str, uid: str, status: Manifest) -> None:
         """Patch the status of the object with this UID, if it still exists. Conditions are merged by type."""
         headers = {"Content-Type": "application/strategic-merge-patch+json"}
         with suppress(NotFound, Aborted):
-            await self._call("PATCH", f"{path}/status", {"metadata": {"uid": uid}, "status": status}, headers=headers)
+            await self.call("PATCH", f"{path}/status", {"metadata": {"uid": uid}, "status": status}, headers=headers)
 
     async def delete(self, path: str, uid: str, *, force: bool = False) -> None:
         """Delete the object with this UID, if it still exists. `force` does not wait for the kubelet."""
         options = {"preconditions": {"uid": uid}, **({"gracePeriodSeconds": 0} if force else {})}
         with suppress(NotFound, Aborted):
-            await self._call("DELETE", path, options)
+            await self.call("DELETE", path, options)
 
     async def close(self) -> None:
         clients, self._open, self._idle = self._open, set(), []
         for client in clients:
             await client.rest_client.close()
 
-    async def _call(
+    async def call(
         self,
         method: str,
         path: str,
         body: Manifest | None = None,
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
+        *,
+        read_timeout: float | None = None,
     ) -> Manifest:
-        total_timeout = REQUEST_TIMEOUT if self._short_lived else None
-        async with self._request(method, path, body, query, headers, total_timeout=total_timeout) as response:
+        """Send any request and return the response. `read_timeout` replaces READ_TIMEOUT."""
+        if self._short_lived:
+            timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT, sock_connect=CONNECT_TIMEOUT)
+        else:
+            timeout = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT, sock_read=read_timeout or READ_TIMEOUT)
+        async with self._request(method, path, body, query, headers, timeout=timeout) as response:
             result: Manifest = await response.json()
             return result
 
@@ -140,7 +170,7 @@ class KubeApi:
         configuration.client_session_kwargs = {"trust_env": False, "read_bufsize": _READ_BUFFER_BYTES}
         client = ApiClient(configuration)
         client.rest_client = _KeepAliveTransport(configuration)
-        client.user_agent = "curve-csi"
+        client.user_agent = self._user_agent
         return client
 
     @asynccontextmanager
@@ -173,15 +203,11 @@ class KubeApi:
         query: Mapping[str, str] | None,
         headers: Mapping[str, str] | None = None,
         *,
-        total_timeout: float | None,
+        timeout: aiohttp.ClientTimeout,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a request: on its own connection if it has a `total_timeout`, and on a reused one otherwise."""
-        reuse = total_timeout is None
-        timeout = aiohttp.ClientTimeout(
-            total_timeout, sock_connect=CONNECT_TIMEOUT, sock_read=READ_TIMEOUT if reuse else None
-        )
+        """Send a request: on its own connection if it has a total timeout, and on a reused one otherwise."""
         try:
-            async with self._client(reuse=reuse) as client:
+            async with self._client(reuse=timeout.total is None) as client:
                 request = await client.param_serialize(
                     method,
                     path,
@@ -192,12 +218,28 @@ class KubeApi:
                 )
                 async with (await client.call_api(*request, _request_timeout=timeout)).response as response:
                     if response.status >= 400:
-                        details = (await response.text())[:400]
-                        raise _ERRORS.get(response.status, Unavailable)(
-                            f"Kubernetes API request {method} failed with status {response.status}: {details}",
-                            where=path,
-                            todo="Check the driver's ClusterRoles" if response.status == 403 else _RETRY_HINT,
-                        )
+                        raise _to_error(response.status, await response.text(), path)
                     yield response
         except (aiohttp.ClientError, ConfigException, OSError, ValueError) as error:
-            raise Unavailable(f"cannot reach the Kubernetes API: {error!r}", where=path, todo=_RETRY_HINT) from error
+            raise Unavailable(
+                f"cannot reach the Kubernetes API: {error!r}",
+                where=path,
+                todo="If this persists, check the API servers",
+            ) from error
+
+
+def _to_error(status: int, body: str, path: str) -> CurveError:
+    """Return the exception for an error response, whose body is usually a Status object."""
+    try:
+        document = json.loads(body)
+        message, reason = document.get("message"), document.get("reason")
+    except (ValueError, AttributeError):
+        message, reason = body[:200], None
+    what = f"{message or 'the request to the Kubernetes API failed'} (HTTP {status})"
+    kind = AlreadyExists if reason == "AlreadyExists" else _ERRORS.get(status, Unavailable)
+    if kind is not PermissionDenied:
+        return kind(what, where=path)
+    # A terminating namespace rejects new objects regardless of permissions.
+    if "being terminated" in what:
+        return kind(what, where=path, todo="Wait until the namespace has been deleted")
+    return kind(what, where=path, todo="Grant the service account this permission")

@@ -1,4 +1,4 @@
-"""Tests for the Kubernetes API client when an API server becomes unreachable."""
+"""Tests for the Kubernetes API client and its callers in the CSI drivers, mainly when an API server fails."""
 
 from __future__ import annotations
 
@@ -12,17 +12,26 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import test_utils, web
 from cryptography.hazmat.primitives.asymmetric import ec
-from kubernetes.aio.client import Configuration
 
-from curve_csi.kube import client, node_certificate
-from curve_csi.kube.credentials import ConfigurationLoader, from_service_account
+from curve_csi.kube import node_certificate
 from curve_csi.kube.nodes import KubernetesNodes
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
+from curve_kube import client
+from curve_kube.credentials import from_service_account
 from curve_operator.pki import authority
 from curve_storage.clock import SystemClock
-from curve_storage.errors import Aborted, CurveError, NotFound, PermissionDenied, Unavailable
-from tests.support.service_account import after_a_minute, serving_context
+from curve_storage.errors import (
+    Aborted,
+    AlreadyExists,
+    CurveError,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
+from tests.support.service_account import after_a_minute, serving_context, without_tls
 
 
 async def test_watch_uses_short_connect_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,10 +100,6 @@ async def test_missing_token_fails_the_request_as_unavailable(tmp_path: Path) ->
         await api.get("/node")
 
 
-def plain(port: int | None) -> ConfigurationLoader:
-    return lambda: Configuration(host=f"http://127.0.0.1:{port}")
-
-
 async def test_most_recently_used_connection_is_reused_first() -> None:
     """With round-robin reuse, each pooled connection to a lost API server would cost a five-second timeout."""
     together = asyncio.Barrier(4)
@@ -106,7 +111,7 @@ async def test_most_recently_used_connection_is_reused_first() -> None:
         return web.json_response({"port": request.transport.get_extra_info("peername")[1]})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(plain(server.port))
+        api = client.KubeApi(without_tls(server.port))
         burst = await asyncio.gather(*(api.get("/burst") for _ in range(4)))
         first, second = await api.get("/one"), await api.get("/one")
         await api.close()
@@ -128,7 +133,7 @@ async def test_job_pod_status_update_is_retried_before_deletion(refusals: int) -
         return web.json_response({})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(plain(server.port))
+        api = client.KubeApi(without_tls(server.port))
         objects = KubeObjects(api, {"block": "block.example"}, SystemClock())
         deleted = await objects.delete_pod(Pod("default", "batch", "uid", job=True), force=True)
         await objects.close()
@@ -144,7 +149,7 @@ async def test_idle_time_after_large_response_is_not_a_timeout(size: int, monkey
         return response
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(plain(server.port))
+        api = client.KubeApi(without_tls(server.port))
         loop = asyncio.get_running_loop()
         await api.get("/large")
         now = loop.time
@@ -158,32 +163,80 @@ async def test_idle_time_after_large_response_is_not_a_timeout(size: int, monkey
 
 @pytest.mark.parametrize("seldom", [False, True])
 @pytest.mark.parametrize(
-    ("status", "kind"), [(403, PermissionDenied), (404, NotFound), (409, Aborted), (500, Unavailable)]
+    ("status", "reason", "kind"),
+    [
+        (401, "", Unauthenticated),
+        (403, "", PermissionDenied),
+        (404, "", NotFound),
+        (409, "Conflict", Aborted),
+        (409, "AlreadyExists", AlreadyExists),
+        (422, "", InvalidArgument),
+        (503, "", Unavailable),
+    ],
 )
 async def test_reads_creates_and_watches_map_http_status_to_same_error(
-    status: int, kind: type[CurveError], *, seldom: bool
+    status: int, reason: str, kind: type[CurveError], *, seldom: bool
 ) -> None:
     async def answer(request: web.BaseRequest) -> web.Response:
-        return web.Response(status=status)
+        return web.json_response({"message": "refused", "reason": reason}, status=status)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(plain(server.port), short_lived=seldom)
+        api = client.KubeApi(without_tls(server.port), short_lived=seldom)
         for call in (api.read("/one"), api.create("/some", {}), anext(api.watch("/some", {}, 1))):
-            with pytest.raises(kind):
+            with pytest.raises(kind, match="refused"):
                 await call
         await api.close()
 
 
+@pytest.mark.parametrize("method", ["POST", "PATCH"])
+@pytest.mark.parametrize("failure", ["disconnect", "silence", "error"])
+async def test_change_with_unknown_outcome_is_not_repeated(method: str, failure: str) -> None:
+    received = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        received.append(request.method)
+        if request.method == "GET":
+            return web.json_response({})
+        if failure == "silence":
+            await asyncio.Event().wait()
+        if failure == "disconnect" and request.transport:
+            request.transport.close()
+        return web.Response(status=503, headers={"Retry-After": "0"})
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = client.KubeApi(without_tls(server.port))
+        await api.read("/open")
+        with pytest.raises(Unavailable):
+            await api.call(method, "/some", {"a": 1}, read_timeout=0.5)
+        await api.close()
+    assert received == ["GET", method]
+
+
+async def test_event_that_another_replica_has_recorded_is_not_sent_again() -> None:
+    received = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        received.append(request.method)
+        return web.json_response({"reason": "AlreadyExists"}, status=409)
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = client.KubeApi(without_tls(server.port), short_lived=True)
+        objects = KubeObjects(api, {"block": "block.example"}, SystemClock())
+        for _ in range(2):
+            await objects.record_event("n0", "Reason", "message")
+    assert received == ["POST"]
+
+
 async def test_node_read_error_is_not_treated_as_deleted_node() -> None:
-    statuses = [503, 200, 404, 403]
+    statuses = [503, 200, 404, 403, 401]
 
     async def answer(request: web.BaseRequest) -> web.Response:
         return web.json_response({"metadata": {"labels": {"a": "b"}}}, status=statuses.pop(0) if statuses else 503)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        nodes = KubernetesNodes(client.KubeApi(plain(server.port)))
+        nodes = KubernetesNodes(client.KubeApi(without_tls(server.port)))
         assert await nodes.labels("n0") == {"a": "b"} and not await nodes.exists("n0")
-        for words in ("get on nodes", "503"):
+        for words in ("403.*get on nodes", "401", "503"):
             with pytest.raises(Unavailable, match=words):
                 await nodes.exists("n0")
         await nodes.close()
@@ -206,7 +259,7 @@ async def test_only_signer_denial_causes_long_backoff(
 
     monkeypatch.setattr(node_certificate, "asyncio", SimpleNamespace(sleep=sleep))
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(plain(server.port), short_lived=True)
+        api = client.KubeApi(without_tls(server.port), short_lived=True)
         plugin = node_certificate.NodeCertificate(api, "n0", "signer", tmp_path, tmp_path)
         monkeypatch.setattr(
             plugin, "renew_if_needed", lambda: plugin._request_certificate(ec.generate_private_key(ec.SECP256R1()))

@@ -1,4 +1,4 @@
-"""Find the Kubernetes API server and the driver's credentials, using the official client's loaders."""
+"""Find the Kubernetes API server and the credentials for it, using the official client's loaders."""
 
 from __future__ import annotations
 
@@ -69,12 +69,12 @@ def in_cluster_or_kubeconfig() -> ConfigurationLoader:
                 todo="Set automountServiceAccountToken to true",
             )
         return in_cluster()
-    configuration = Configuration()
+    path, configuration = os.environ.get("KUBECONFIG"), Configuration()
     try:
         # The synchronous loader sets the same attributes as the asynchronous one, and can report errors at startup.
-        config.load_kube_config(os.environ.get("KUBECONFIG"), client_configuration=configuration)  # type: ignore[no-untyped-call]
+        config.load_kube_config(path, client_configuration=configuration, persist_config=False)  # type: ignore[no-untyped-call]
     except (config.ConfigException, OSError) as error:
         raise ConfigError(
-            f"cannot load the kubeconfig: {error}", where="--recover", todo="Run in a pod, or set KUBECONFIG"
+            f"no Kubernetes credentials: {error}", where="$KUBECONFIG", todo="Run in a pod, or set KUBECONFIG"
         ) from error
     return lambda: configuration
