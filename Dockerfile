@@ -44,8 +44,8 @@ RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
        mariadb-server-core mariadb-client prometheus-mysqld-exporter \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 
-# Install the locked dependencies into a virtual environment. pip is removed afterwards. The generated classes of the
-# Kubernetes client are most of the code but are hardly used, so they get no bytecode.
+# Install the locked dependencies, including the extra `server`, into a virtual environment. pip is removed afterwards.
+# The generated classes of the Kubernetes client are most of the code but are hardly used, so they get no bytecode.
 FROM runtime AS environment
 COPY requirements.runtime.lock /opt/curve/
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,target=/run/build-ca.crt \

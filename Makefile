@@ -23,10 +23,10 @@ setup: .venv/ready ## Create the Python environment from the lock file; PYTHON=p
 .venv/bin/python: ;
 
 lock: setup ## Regenerate the lock files from pyproject.toml
-	uv pip compile -q --extra dev --no-emit-index-url --generate-hashes pyproject.toml --python-version 3.11 \
+	uv pip compile -q --all-extras --no-emit-index-url --generate-hashes pyproject.toml --python-version 3.11 \
 		--custom-compile-command "make lock" -o requirements.lock
-	uv pip compile -q --no-emit-index-url --generate-hashes pyproject.toml -c requirements.lock --python-version 3.11 \
-		--custom-compile-command "make lock" -o requirements.runtime.lock
+	uv pip compile -q --extra server --no-emit-index-url --generate-hashes pyproject.toml -c requirements.lock \
+		--python-version 3.11 --custom-compile-command "make lock" -o requirements.runtime.lock
 	uv pip compile -q --no-emit-index-url --generate-hashes --group patroni --python-version 3.11 \
 		--custom-compile-command "make lock" -o requirements.patroni.lock
 
@@ -132,8 +132,9 @@ arm64-wheels: setup ## Check that every locked runtime package has a wheel for a
 		--platform manylinux2014_aarch64 -r requirements.runtime.lock
 
 macos-wheels: setup ## Check that the kubectl plugin installs on macOS (Apple silicon) without a compiler
-	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-deps --target build/macos \
-		--only-binary :all: --python-version 3.14 --platform macosx_14_0_arm64 -r requirements.runtime.lock
+	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-build-isolation --target build/macos \
+		--only-binary :all: --python-version 3.14 --platform macosx_14_0_arm64 \
+		--constraint <(grep -oE '^[a-z][^ ]*' requirements.runtime.lock) .
 
 lifecycle: setup ## Run administrative operations under load and report I/O stalls; EVENTS="upgrade drain-2" selects some
 	python -m e2e.lifecycle $(EVENTS)

@@ -1,5 +1,8 @@
-"""Entry point for `python -m curve_csi`."""
+"""The entry point of `curve-csi` and `python -m curve_csi`."""
 
-from curve_csi.main import main
+from curve_storage.programs import launcher
 
-main()
+main = launcher("curve_csi.main")
+
+if __name__ == "__main__":
+    main()

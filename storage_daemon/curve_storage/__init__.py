@@ -3,6 +3,7 @@
 A package imports only from the packages listed before it. The import contracts in `pyproject.toml` enforce this.
 
 - `errors`, `units`, `clock`, `config`, `feature_level`: definitions that every component uses.
+- `programs`: the console scripts of the daemons, which import a daemon only after checking the installation.
 - `aio`, `system`, `telemetry`: support for asyncio, the local operating system, logs and metrics.
 - `proto`, `wire`, `rpc`: the gRPC control plane and the binary data-plane protocol.
 - `coordination`, `fuse`, `objectstore`: clients for etcd, the kernel's FUSE protocol and object stores.

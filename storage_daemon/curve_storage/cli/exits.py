@@ -8,7 +8,7 @@ from collections.abc import Callable
 from rich.console import Console
 from rich.text import Text
 
-from curve_storage import errors
+from curve_storage import errors, programs
 from curve_storage.errors import CurveError
 
 _EXIT: tuple[tuple[type[CurveError], int], ...] = (
@@ -47,5 +47,12 @@ def run_program(program: Callable[[], object]) -> None:
     except CurveError as error:
         report(error)
         sys.exit(exit_status(error))
+    except ModuleNotFoundError as error:
+        # Commands import the server packages only when they need them.
+        package = (error.name or "").partition(".")[0]
+        if package not in programs.SERVER_PACKAGES:
+            raise
+        report(programs.missing_package_error(package))
+        sys.exit(1)
     except KeyboardInterrupt:
         sys.exit(130)

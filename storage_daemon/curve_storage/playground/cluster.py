@@ -44,6 +44,7 @@ from curve_storage.playground.processes import (
     terminate,
     usage,
 )
+from curve_storage.programs import check_server_extra
 from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error
@@ -167,7 +168,9 @@ class Playground:
             NotFound: etcd is not installed.
             FailedPrecondition: The options conflict with the existing playground, or a new one would adopt other files.
             Unavailable: A process exited, or the cluster was not healthy within `timeout` seconds.
+            CurveError: The extra `server` is not installed.
         """
+        check_server_extra()
         find_etcd()
         try:
             self.directory.mkdir(parents=True, exist_ok=True)

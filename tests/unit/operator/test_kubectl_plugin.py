@@ -34,7 +34,7 @@ for module, names in {
 import curve_kubectl.main
 print(*sys.modules)
 """
-PORTABLE = ("cli", "diagnosis", "errors", "system.kernel", "units")
+PORTABLE = ("cli", "diagnosis", "errors", "programs", "system.kernel", "units")
 
 
 def test_plugin_imports_nothing_that_needs_linux() -> None:

@@ -162,7 +162,8 @@ def test_runtime_lock_file_matches_tested_versions() -> None:
     runtime, everything = pins("requirements.runtime.lock"), pins("requirements.lock")
     assert runtime.items() <= everything.items(), "run `make lock`"
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
-    needed = {re.split(r"[^\w.-]", line)[0].lower().replace("_", "-") for line in project["dependencies"]}
+    lines = project["dependencies"] + project["optional-dependencies"]["server"]
+    needed = {re.split(r"[^\w.-]", line)[0].lower().replace("_", "-") for line in lines}
     assert needed <= set(runtime), "run `make lock`"
     # The Dockerfile takes the version of the build backend from this lock file.
     assert "setuptools" in everything

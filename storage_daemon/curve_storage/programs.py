@@ -1,0 +1,58 @@
+"""Start the daemons, or explain that the packages of the extra `server` are missing.
+
+Curve can be installed without that extra, which is enough for `kubectl curve` and for most `curve` commands.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import sys
+from collections.abc import Callable
+
+from curve_storage.errors import CurveError
+
+SERVER_PACKAGES = ("aetcd", "apsw", "cronsim", "cryptography", "kopf", "rocksdict", "tzdata", "uvloop", "zstandard")
+"""The packages of the extra `server` in `pyproject.toml`."""
+
+
+def missing_package_error(package: str) -> CurveError:
+    """Return the error for a package of the extra that is not installed."""
+    return CurveError(
+        f"this command needs Curve's server packages, but {package} is not installed",
+        todo="In a checkout of Curve, run `pip install '.[server]'` with the pip of this Python environment",
+    )
+
+
+def check_server_extra() -> None:
+    """Raise a CurveError unless all packages of the extra are installed. None of them is imported."""
+    for package in SERVER_PACKAGES:
+        if importlib.util.find_spec(package) is None:
+            raise missing_package_error(package)
+
+
+def launcher(module: str) -> Callable[[], None]:
+    """Return a console script that checks the installation before it imports `module` and calls its `main`."""
+
+    def launch() -> None:
+        try:
+            check_server_extra()
+        except CurveError as error:
+            print(f"{os.path.basename(sys.argv[0])}: {error}", file=sys.stderr)
+            sys.exit(os.EX_CONFIG)
+        sys.exit(importlib.import_module(module).main())
+
+    return launch
+
+
+mds = launcher("curve_storage.mds.main")
+chunkserver = launcher("curve_storage.block.chunkserver.main")
+metaserver = launcher("curve_storage.fs.metaserver.main")
+objectserver = launcher("curve_storage.fs.objectserver.main")
+fs_worker = launcher("curve_storage.fs.worker.main")
+snapshotclone = launcher("curve_storage.snapshotclone.main")
+volumehost = launcher("curve_storage.volumehost.main")
+keeper = launcher("curve_storage.volumehost.keeper")
+volume_process = launcher("curve_storage.volumehost.volume_process")
+filesystem_process = launcher("curve_storage.volumehost.filesystem_process")
