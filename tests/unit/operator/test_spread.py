@@ -89,7 +89,7 @@ class Cluster:
                     draining=number in views and views[number].draining,
                 )  # fmt: skip
         world.mds = MdsView(
-            cluster_id="c-1", health="healthy", level=2, chunkservers=tuple(views.values()), retired=world.mds.retired
+            cluster_id="c-1", health="healthy", chunkservers=tuple(views.values()), retired=world.mds.retired
         )
         while world.pools_made:
             pool = world.pools_made.pop()
