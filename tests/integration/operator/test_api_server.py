@@ -40,7 +40,7 @@ def test_api_server_rejects_unknown_field(kubernetes: ControlPlane, options: lis
     ("spec", "words"),
     [
         ({"nodes": ["n0"], "chunkserver": {"instances": 1}}, "would store nothing"),
-        ({"storage": {"nodes": [{"name": "n0"}], "devices": [{"name": "vdb"}]}}, "spec.storage.nodes[0]"),
+        ({"storage": {"nodes": ["n0"], "devices": [{"name": "vdb"}]}}, "spec.storage.nodes[0]"),
         ({"storage": {"selectedNodes": [{"node": "n0"}], "devices": [{"name": "vdb"}]}}, "selects no nodes"),
     ],
 )

@@ -459,8 +459,10 @@ def test_documented_chart_values_match_the_chart_schemas() -> None:
             continue
         values = values["cluster"]
         storage = values["spec"]["storage"]
+        # The template supplies these defaults.
+        if not storage.keys() & {"nodeSelector", "nodes", "volumeClaimSets"}:
+            storage["nodeSelector"] = {}
         if storage.get("directories") == [] and not storage.keys() & {"devices", "volumeClaimSets"}:
-            # The template supplies this default.
             storage["directories"] = [{"percentage": 50}]
         resource = {"metadata": {"name": "curve", "namespace": "curve-system", "uid": "0"}, "spec": values["spec"]}
         jsonschema.Draft7Validator(cluster_schema()).validate({"spec": values["spec"]})

@@ -108,7 +108,7 @@ def test_cluster_renders_with_any_optional_field_omitted(make_world: Any, extern
 def test_cluster_renders_with_any_single_field_set(make_world: Any) -> None:
     for path in FIELDS:
         try:
-            render(make_world, alone(SCHEMA, path))
+            render(make_world, ({} if path[0] == "metaserver" else {"storage": {}}) | alone(SCHEMA, path))
         except Exception as error:
             raise AssertionError(f"only spec.{'.'.join(path)}") from error
 
