@@ -131,7 +131,7 @@ class BigCluster:
                 ChunkServerRecord(
                     id=number + 1, uuid=f"00000000-0000-0000-0000-{number:012d}", secret=f"{number:032x}",
                     address=self.address(number + 1), server=f"server-{number}", zone=f"zone-{zone}",
-                    physical_pool="default", poolset="default", capacity=CAPACITY, version="0.1.0", confirmed=True,
+                    physical_pool="default", poolset="default", capacity=CAPACITY, version="1.2.3", confirmed=True,
                 )
             )  # fmt: skip
         for pool in range(1, POOLS + 1):
@@ -202,7 +202,7 @@ class BigCluster:
             capacity=CAPACITY,
             used=CAPACITY // 3,
             format_percent=100,
-            version="0.1.0",
+            version="1.2.3",
         ).SerializeToString()
 
     async def process_heartbeat(self, data: bytes) -> pb.HeartbeatReply:

@@ -55,7 +55,7 @@ def record_bytes() -> dict[str, int]:
     chunkserver = ChunkServerRecord(
         id=10_000, uuid=str(uuid.UUID(int=rng.getrandbits(128))), secret=f"{rng.getrandbits(128):032x}",
         address="10.20.30.40:8200", server="worker-0123", zone="rack-17", physical_pool="default", poolset="default",
-        disk_type="ssd", disk_path="/dev/disk/by-id/nvme-data", capacity=16 * TiB, version="0.1.0", confirmed=True,
+        disk_type="ssd", disk_path="/dev/disk/by-id/nvme-data", capacity=16 * TiB, version="1.2.3", confirmed=True,
     )  # fmt: skip
     pool = PoolRecord(
         id=3, name="pool-3", physical_pool="default", poolset="default", replicas=3, copysets=COPYSETS,

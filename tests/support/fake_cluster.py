@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import os
 import random
 import signal
 import sys
@@ -29,6 +28,7 @@ from curve_storage.feature_level import LEVEL
 from curve_storage.proto import filesystems_pb2, filesystems_pb2_grpc, mds_pb2_grpc
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.server import create_server, listen
+from tests.support.builds import CURRENT_BUILD, Build
 from tests.support.control_plane import ControlPlane
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
@@ -39,15 +39,12 @@ COPYSETS = 24
 PROGRAM = """
 import sys
 from curve_operator import main
-try:  # Try the layout of release 0.1.0 first, because an editable installation supplies the present one to any release.
-    from curve_operator.settings import Settings as ClusterSettings
-except ModuleNotFoundError:
-    from curve_operator.model.settings import ClusterSettings
+from curve_operator.model.settings import ClusterSettings
 host = sys.argv.pop(1)
 ClusterSettings.mds_host = lambda self, index: host
 main.main()
 """
-"""A script that runs the operator of any release, with the fake MDS's address instead of cluster DNS."""
+"""A script that runs the operator with the fake MDS's address instead of cluster DNS."""
 
 
 class FakeMds:
@@ -248,15 +245,14 @@ class FakeCluster:
             await server.stop(None)
 
     @asynccontextmanager
-    async def operator(self, identity: str, image: str, source: Path | None = None) -> AsyncIterator[Operator]:
-        """Run the operator as a subprocess for this namespace. `source` selects the code of another release."""
+    async def operator(self, identity: str, image: str, build: Build = CURRENT_BUILD) -> AsyncIterator[Operator]:
+        """Run the operator as a subprocess for this namespace."""
         (port,) = free_ports(1)
         options = {"image": image, "identity": identity, "http": f"127.0.0.1:{port}"}
         options |= {"namespace": self.namespace, "lease-namespace": self.namespace}
         command = [sys.executable, "-c", PROGRAM, self.host, *(f"--{key}={text}" for key, text in options.items())]
-        environment = {**os.environ, **({"PYTHONPATH": str(source)} if source else {})}
         with (self.directory / f"{identity}.log").open("ab") as log:
-            process = await asyncio.create_subprocess_exec(*command, env=environment, stdout=log, stderr=log)
+            process = await asyncio.create_subprocess_exec(*command, env=build.environment, stdout=log, stderr=log)
         try:
             yield Operator(process, port)
         finally:

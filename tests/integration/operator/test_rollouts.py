@@ -9,15 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cryptography import x509
 
 from curve_operator import names
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.client import connect
-from curve_operator.kube.secrets import data
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import scale_in
-from tests.releases.kept import releases, source
+from tests.support.builds import CURRENT_BUILD, previous_build
 from tests.support.cluster_edits import BASE, EDITS, PROBLEM, Edit
 from tests.support.control_plane import ControlPlane
 from tests.support.fake_cluster import FakeCluster, fake_cluster, settled
@@ -80,40 +78,20 @@ async def test_rollout_waits_for_health_and_continues_after_operator_failover(
 
 
 @pytest.mark.slow
-async def test_cluster_of_previous_release_is_upgraded_and_rolled_back(plane: ControlPlane, tmp_path: Path) -> None:
+async def test_cluster_of_previous_build_is_upgraded_and_rolled_back(plane: ControlPlane, tmp_path: Path) -> None:
     async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
-        cluster.mds.level = 1
         await cluster.apply(TWO_DISKS)
-        async with cluster.operator("old", "curve:1", source(releases()[-1])):
+        async with cluster.operator("old", "curve:1", previous_build()):
             before = await cluster.until(settled)
-        async with cluster.operator("new", "curve:2"):
-            after = await cluster.until(lambda status: settled(status) and status["disks"][0].get("id"))
-        assert [each for each in one_at_a_time(cluster) if each[0] == "chunkserver"] == [
-            ("chunkserver", n) for n in NODES
-        ]
-        assert await images(cluster) == {"curve:2"}
-        assert [(d["name"], d["zone"]) for d in after["disks"]] == [(d["name"], d["zone"]) for d in before["disks"]]
-        budgets = await kube.list("policy/v1", "PodDisruptionBudget", cluster.namespace)
-        assert [item["metadata"]["name"] for item in budgets] == ["curve-chunkserver", "curve-mds"]
-        assert any("etcd accepts every certificate" in each for each in after["notes"])
-        started_with = await etcd_issuer_and_trusted_cas(cluster)
-        cluster.restarts.clear()
-        async with cluster.operator("old", "curve:1", source(releases()[-1])):
-            await cluster.until(lambda status: status["phase"] == "Updating")
-            await cluster.until(settled)
-        assert len(one_at_a_time(cluster)) == 9 and await images(cluster) == {"curve:1"}
-        now = await etcd_issuer_and_trusted_cas(cluster)
-        assert now[0] in started_with[1] and started_with[0] in now[1], "old and new members do not trust each other"
-        budgets = await kube.list("policy/v1", "PodDisruptionBudget", cluster.namespace)
-        selected = [item["spec"]["selector"] for item in budgets]
-        assert selected == [{"matchLabels": names.labels("curve", role)} for role in ("chunkserver", "etcd", "mds")]
-
-
-async def etcd_issuer_and_trusted_cas(cluster: FakeCluster) -> tuple[x509.Name, list[x509.Name]]:
-    """Return the issuer of the etcd members' certificate and the CAs that they trust."""
-    secret = await cluster.kube.get("v1", "Secret", "curve-etcd-tls", cluster.namespace)
-    trusted = x509.load_pem_x509_certificates(data(secret, "ca.crt"))
-    return x509.load_pem_x509_certificate(data(secret, "tls.crt")).issuer, [each.subject for each in trusted]
+        for identity, image, build in (("new", "curve:2", CURRENT_BUILD), ("old", "curve:1", previous_build())):
+            cluster.restarts.clear()
+            async with cluster.operator(identity, image, build):
+                await cluster.until(lambda status: status["phase"] == "Updating")
+                after = await cluster.until(settled)
+            restarted = [each for each in one_at_a_time(cluster) if each[0] == "chunkserver"]
+            assert restarted == [("chunkserver", node) for node in NODES]
+            assert await images(cluster) == {image}
+            assert [(d["name"], d["zone"]) for d in after["disks"]] == [(d["name"], d["zone"]) for d in before["disks"]]
 
 
 @pytest.mark.slow

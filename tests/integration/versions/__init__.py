@@ -1,1 +1,1 @@
-"""Integration tests of clusters that mix the current and the previous release."""
+"""Integration tests of clusters whose daemons run different builds."""

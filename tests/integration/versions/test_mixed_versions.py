@@ -1,25 +1,24 @@
-"""Upgrade a cluster from the previous release, roll it back and upgrade it again, under load.
-
-Each process runs the actual code of its release.
-"""
+"""Upgrade and roll back a cluster under load, with daemons that run different builds."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import random
+import re
 import signal
 import subprocess
 import sys
 import time
 import urllib.request
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
+from curve_storage import __version__
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
@@ -29,20 +28,18 @@ from curve_storage.playground.layout import DAEMON_MODULES
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from curve_storage.wire.token import Keyring
-from tests.releases.kept import releases, source
+from tests.support.builds import CURRENT_BUILD, Build, next_level_build, previous_build
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 
-OLD = releases()[-1]
-NEW = ""
 CHUNKS = 2
 MAX_REQUEST_SECONDS = 20.0
 """Seconds that one request may take during a rolling restart, on a busy machine."""
 
 
 class Daemon:
-    """An MDS or chunkserver process that can be started from any release."""
+    """An MDS or chunkserver process that can be started from any build."""
 
     def __init__(self, root: Path, kind: str, config: dict[str, Any]) -> None:
         self.kind = kind
@@ -53,14 +50,18 @@ class Daemon:
         self.log = root / f"{self.name}.log"
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self, release: str) -> None:
-        path = {"PYTHONPATH": str(source(release))} if release else {}
-        module = f"curve_storage.{self.kind}.main" if release else DAEMON_MODULES[self.kind]
+    def start(self, build: Build) -> None:
         with self.log.open("ab") as output:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", module, "--config", str(self._config)],
-                env=os.environ | path, stdout=output, stderr=output,
+                [sys.executable, "-m", DAEMON_MODULES[self.kind], "--config", str(self._config)],
+                env=build.environment, stdout=output, stderr=output,
             )  # fmt: skip
+
+    def assert_runs(self, build: Build) -> None:
+        """Check the version that the process reports in its metrics, which ends with the label of its build."""
+        with urllib.request.urlopen(f"http://{self._http}/metrics", timeout=20) as reply:
+            (version,) = re.findall(r'^curve_build_info\{version="(.*)"\}', reply.read().decode(), re.MULTILINE)
+        assert version.endswith(build.label) if build.label else version == __version__, f"{self.name} runs {version}"
 
     def ready(self, timeout: float = 60.0) -> None:
         """Wait until the readiness probe succeeds."""
@@ -120,7 +121,7 @@ class Load:
 
 
 class MixedVersionCluster:
-    """Two MDS processes and three chunkservers, each of which may run a different release."""
+    """Two MDS processes and three chunkservers, each of which may run a different build."""
 
     def __init__(self, root: Path, etcd: EtcdCluster) -> None:
         keyring = root / "keyring.json"
@@ -167,14 +168,48 @@ class MixedVersionCluster:
             await asyncio.sleep(0.2)
         raise WaitTimeout(f"not healthy after {timeout:.0f} s: {found}")
 
-    async def exchange(self, release: str, *daemons: Daemon) -> pb.StatusReply:
-        """Restart the daemons with the given release, one at a time as in a rollout."""
+    async def start(self, build: Build) -> None:
+        """Start all daemons from one build, and create a pool."""
+        for daemon in (*self.mds, *self.disks):
+            daemon.start(build)
+        request = pb.CreatePoolRequest(name="default", copysets=4)
+        await _until(lambda: self.cluster.mds.topology.CreatePool(request, timeout=20))
+        await self.whole()
+        for daemon in (*self.mds, *self.disks):
+            await asyncio.to_thread(daemon.ready)
+            await asyncio.to_thread(daemon.assert_runs, build)
+
+    async def roll_out(self, build: Build, *daemons: Daemon) -> pb.StatusReply:
+        """Restart the daemons with the given build, one at a time."""
         for daemon in daemons:
             await daemon.ended(signal.SIGTERM)
-            daemon.start(release)
+            daemon.start(build)
             await asyncio.to_thread(daemon.ready)
+            await asyncio.to_thread(daemon.assert_runs, build)
             status = await self.whole()
         return status
+
+    @asynccontextmanager
+    async def under_load(self) -> AsyncIterator[None]:
+        """Keep writing and reading a new volume, and verify all its data at the end."""
+        await self.cluster.mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/v", size=GiB), timeout=10)
+        volume = await BlockVolume.open(self.cluster, path="/v")
+        load = Load(volume)
+        running = asyncio.create_task(load.run())
+        try:
+            yield
+            load.stopping = True
+            await running
+        finally:
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+        print(f"longest wait of I/O during {load.requests} requests: {load.longest:.1f} s")
+        assert load.content
+        for offset in load.content:
+            await load.check(offset)
+        if load.longest >= MAX_REQUEST_SECONDS:
+            raise WaitTimeout(f"a request waited {load.longest:.1f} s")
+        await volume.close()
 
 
 @pytest.fixture
@@ -189,55 +224,43 @@ async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[MixedVers
 @pytest.mark.etcd
 @pytest.mark.timeout(400)
 async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions: MixedVersionCluster) -> None:
-    mds, disks = versions.mds, versions.disks
-    for daemon in (*mds, *disks):
-        daemon.start(OLD)
-    topology = versions.cluster.mds.topology
-    await _until(lambda: topology.CreatePool(pb.CreatePoolRequest(name="default", copysets=4), timeout=20))
-    await versions.whole()
-    await versions.cluster.mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/v", size=GiB), timeout=10)
-    volume = await BlockVolume.open(versions.cluster, path="/v")
-    load = Load(volume)
-    running = asyncio.create_task(load.run())
-    try:
-        # Upgrade the MDS processes first and then the chunkservers, checking the feature level midway.
-        status = await versions.exchange(NEW, *mds, disks[0])
-        assert status.feature_level.level == 1
-        assert "(s2)" in status.feature_level.note and "(s3)" in status.feature_level.note
-        await versions.exchange(NEW, disks[1], disks[2])
-        status = await versions.status()
-        assert (status.feature_level.level, status.feature_level.next) == (1, LEVEL), "the way back is open for a day"
-        # Roll back, then upgrade again, this time chunkservers first.
-        await versions.exchange(OLD, disks[0], *mds, disks[1], disks[2])
-        await versions.exchange(NEW, *disks, *mds)
-        assert not running.done(), running.exception()
-        assert (await versions.status()).feature_level.level == 1
-        raised = await _until(lambda: versions.cluster.mds.admin.RaiseFeatureLevel(pb.Empty(), timeout=10))
-        assert raised.level == LEVEL
-        load.stopping = True
-        await running
-    finally:
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)
-    print(f"longest wait of I/O during {load.requests} requests: {load.longest:.1f} s")
-    for offset in load.content:
-        await load.check(offset)
-    if load.longest >= MAX_REQUEST_SECONDS:
-        raise WaitTimeout(f"a request waited {load.longest:.1f} s")
-    await volume.close()
+    mds, disks, previous = versions.mds, versions.disks, previous_build()
+    await versions.start(previous)
+    async with versions.under_load():
+        await versions.roll_out(CURRENT_BUILD, *mds, *disks)
+        await versions.roll_out(previous, disks[0], *mds, disks[1], disks[2])
+        await versions.roll_out(CURRENT_BUILD, *disks, *mds)
 
-    # After the feature level is raised, the previous release must refuse to run and log the reason.
+
+@pytest.mark.etcd
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+async def test_older_build_is_refused_only_after_the_feature_level_is_raised(
+    versions: MixedVersionCluster, tmp_path: Path
+) -> None:
+    mds, disks, admin = versions.mds, versions.disks, versions.cluster.mds.admin
+    newer = next_level_build(tmp_path / "newer")
+    await versions.start(CURRENT_BUILD)
+    async with versions.under_load():
+        level = (await versions.roll_out(newer, *mds, disks[0])).feature_level
+        assert level.level == LEVEL and "(s2)" in level.note and "(s3)" in level.note
+        await versions.roll_out(CURRENT_BUILD, disks[0])
+        level = (await versions.roll_out(newer, *disks)).feature_level
+        assert (level.level, level.next) == (LEVEL, LEVEL + 1), "the level must not rise before its delay has passed"
+        raised = await _until(lambda: admin.RaiseFeatureLevel(pb.Empty(), timeout=10))
+        assert raised.level == LEVEL + 1
+
     await disks[0].ended(signal.SIGTERM)
-    disks[0].start(OLD)
+    disks[0].start(CURRENT_BUILD)
     assert await disks[0].ended() != 0
-    assert f"only feature level 1, but the cluster is at level {LEVEL}" in disks[0].log.read_text()
-    disks[0].start(NEW)
+    assert f"only feature level {LEVEL}, but the cluster is at level {LEVEL + 1}" in disks[0].log.read_text()
+    disks[0].start(newer)
     for daemon in mds:
         await daemon.ended(signal.SIGTERM)
-    mds[0].start(OLD)
-    await _until_text(mds[0].log, "written by a newer version")
-    mds[1].start(NEW)
-    assert (await versions.whole()).feature_level.level == LEVEL
+    mds[0].start(CURRENT_BUILD)
+    await _until_text(mds[0].log, f"at feature level {LEVEL + 1}, but this MDS supports only up to level {LEVEL}")
+    mds[1].start(newer)
+    assert (await versions.whole()).feature_level.level == LEVEL + 1
 
 
 async def _until(work: Any, timeout: float = 60.0) -> Any:

@@ -60,10 +60,10 @@ class Faults:
             "wall clock": (2, self.wall_clock),
             "hang": (2, self.hang),
             "disk error": (3, self.disk_error),
-            "full file system": (0 if world.releases else 2, self.fill),
+            "full file system": (2, self.fill),
             "older metadata": (1, self.older_metadata),
             "rot": (6 if self.rot else 0, self.flip),
-            "damage": (2 if self.rot and not world.releases else 0, self.damage),
+            "damage": (2 if self.rot else 0, self.damage),
             "lose a disk": (0 if self.rot else 3, self.lose_disk),
         }
         self.names = [name for name in everything if drawn(name)]
@@ -145,17 +145,18 @@ class Faults:
             if process.told < process.lives:
                 self.world.fell(process, power=True)
             self.world.note("fault", f"{process.name} starts again")
-            if self.world.releases and self.rng.random() < 0.3:
-                self._change_release(process)
+            if self.world.mixed_builds and self.rng.random() < 0.3:
+                self._change_build(process)
             process.start()
 
-    def _change_release(self, process: Process) -> None:
-        """Upgrade or roll back the process to a randomly chosen release."""
+    def _change_build(self, process: Process) -> None:
+        """Upgrade or roll back the process to a randomly chosen build."""
         for machine in (*self.world.mds, *self.world.chunkservers):
             if machine.process is process:
-                machine.release = self.rng.choice(("", *self.world.releases))
-                self.world.counts["releases"] += 1
-                self.world.note("fault", f"{process.name} runs release {machine.release or 'now'}")
+                machine.previous_build = self.rng.choice((False, True))
+                self.world.counts["builds"] += 1
+                build = "previous" if machine.previous_build else "current"
+                self.world.note("fault", f"{process.name} runs the {build} build")
 
     def pause(self) -> None:
         process = self._victim()
@@ -174,9 +175,6 @@ class Faults:
         world, etcd = self.world, self.world.etcd
         if self.lull_until > world.scheduler.time or not etcd.process.alive or self.director.wanted is not None:
             return
-        if any(machine.release for machine in world.mds):
-            # An MDS of release 0.1.0 that remains the leader does not detect the rollback.
-            return
         term = world.term()
         if self._backup is None:
             if term is not None:
@@ -184,7 +182,7 @@ class Faults:
                 self._backup_stamp = etcd.stamp()
                 world.note("fault", f"a backup of etcd is made, at stamp {self._backup_stamp}")
             return
-        if self._restores and not world.releases:
+        if self._restores:
             self.director.wanted = Restore(self.director, self._backup, self._backup_stamp)
             # Sometimes keep the backup, so that the same one is restored twice.
             self._backup = self.rng.choice((None, self._backup))

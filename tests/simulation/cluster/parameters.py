@@ -11,13 +11,12 @@ from typing import Any
 from curve_storage.units import KiB, MiB
 
 NOT_DRAWN: frozenset[str] = frozenset()
-"""Disabled faults: names from `faults` or `persistent_faults`, "load while mending" or "releases"."""
+"""Disabled faults: names from `faults` or `persistent_faults`, "load while mending" or "builds"."""
 
 LASTING = (
     "wrong clock", "broken link", "one-way link", "hanging disk", "slow disk for good", "failing disk", "machine away",
     "lost majority",
 )  # fmt: skip
-RELEASES = ("0.1.0",)
 
 
 def drawn(kind: str) -> bool:
@@ -57,14 +56,13 @@ class RunParameters:
             self.log_segments, self.bulk = (4,), 0.3
         self.load_during_repair = drawn("load while mending") and rng.random() < 0.4
         """Whether clients keep running while the replicas recover."""
-        mixed = drawn("releases") and not self.lasting and (rng.random() < 0.15 or focus == "releases")
-        self.releases = RELEASES if mixed else ()
+        self.mixed_builds = drawn("builds") and not self.lasting and (rng.random() < 0.15 or focus == "builds")
         if focus == "snapshots":
-            self.releases, self.pool_files = (), self.pool_files + 10
+            self.mixed_builds, self.pool_files = False, self.pool_files + 10
 
     def apply(self, world: Any) -> None:
         world.pool_files, world.spare_files = self.pool_files, self.spare_files
-        world.log_segments, world.releases = self.log_segments, self.releases
+        world.log_segments, world.mixed_builds = self.log_segments, self.mixed_builds
         world.bulk = self.bulk
         if self.lasting:
             world.storm, world.paces = False, (0.3, 1.0)

@@ -51,7 +51,7 @@ class ClusterRun:
         for machine in world.chunkservers:
             machine.process.consensus = draw.consensus
         for machine in (*world.mds, *world.chunkservers):
-            machine.release = world.rng.choice(("", *draw.releases))
+            machine.previous_build = world.rng.choice((False, True) if draw.mixed_builds else (False,))
         self.history = History(world)
         self.director = Director(world, self.history, floods=0.4 if draw.crowded else 0.0)
         self.faults = Faults(world, self.director, focus)
@@ -158,10 +158,10 @@ class ClusterRun:
                 return
 
     def _complete_upgrade(self) -> None:
-        """Upgrade all daemons, because bugs of an earlier release may prevent the cluster from converging."""
+        """Upgrade all daemons, because bugs of the previous build may prevent the cluster from converging."""
         for machine in (*self.world.mds, *self.world.chunkservers):
-            if machine.release:
-                machine.release = ""
+            if machine.previous_build:
+                machine.previous_build = False
                 self.world.note("fault", f"{machine.process.name} is upgraded")
                 self.world.kill(machine.process, power=False)
 

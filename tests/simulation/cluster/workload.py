@@ -11,7 +11,6 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import (
     CurveError,
-    DiskFailed,
     FailedPrecondition,
     Fenced,
     NotFound,
@@ -294,9 +293,7 @@ class Director(ClientMachine):
                 return await call()
             except CurveError as error:
                 early = isinstance(error, FailedPrecondition) and not self.ready
-                # The MDS of release 0.1.0 forwards a single member's disk error to the caller.
-                of_old = isinstance(error, DiskFailed) and bool(self.world.releases)
-                if not (error.retryable or early or of_old or isinstance(error, ResourceExhausted)):
+                if not (error.retryable or early or isinstance(error, ResourceExhausted)):
                     raise
                 if str(error) != said:
                     said = str(error)

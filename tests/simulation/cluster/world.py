@@ -24,13 +24,13 @@ from curve_storage.mds.health import CopysetCounts
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import CHUNKS_PER_SEGMENT, KiB, MiB
-from tests.releases.kept import counterpart
 from tests.simulation.runtime.disk import MOUNTS, Directory, Disk, SimPath
 from tests.simulation.runtime.etcd import ADDRESS as ETCD
 from tests.simulation.runtime.etcd import Etcd
 from tests.simulation.runtime.loop import Killed, Process, Scheduler
 from tests.simulation.runtime.network import Network
 from tests.simulation.runtime.rpc import Rpc
+from tests.support.builds import build_module
 
 MDS = ("mds1:6700", "mds2:6700")
 KEYRING = Path("/keyring")
@@ -73,8 +73,8 @@ class World:
         """The choices for how many more chunk files fit on a disk."""
         self.log_segments: tuple[int, ...] = (6, 12)
         """The choices for the maximum number of WAL segments of a chunkserver."""
-        self.releases: tuple[str, ...] = ()
-        """The earlier releases that machines may run."""
+        self.mixed_builds = False
+        """Whether machines may run the previous build."""
         self.counts: Counter[str] = Counter()
         self.trace: list[str] = []
         self.violation: Violation | None = None
@@ -172,11 +172,8 @@ class World:
         """Return the (group, chunk) pairs that two or more running members have not stored for lack of space.
 
         Learners count, but former members do not, because the group does not rely on them. Chunks whose deletion has
-        yet to be replayed after a restart do not count either. The check is skipped in runs with release 0.1.0, which
-        lacks this guarantee.
+        yet to be replayed after a restart do not count either.
         """
-        if self.releases:
-            return set()
         replicas: dict[int, dict[int, Copyset]] = {}
         for machine in self.chunkservers:
             if machine.process.alive and machine.server is not None and hasattr(machine.server, "copysets"):
@@ -219,19 +216,19 @@ class MdsMachine:
     def __init__(self, world: World, address: str) -> None:
         self.process = Process(world, address.partition(":")[0], self._boot)
         self.daemon: MdsDaemon | None = None
-        """The MDS daemon, of whichever release is running."""
-        self.release = ""
-        """The release to run from the next start. Empty means the current code."""
+        """The MDS daemon, of whichever build is running."""
+        self.previous_build = False
+        """Whether to run the previous build from the next start."""
         self._address = address
 
     def _boot(self, process: Process) -> Coroutine[Any, Any, None]:
-        model = counterpart(self.release, "mds.config")
+        model = build_module("mds.config", previous=self.previous_build)
         config = model.MdsConfig(
             name=process.name,
             listen=self._address,
             advertise=self._address,
             http=f"{process.name}:6701",
-            etcd=counterpart(self.release, "config").EtcdConfig(endpoints=[ETCD]),
+            etcd=build_module("config", previous=self.previous_build).EtcdConfig(endpoints=[ETCD]),
             keyring=KEYRING,
             heartbeat=model.HeartbeatConfig(unhealthy_after=2.5, offline_after=8.0, grace=3.0),
             session_ttl=6.0,
@@ -241,7 +238,7 @@ class MdsMachine:
             copysets_per_segment=CHUNKS_PER_SEGMENT,
             schedulers=model.SchedulersConfig(interval=1.0, transfer_timeout=5.0, change_timeout=40.0, cooling=2.0),
         )
-        self.daemon = counterpart(self.release, "mds.daemon").MdsDaemon(config, process)
+        self.daemon = build_module("mds.daemon", previous=self.previous_build).MdsDaemon(config, process)
         return self.daemon.run()  # type: ignore[no-any-return]
 
 
@@ -253,11 +250,9 @@ class StorageMachine:
         self.process = process = Process(world, f"{prefix}{number}", self._boot)
         self.disk = Disk(process)
         self.server: ChunkServer | None = None
-        """The ChunkServer, of whichever release is running."""
-        self.release = ""
-        """The release to run from the next start. Empty means the current code."""
-        self._runs = ""
-        self._inherited = 0
+        """The ChunkServer, of whichever build is running."""
+        self.previous_build = False
+        """Whether to run the previous build from the next start."""
         self._more_files = 0
         name = process.name
         self._log_size = SEGMENT * world.rng.choice(world.log_segments)
@@ -280,10 +275,7 @@ class StorageMachine:
         self.disk.capacity = files * FILE_SIZE + self._log_size + 4 * MiB
 
     def _boot(self, process: Process) -> Coroutine[Any, Any, None]:
-        if self._runs:
-            self._inherited = self._log_bytes()
-        self._runs = self.release
-        model = counterpart(self.release, "block.chunkserver.config")
+        model = build_module("block.chunkserver.config", previous=self.previous_build)
         files = self.world.pool_files + self._more_files
         config = model.ChunkServerConfig(
             data=Path("/unused"),
@@ -293,7 +285,7 @@ class StorageMachine:
         )
         log = type(config.log).model_construct(segment_size=SEGMENT, max_size=self._log_size)
         config = config.model_copy(update={"data": SimPath(f"/{process.name}/data"), "log": log})
-        server = self.server = counterpart(self.release, "block.chunkserver.daemon").ChunkServer(
+        server = self.server = build_module("block.chunkserver.daemon", previous=self.previous_build).ChunkServer(
             config, clock=process, on_failed=self._failed
         )
 
@@ -313,28 +305,25 @@ class StorageMachine:
         raise Killed
 
     def report_disk_failure(self, error: BaseException) -> None:
-        daemon = getattr(self.server, "daemon", None)
-        # Release 0.1.0 does not report disk failures.
-        if hasattr(daemon, "report_disk_failure"):
-            daemon.report_disk_failure(error if isinstance(error, CurveError) else disk_failed(error, Path("/data")))
+        if self.server is not None:
+            failure = error if isinstance(error, CurveError) else disk_failed(error, Path("/data"))
+            self.server.daemon.report_disk_failure(failure)
 
     @property
     def host(self) -> RaftHost:
         """The Raft host, or None if the process is not running."""
         if not self.process.alive or self.server is None:
             return None
-        return getattr(self.server, "daemon", self.server).host
+        return self.server.daemon.host
 
     @property
     def serving(self) -> bool:
-        if self.host is None:
-            return False
-        return not (self.server.daemon.status if hasattr(self.server, "daemon") else self.server._status)
+        return self.host is not None and not self.server.daemon.status
 
     @property
     def mark(self) -> int:
         """The newest metadata version that this disk has recorded."""
-        return int(getattr(self.server, "daemon", self.server).mark.stored.stamp)
+        return int(self.server.daemon.mark.stored.stamp)
 
     def _log_bytes(self) -> int:
         log = self.disk.find(SimPath(f"/{self.process.name}/data/log"))
@@ -342,13 +331,8 @@ class StorageMachine:
         return sum(file.size for _, file in files)
 
     def log_excess(self) -> int:
-        """Return the bytes by which the WAL exceeds its limit plus LOG_MARGIN.
-
-        There is no bound for release 0.1.0. The size left from then is tolerated.
-        """
-        if self._log_bytes() <= self._log_size:
-            self._inherited = 0
-        return 0 if self._runs else max(0, self._log_bytes() - max(self._log_size, self._inherited) - LOG_MARGIN)
+        """Return the bytes by which the WAL exceeds its limit plus LOG_MARGIN."""
+        return max(0, self._log_bytes() - self._log_size - LOG_MARGIN)
 
     def log_is_stuck(self) -> bool:
         """Return whether the WAL is full."""

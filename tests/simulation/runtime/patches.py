@@ -28,13 +28,15 @@ from grpc import aio
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.errors import CurveError, DiskFailed
 from curve_storage.replica_server.disk.errors import disk_failed
-from tests.releases.kept import counterpart, package
 from tests.simulation.runtime.loop import RUNNING, Process, ProcessLoop, SimExecutor
 from tests.simulation.runtime.operating_system import SimOs
 from tests.simulation.runtime.rpc import SimChannel, SimGrpcServer
+from tests.support.builds import build_module
 
-_PACKAGES = ("client", "consensus", "coordination", "mds", "rpc", "wire")
-_PRESENT_PACKAGES = ("aio", "block.chunkserver", "block.client", "replica_server", "system")
+_PACKAGES = (
+    "aio", "block.chunkserver", "block.client", "client", "consensus", "coordination", "mds", "replica_server", "rpc",
+    "system", "wire",
+)  # fmt: skip
 
 
 class SimSync:
@@ -152,7 +154,7 @@ class _Wrapped:
 
 @contextmanager
 def simulated(world: Any) -> Iterator[None]:
-    """Patch the present code and the earlier releases so that they run on the simulated machines of `world`."""
+    """Patch the builds that `world` uses so that they run on the simulated machines."""
     undo: list[tuple[Any, str, Any]] = []
 
     def put(target: Any, name: str, value: Any) -> None:
@@ -170,8 +172,9 @@ def simulated(world: Any) -> Iterator[None]:
     hooks = sys.get_asyncgen_hooks()
     try:
         disk = SimOs(world.rng)
-        for name in ("", *world.releases):
-            _patch(name, disk, put)
+        _patch(disk, put, previous=False)
+        if world.mixed_builds:
+            _patch(disk, put, previous=True)
         _machine(world.rng, disk, put)
         structlog.configure(
             processors=[structlog.processors.format_exc_info, trace],
@@ -227,19 +230,19 @@ def _never(seconds: float) -> None:
 
 
 @cache
-def _load(release: str) -> str:
+def _load(*, previous: bool) -> str:
     """Import every module that simulated daemons can use, so that none escapes the patches. Return the package name."""
-    product = package(release).__name__ if release else "curve_storage"
-    for part in (*_PACKAGES, *(("chunkserver",) if release else _PRESENT_PACKAGES)):
-        for found in pkgutil.walk_packages(import_module(f"{product}.{part}").__path__, f"{product}.{part}."):
+    for part in _PACKAGES:
+        package = build_module(part, previous=previous)
+        for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             if not found.name.endswith(".main"):
                 import_module(found.name)
-    return product
+    return package.__name__.partition(".")[0]
 
 
-def _patch(release: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> None:
-    """Patch the code of an earlier release, or the present code if `release` is empty."""
-    product = _load(release)
+def _patch(disk: SimOs, put: Callable[[Any, str, Any], None], *, previous: bool) -> None:
+    """Patch the code of the previous or the current build."""
+    product = _load(previous=previous)
     modules = {
         name.removeprefix(f"{product}."): module
         for name, module in list(sys.modules.items())
@@ -254,29 +257,26 @@ def _patch(release: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> N
             put(module, "metrics", SimpleNamespace(registry=lambda: registry))
         if name.endswith(".daemon") and "ConsensusConfig" in module.__dict__:
             put(module, "ConsensusConfig", partial(_tuned, module.ConsensusConfig))
-    raft_host = counterpart(release, "consensus.host.raft_host")
-    if release == "0.1.0":
-        put(raft_host, "LogSync", SimSync)
-    else:
-        put(modules["replica_server.daemon"], "RaftHost", partial(raft_host.RaftHost, log_sync=SimSync))
-        failure_record = modules["replica_server.disk.failure_record"]
-        put(failure_record, "threading", SimpleNamespace(Thread=_InlineThread))
-        put(failure_record.DiskFailureReporter, "_report", _report_to_all)
+    raft_host = partial(modules["consensus.host.raft_host"].RaftHost, log_sync=SimSync)
+    put(modules["replica_server.daemon"], "RaftHost", raft_host)
+    failure_record = modules["replica_server.disk.failure_record"]
+    put(failure_record, "threading", SimpleNamespace(Thread=_InlineThread))
+    put(failure_record.DiskFailureReporter, "_report", _report_to_all)
     # Use a new collector, because the product's global one would keep the servers of killed processes alive.
     put(modules["wire.metrics"], "collector", modules["wire.metrics"].WireCollector())
-    write_back = counterpart(release, "block.chunkserver.disk.writeback")
+    write_back = modules["block.chunkserver.disk.writeback"]
     put(write_back, "_libc", SimpleNamespace(sync_file_range=disk.sync_file_range))
     put(write_back, "ctypes", SimpleNamespace(get_errno=lambda: errno.EIO))
     put(write_back, "PART", write_back.FILE_SIZE)
-    file_pool = counterpart(release, "block.chunkserver.disk.file_pool")
+    file_pool = modules["block.chunkserver.disk.file_pool"]
     put(file_pool, "threading", SimpleNamespace(Event=SimEvent))
     put(file_pool.ChunkPool, "start", start_pool)
     put(file_pool.ChunkPool, "_write_ahead", lambda pool, path: None)
     keyring = modules["wire.token"].Keyring
     put(keyring, "load", classmethod(lambda cls, path, clock=None: cls("k1", {"k1": b"k" * 32}, clock)))
-    put(modules["mds.daemon"], "make_server" if release == "0.1.0" else "create_server", SimGrpcServer)
+    put(modules["mds.daemon"], "create_server", SimGrpcServer)
     put(modules["mds.daemon"], "listen", lambda server, address, tls: server.listen(address))
-    put(counterpart(release, "rpc.mds_client"), "tcp_channel", SimChannel)
+    put(modules["rpc.mds_client"], "tcp_channel", SimChannel)
     put(modules["coordination.etcd"], "aio", _Wrapped(aio, insecure_channel=SimChannel))
 
 

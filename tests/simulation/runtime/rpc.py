@@ -251,7 +251,7 @@ class SimGrpcServer:
 
     def serve(self, method: str, request: bytes, timeout: float, answer: Answer) -> None:
         loop = self._loop
-        # The caller runs a later release, which has methods that this server lacks.
+        # The caller runs a later build, which has methods that this server lacks.
         if method not in self._handlers:
             answer(grpc.StatusCode.UNIMPLEMENTED, b"", "Method not found!", ())
             return

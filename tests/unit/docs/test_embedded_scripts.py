@@ -17,8 +17,6 @@ import pytest
 from tests.unit.docs.documents import ROOT
 
 OWN_PACKAGES = ("curve_storage", "curve_operator", "curve_csi", "curve_kube", "curve_kubectl", "tests", "e2e", "bench")
-EXEMPT = {("tests/support/fake_cluster.py", "curve_operator.settings:Settings")}
-"""The (file, import) pairs that are fallbacks for release 0.1.0 and must not resolve in the current code."""
 
 # Scripts are matched instead of parsed, because many are f-string fragments or parts of a shell command.
 _IMPORT = re.compile(
@@ -58,7 +56,7 @@ def test_embedded_scripts_import_only_existing_modules_and_names() -> None:
         if not path.samefile(__file__)
         for target in find_embedded_imports(path.read_text())
     }
-    assert {(file, target) for file, target in imports if not _is_importable(target)} == EXEMPT
+    assert not {(file, target) for file, target in imports if not _is_importable(target)}
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,10 @@ import pytest
 
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.mds.state import records
-from curve_storage.mds.state.records import EntryRecord, decode, encode
+from curve_storage.mds.state.records import ChunkServerRecord, EntryRecord, decode, encode
 from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.state.tables import ClusterState
+from tests.support.builds import previous_module
 
 ENTRY = EntryRecord(id=16, parent=1, name="v", size=1 << 30)
 
@@ -46,6 +47,15 @@ async def test_unknown_record_type_or_format_prevents_loading_state() -> None:
         assert "Run the version" in caught.value.todo
     with pytest.raises(Corruption):
         decode("state/mirror/1", sealed("state/mirror/2", body))
+
+
+def test_records_are_compatible_with_the_previous_build() -> None:
+    old = previous_module("mds.state.records")
+    server = ChunkServerRecord(
+        id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", physical_pool="p", poolset="d"
+    )
+    for record in (ENTRY, server):
+        assert decode(record.key, old.encode(old.decode(record.key, encode(record)))) == record
 
 
 def test_field_count_table_matches_record_definitions() -> None:

@@ -63,7 +63,7 @@ class SimulatedCluster(BigCluster):
                 )
                 for key in sorted(keys)
             ],
-            capacity=CAPACITY, used=0, format_percent=100, version="0.1.0",
+            capacity=CAPACITY, used=0, format_percent=100, version="1.2.3",
         ).SerializeToString()  # fmt: skip
 
     async def round(self) -> None:
@@ -147,7 +147,7 @@ async def scrambled(
             ChunkServerRecord(
                 id=number, uuid=f"new-{number}", secret=f"{number:032x}", address=cluster.address(number),
                 server=f"server-{number}", zone=f"zone-{zone}", physical_pool="default", poolset="default",
-                capacity=CAPACITY, version="0.1.0", confirmed=True,
+                capacity=CAPACITY, version="1.2.3", confirmed=True,
             )
         )  # fmt: skip
         new.add(number)

@@ -15,7 +15,7 @@ from curve_storage.system import mirrored_file
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.host import VolumeHost
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
-from tests.releases.kept import package
+from tests.support.builds import previous_module
 
 STATE = VolumeState(7, "/v", 3, Backend.LOOP, False, Phase.ATTACHED, size=1 << 30, generation=2)
 
@@ -39,9 +39,9 @@ def test_unknown_state_fields_are_preserved_on_save(tmp_path: Path) -> None:
     assert (body["snapshot"], body["size"]) == (4, 2 << 30) and "newer" not in body
 
 
-def test_previous_release_can_read_state_file(tmp_path: Path) -> None:
+def test_previous_build_can_read_state_file(tmp_path: Path) -> None:
     StateStore(tmp_path).save(STATE)
-    old = package("0.1.0", "volumehost.state").StateStore(tmp_path).load(7)
+    old = previous_module("volumehost.state").StateStore(tmp_path).load(7)
     assert (old.volume_id, old.epoch, old.generation) == (7, 3, 2)
 
 

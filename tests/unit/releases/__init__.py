@@ -1,1 +1,0 @@
-"""Unit tests for compatibility with earlier releases."""

@@ -1,0 +1,1 @@
+"""Unit tests for compatibility with the previous build."""
