@@ -168,8 +168,8 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
             node.OpenVolume(pb.OpenVolumeRequest(volume=ref)),
         ]
 
-    assert [await refusal(call) for call in uses(b)] == [Fenced] * 6, "even with the other's session"
-    assert [await refusal(call) for call in uses(a)] == [None] * 6
+    assert [await refusal(call) for call in uses(b)] == [Fenced] * 5, "even with the other's session"
+    assert [await refusal(call) for call in uses(a)] == [None] * 5
     leader = (await trio.leader(clients["admin"])).address
     (other,) = set(trio.addresses) - {leader}
     passed_on = _relayed("/curve.mds.v1.Namespace/OpenVolume", pb.OpenVolumeRequest(volume=ref))
@@ -179,7 +179,7 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
     assert [await refusal(node.ClaimVolume(claim)) for node in (a, b)] == [None, Fenced]
     await admin.ReleaseVolume(pb.ReleaseVolumeRequest(volume=ref))
     assert await refusal(a.ClaimVolume(claim)) is Fenced
-    assert [await refusal(call) for call in uses(a)] == [Fenced] * 6
+    assert [await refusal(call) for call in uses(a)] == [Fenced] * 5
     await a.CloseVolume(pb.CloseVolumeRequest(volume_id=number, session=opened.session))
 
     number = (await admin.CreateVolume(pb.CreateVolumeRequest(path="/r", size=GiB))).volume.id
