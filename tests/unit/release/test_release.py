@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
+import tarfile
 import zipfile
 from pathlib import Path
 
 import pytest
+import yaml
 
 from curve_storage.errors import FailedPrecondition, InvalidArgument
 from e2e.testcluster.command import run
@@ -29,6 +32,16 @@ def repository(tmp_path: Path) -> Path:
 
 def test_charts_have_the_version_of_the_package() -> None:
     assert not release.outdated_charts(), "run `make chart-versions`"
+
+
+def test_version_is_not_repeated() -> None:
+    # The changelog gains a heading for each release. The other files pin dependencies.
+    exempt = ("CHANGELOG.md", "*.lock", "*/go.mod", "*/go.sum")
+    search = ["git", "grep", "-IF", VERSION, "--", ".", *(f":!{name}" for name in exempt)]
+    whole = re.compile(rf"(?<![\d.=]){re.escape(VERSION)}(?!\.?\d)")
+    source = re.compile(r"pyproject.toml:version = |charts/[\w-]+/Chart.yaml:(version|appVersion): ")
+    lines = run(search, cwd=REPOSITORY).splitlines()
+    assert not [line for line in lines if whole.search(line) and not source.match(line)]
 
 
 def test_new_version_is_copied_to_the_charts_but_not_to_a_database(repository: Path) -> None:
@@ -56,6 +69,19 @@ def test_tag_of_another_version_is_rejected(repository: Path, tag: str) -> None:
 def test_registry_without_a_host_is_rejected(tmp_path: Path, registry: str) -> None:
     with pytest.raises(InvalidArgument, match="REGISTRY_HOST"):
         release.package_chart(HELM, registry, tmp_path)
+
+
+@pytest.mark.skipif(not HELM.exists(), reason="Helm is not installed: run `make tools-packaged`")
+def test_packaged_chart_uses_the_published_image_and_changes_no_other_value(tmp_path: Path) -> None:
+    archive = release.package_chart(HELM, "registry.example.com/team", tmp_path)
+
+    rendered = run([HELM, "template", "curve", archive, "--namespace", "curve-system"])
+    images = set(re.findall(r"image: \"?([^\s\"]*curve:[^\s\"]+)", rendered))
+    assert images == {f"registry.example.com/team/curve:{VERSION}"}
+    expected = yaml.safe_load((REPOSITORY / "charts/curve/values.yaml").read_text())
+    expected["image"]["registry"] = "registry.example.com/team"
+    with tarfile.open(archive) as content:
+        assert yaml.safe_load(content.extractfile("curve/values.yaml") or "") == expected
 
 
 def test_wheel_is_pure_python_and_has_every_file_of_the_packages(tmp_path: Path) -> None:
