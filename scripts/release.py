@@ -9,6 +9,7 @@ import sys
 import tempfile
 import tomllib
 from pathlib import Path
+from typing import Any
 
 import yaml
 
@@ -75,7 +76,7 @@ def package_chart(helm: Path, registry: str, output: Path) -> Path:
 
 def _with_registry(values: str, registry: str) -> str:
     """Set `image.registry` in the text of a values file, keeping the comments that `helm show values` prints."""
-    node = yaml.compose(values)
+    node: Any = yaml.compose(values)
     for name in ("image", "registry"):
         node = next(value for key, value in node.value if key.value == name)
     return f'{values[: node.start_mark.index]}"{registry}"{values[node.end_mark.index :]}'
