@@ -113,8 +113,7 @@ async def test_health_names_server_with_wrong_clock(pooled: Cluster) -> None:
     assert pooled.term.context.time.correction == 0
 
 
-async def test_first_upgraded_chunkserver_alone_does_not_set_cluster_time(pooled: Cluster) -> None:
-    """Chunkservers of release 0.1 do not report their time."""
+async def test_one_reporting_chunkserver_alone_does_not_set_cluster_time(pooled: Cluster) -> None:
     volume = await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.term.namespace.delete("/a", 0, force=False)
     await pooled.beats()
