@@ -18,6 +18,7 @@ import msgspec
 import pytest
 import yaml
 
+from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, NotFound, NotLeader, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.proto import mds_pb2 as pb
@@ -74,6 +75,9 @@ class MdsProcess:
 
 class MdsTrio:
     """A group of MDS processes, three by default, that share an etcd prefix."""
+
+    server_tls: TlsFiles | None = None
+    """The certificate of the fake chunkservers' data ports."""
 
     def __init__(self, directory: Path, endpoints: list[str], prefix: str, count: int = 3, **settings: Any) -> None:
         self.directory, self.prefix = directory, prefix
@@ -147,15 +151,16 @@ class Groups:
 class FakeChunkServer:
     """A fake chunkserver that registers and sends five heartbeats a second.
 
-    It executes CREATE and TRANSFER_LEADER orders, and answers FENCE and DELETE_VOLUME requests.
+    It executes CREATE and TRANSFER_LEADER orders, and answers ALLOCATE, FENCE and DELETE_VOLUME requests.
     """
 
     def __init__(self, trio: MdsTrio, groups: Groups, zone: str) -> None:
         self.trio, self.groups, self.zone = trio, groups, zone
         self.client = trio.client()
-        self.server = Server(verifier=TokenVerifier(trio.keyring))
-        for kind, handler in ((MessageType.FENCE, self._fence), (MessageType.DELETE_VOLUME, self._delete)):
-            self.server.handle(kind, handler, scope="cluster")
+        self.server = Server(verifier=TokenVerifier(trio.keyring), tls=trio.server_tls)
+        self.server.handle(MessageType.ALLOCATE, self._allocate, scope="cluster")
+        self.server.handle(MessageType.FENCE, self._fence, scope="cluster")
+        self.server.handle(MessageType.DELETE_VOLUME, self._delete, scope="cluster")
         self.uuid = uuid.uuid4().hex
         self.id, self.secret, self.address = 0, "", ""
         self.replicas: set[tuple[int, int]] = set()
@@ -223,6 +228,10 @@ class FakeChunkServer:
         if key in self.groups.frozen:
             raise Unavailable("no quorum")
         return key
+
+    def _allocate(self, request: Request) -> None:
+        self._key(msgspec.msgpack.decode(request.meta))
+        request.reply()
 
     def _fence(self, request: Request) -> None:
         body = msgspec.msgpack.decode(request.meta)

@@ -66,6 +66,7 @@ def trio(make_trio: Callable[..., Any], etcd: EtcdCluster, certificates: dict[st
     made = make_trio(etcd.endpoints, 2, tls=certificates["mds"].model_dump(mode="json"), require_role=True)
     made.addresses = [member.address for member in made.members]
     made.client = lambda: MdsClient(made.addresses, tls=certificates["chunkserver"])
+    made.server_tls = certificates["chunkserver"]
     made.start()
     return made
 
