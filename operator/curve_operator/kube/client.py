@@ -14,8 +14,11 @@ from curve_operator.api import kinds
 from curve_operator.metrics import API_REQUESTS
 from curve_storage.errors import Aborted, NotFound, Unavailable
 
-WRITE_TIMEOUT = 20.0
-"""Seconds to wait for the response to a change. The API server waits 10 s for an admission webhook that is down."""
+SLOW_TIMEOUT = 20.0
+"""Seconds to wait for the response to a list or a change.
+
+A busy API server queues large lists, and waits 10 s for an admission webhook that is down.
+"""
 PAGE_SIZE = 250
 """The number of objects in one page of a list."""
 
@@ -177,7 +180,8 @@ class KubeClient:
         query: dict[str, str] | None = None,
     ) -> Manifest:
         API_REQUESTS.inc()
-        timeout = None if method == "GET" else WRITE_TIMEOUT
+        reads_one_object = method == "GET" and query is None
+        timeout = None if reads_one_object else SLOW_TIMEOUT
         return await self._api.call(method, path, body, query, {"Content-Type": content_type}, read_timeout=timeout)
 
 

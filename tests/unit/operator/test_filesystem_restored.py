@@ -110,10 +110,6 @@ async def test_restore_findings_are_queried_for_every_store_type(spec: dict[str,
     assert await asked(state, spec) == FOUND
 
 
-@pytest.mark.parametrize("error", [Unavailable, DeadlineExceeded, PermissionDenied, NotFound, Internal])
+@pytest.mark.parametrize("error", [Unavailable, DeadlineExceeded, PermissionDenied, NotFound, Internal, Unimplemented])
 async def test_failed_findings_query_is_an_error_not_an_empty_result(error: type[CurveError]) -> None:
     assert (await asked(error("no"))).error
-
-
-async def test_mds_without_restore_support_has_no_findings() -> None:
-    assert await asked(Unimplemented("Method not found!")) == NOTHING

@@ -22,9 +22,9 @@ CONTINUE_TOKEN = "a+b/c=&d"
 
 
 async def respond(request: web.BaseRequest) -> web.Response:
-    """Echo the request, after a delay if the object's name is "slow". Send one watch event of each type."""
+    """Echo the request, after a delay if the name or selector is "slow". Send one watch event of each type."""
     name = request.path.rpartition("/")[2]
-    if name == "slow":
+    if "slow" in (name, request.query.get("labelSelector")):
         await asyncio.sleep(1)
     if "watch" in request.query:
         types = ("ADDED", "BOOKMARK", "MODIFIED", "DELETED", "ERROR")
@@ -80,13 +80,14 @@ async def test_watch_yields_only_existing_objects_until_an_error(kube: KubeClien
         await anext(events)
 
 
-async def test_read_gives_up_on_a_silent_server_sooner_than_a_change(
+async def test_read_gives_up_on_a_silent_server_sooner_than_a_list_or_a_change(
     kube: KubeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "READ_TIMEOUT", 0.05)
     with pytest.raises(Unavailable, match="Timeout"):
         await kube.get("v1", "Node", "slow")
     assert (await kube.patch("v1", "Node", "slow", "", {"a": 1}))["body"] == {"a": 1}
+    assert await kube.list("v1", "Pod", "ns", "slow")
 
 
 async def test_missing_credentials_are_a_configuration_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,7 +46,10 @@ def pruned_field_problems(model: type[BaseModel], resource: Mapping[str, Any]) -
         return []
     # An unknown field that was stored is from the CRD of a newer version, and must not prevent a rollback.
     pruned = _unknown_fields(model, applied) - _unknown_fields(model, resource.get("spec"))
-    return [f'unknown field "spec.{field}" in the applied manifest: correct or remove it' for field in sorted(pruned)]
+    return [
+        f'unknown field "spec.{field}" in the applied manifest: correct or remove it, and apply the manifest again'
+        for field in sorted(pruned)
+    ]
 
 
 def _unknown_fields(model: type[BaseModel], spec: object) -> set[str]:
