@@ -44,7 +44,7 @@ from curve_storage.fs.metadata.partition import (
 from curve_storage.fs.metadata.state import InodeLease, PartitionState
 from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import Reply, RequestHeader, encode
-from curve_storage.fs.protocol.requests.codec import Command, MaintenanceCommand, SnapshotCommand
+from curve_storage.fs.protocol.requests.codec import AdminCommand, Command, MaintenanceCommand, SnapshotCommand
 from curve_storage.fs.protocol.requests.compaction import Compact, ForgetChangedChunks
 from curve_storage.fs.protocol.requests.directories import CreateInode, EntryReply, Link, Remove, Rename
 from curve_storage.fs.protocol.requests.gc import CloseUnlinked, CollectGarbage, OpenUnlinked
@@ -370,25 +370,7 @@ def _execute_mount_command(
             # The read leases of an evicted mount must expire instead, because it may still be using them.
             read_leases.release(partition, session_id)
             return _end_session(partition, session, session_id)
-        case (
-            FormatPartition()
-            | DropPartition()
-            | SetQuota()
-            | CreateQuotaDirectory()
-            | DeleteQuotaDirectory()
-            | AddReferral()
-            | AcceptName()
-            | RevokeName()
-            | RemoveReferral()
-            | ReportPartitions()
-            | ImportPage()
-            | EvictSession()
-            | SetStores()
-            | HoldGarbage()
-            | SetTrashRetention()
-            | PurgeTrash()
-            | DeleteSnapshot()
-        ):
-            fail(errno.EINVAL)
         case _:
+            if isinstance(command, AdminCommand):
+                fail(errno.EINVAL)
             assert_never(command)

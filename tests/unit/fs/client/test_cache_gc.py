@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import filecmp
 import itertools
 import os
 import random
@@ -201,20 +200,6 @@ def test_retained_cache_goes_to_one_mount_of_identical_file_system(tmp_path: Pat
         retained.claim(tmp_path / "shelf", filesystem, tmp_path / name)
         got.append((tmp_path / name / "0").exists() and (tmp_path / name / "0").read_bytes()[:1])
     assert got == [False, b"2", b"2", b"1", False]
-
-
-@pytest.mark.parametrize("size", [17 * KiB, PIECE_SIZE, cached_file.MAX_PUT_WHOLE_BYTES])
-def test_put_whole_writes_the_same_files_as_separate_steps(tmp_path: Path, size: int) -> None:
-    stamp, data = ContentStamp.of(version(1, size)), DATA[:size].ljust(size, b"x")
-    for name in "whole", "steps":
-        (tmp_path / name).mkdir()
-    CachedFile(tmp_path / "whole" / "7", CacheOwner(), new=True).put_whole(stamp, data)
-    file = CachedFile(tmp_path / "steps" / "7", CacheOwner(), new=True)
-    file.set_stamp(stamp)
-    file.put(0, data)
-    file.seal()
-    for name in "7", f"7{cached_file.CHECKSUM_SUFFIX}":
-        assert filecmp.cmp(tmp_path / "whole" / name, tmp_path / "steps" / name, shallow=False)
 
 
 async def test_file_that_is_read_at_once_is_counted_and_reused_by_the_next_mount(tmp_path: Path) -> None:

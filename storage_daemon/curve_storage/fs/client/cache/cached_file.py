@@ -36,8 +36,6 @@ _PAGE: Final = 4096
 
 Each page has its own digest, so that updating the digest of the whole file (the seal) costs no more for a large file.
 """
-MAX_PUT_WHOLE_BYTES: Final = _PAGE // 4 * PIECE_SIZE
-"""The size in bytes of the largest file whose checksums fit into one page."""
 _RWF_NOWAIT: Final = 8
 """A flag of preadv2(2). `os` lacks it if Python was built with an old C library."""
 _ZEROS: Final = memoryview(bytes(PIECE_SIZE))
@@ -173,17 +171,6 @@ class CachedFile:
         _write(self.descriptor, data, offset)
         self._write_checksums(offset, _padded_checksums(data).tobytes())
 
-    def put_whole(self, stamp: ContentStamp, data: Buffer) -> None:
-        """Write the complete content of one version, of at most MAX_PUT_WHOLE_BYTES bytes, into a new file.
-
-        The result equals that of `set_stamp`, `put` and `seal`, but takes only two system calls. After each system
-        call, the cache's thread takes the GIL from the event loop, which slows down programs that read many files.
-        """
-        sums = _padded_checksums(data).tobytes()
-        _write(self.descriptor, data, 0)
-        self._update_digest(0, sums)
-        self._write_header(stamp, self._seal_of(stamp), sums)
-
     def _write_checksums(self, offset: int, sums: bytes) -> None:
         at = _checksum_offset(offset) - _HEADER.size
         self._changed.update(range(at // _PAGE, (at + len(sums) - 1) // _PAGE + 1))
@@ -215,8 +202,8 @@ class CachedFile:
         """
         self._write_header(self.stamp, self._seal_of(self.stamp))
 
-    def _write_header(self, stamp: ContentStamp, seal: int, sums: bytes = b"") -> None:
-        _write(self._sums, _HEADER.pack(*stamp, seal, self._mount, self.verified) + sums, 0)
+    def _write_header(self, stamp: ContentStamp, seal: int) -> None:
+        _write(self._sums, _HEADER.pack(*stamp, seal, self._mount, self.verified), 0)
         self.stamp, self._seal = stamp, seal
 
     def _seal_of(self, stamp: ContentStamp) -> int:
@@ -224,16 +211,12 @@ class CachedFile:
             pages = -((_HEADER.size - os.fstat(self._sums).st_size) // _PAGE)
             self._digests, self._changed, self._total = {}, set(range(pages)), 0
         for page in self._changed:
-            self._update_digest(page, os.pread(self._sums, _PAGE, _HEADER.size + page * _PAGE))
+            self._total ^= self._digests.pop(page, 0)
+            if significant := os.pread(self._sums, _PAGE, _HEADER.size + page * _PAGE).rstrip(b"\0"):
+                self._digests[page] = _digest(page.to_bytes(8) + significant)
+                self._total ^= self._digests[page]
         self._changed.clear()
         return _digest(f"{self._name} {tuple(stamp)} {self._total}".encode())
-
-    def _update_digest(self, page: int, sums: bytes) -> None:
-        assert self._digests is not None
-        self._total ^= self._digests.pop(page, 0)
-        if significant := sums.rstrip(b"\0"):
-            self._digests[page] = _digest(page.to_bytes(8) + significant)
-            self._total ^= self._digests[page]
 
     def adopt(self, stamp: ContentStamp) -> bool:
         """Take over a cache file that an earlier mount has left, and return whether it is usable.

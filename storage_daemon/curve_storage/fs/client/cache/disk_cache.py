@@ -26,7 +26,6 @@ from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from curve_storage.fs.client.cache import cached_file
 from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX, CachedFile, CacheOwner, ContentStamp, ReadRange
 from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode, Slice
 from curve_storage.fuse.ops import Buffer
@@ -338,11 +337,7 @@ class DiskCache:
         present = file.count_cached(offset, offset + len(data)) if file is not None and data else 0
         if not self._make_space(len(data) - present, ino):
             return False
-        if file is None and len(data) == stamp.size <= cached_file.MAX_PUT_WHOLE_BYTES:
-            if self._create_file(ino, stamp, data) is not None:
-                # The estimate saves the two system calls of `CachedFile.used`.
-                self._update_size(ino, cached_file.estimate_disk_usage(stamp.size))
-        elif (file := file or self._create_file(ino, stamp)) is not None:
+        if (file := file or self._create_file(ino, stamp)) is not None:
             file.put(offset, data)
             file.seal()
             self._update_size(ino, file.used)
@@ -369,18 +364,15 @@ class DiskCache:
             file.advance(stamp, ranges, read)
             self._update_size(ino, file.used)
 
-    def _create_file(self, ino: int, stamp: ContentStamp, content: Buffer | None = None) -> CachedFile | None:
-        """Replace an inode's cached file with one that is empty or complete. Return None if the old one is pinned.
+    def _create_file(self, ino: int, stamp: ContentStamp) -> CachedFile | None:
+        """Replace an inode's cached file with an empty one. Return None if the old one is pinned.
 
         The old file is not reused, because it may be mapped.
         """
         if self._may_be_on_disk(ino) and not self._drop(ino):
             return None
         file = CachedFile(self._directory / str(ino), self._owner, new=True)
-        if content is None:
-            file.set_stamp(stamp)
-        else:
-            file.put_whole(stamp, content)
+        file.set_stamp(stamp)
         with self._lock:
             self._open[ino] = file
             self._recent.append(file)

@@ -6,149 +6,72 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, PeekInode, SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests import (
+    attributes,
+    compaction,
+    directories,
+    gc,
+    leases,
+    locks,
+    partitions,
+    quotas,
+    read_leases,
+    referrals,
+    reservations,
+    restores,
+    sessions,
+    slices,
+    snapshots,
+    space,
+    stores,
+    trash,
+)
 from curve_storage.fs.protocol.requests.base import ReplyT, Request
-from curve_storage.fs.protocol.requests.compaction import Compact, ForgetChangedChunks, ListChangedChunks
-from curve_storage.fs.protocol.requests.directories import (
-    CreateInode,
-    GetEntries,
-    GetEntry,
-    GetListings,
-    Link,
-    ListDirectory,
-    Lookup,
-    Remove,
-    Rename,
-)
-from curve_storage.fs.protocol.requests.gc import (
-    CloseUnlinked,
-    CollectGarbage,
-    FindUnlinked,
-    GetDeletionBacklog,
-    GetGcWork,
-    OpenUnlinked,
-)
-from curve_storage.fs.protocol.requests.leases import (
-    AcquireLease,
-    InvalidateInodes,
-    RecallLease,
-    ReleaseInode,
-    ReleaseLeases,
-    ReplayJournal,
-    WatchLease,
-)
-from curve_storage.fs.protocol.requests.locks import CloseLocks, GetLock, ListLocks, SetLock
-from curve_storage.fs.protocol.requests.partitions import (
-    DescribePartition,
-    DropPartition,
-    ExportPage,
-    FormatPartition,
-    ImportPage,
-)
-from curve_storage.fs.protocol.requests.quotas import (
-    CreateQuotaDirectory,
-    DeleteQuotaDirectory,
-    GetQuotaDirectory,
-    GetUsage,
-    ListQuotaDirectories,
-    SetQuota,
-)
-from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, ReleaseReadLease
-from curve_storage.fs.protocol.requests.referrals import (
-    AcceptName,
-    AddReferral,
-    ChoosePartition,
-    ListReferrals,
-    RemoveReferral,
-    RevokeName,
-)
-from curve_storage.fs.protocol.requests.reservations import RecallReservations, ReserveQuota
-from curve_storage.fs.protocol.requests.restores import (
-    AbortRestore,
-    AddRestoredItems,
-    BeginRestore,
-    FinishRestore,
-    ListAbandonedRestores,
-)
-from curve_storage.fs.protocol.requests.sessions import (
-    EndSession,
-    EvictSession,
-    ListSessions,
-    RenewMaintenance,
-    RenewSession,
-)
-from curve_storage.fs.protocol.requests.slices import (
-    Allocate,
-    Append,
-    GetSlices,
-    GetSmallFiles,
-    LateWrite,
-    NextChunk,
-    SetWriteError,
-    Write,
-)
-from curve_storage.fs.protocol.requests.snapshots import (
-    AddSnapshotPage,
-    BeginCapture,
-    BeginSnapshot,
-    CommitSnapshot,
-    DeleteSnapshot,
-    EndCapture,
-    ForgetSnapshot,
-    GetSnapshot,
-    GetSnapshotPage,
-    ListSnapshots,
-    PinSnapshot,
-    QuiesceWriters,
-    ReadView,
-    ResumeWriters,
-    UnpinSnapshot,
-)
-from curve_storage.fs.protocol.requests.space import (
-    GetSpace,
-    GetWriteBudget,
-    HoldGarbage,
-    RecordOrphanScan,
-    ReportPartitions,
-    ReportStore,
-    RequestSpace,
-)
-from curve_storage.fs.protocol.requests.stores import GetStores, ListUnchangedFiles, SetStores
-from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash, PurgeTrash, RestoreTrash, SetTrashRetention
 
 SnapshotCommand = (
-    BeginSnapshot | CommitSnapshot | PinSnapshot | UnpinSnapshot | ForgetSnapshot | BeginCapture | QuiesceWriters
-    | ResumeWriters | AddSnapshotPage | EndCapture | BeginRestore | AddRestoredItems | FinishRestore | AbortRestore
+    restores.BeginRestore | restores.AddRestoredItems | restores.FinishRestore | restores.AbortRestore
+    | snapshots.BeginSnapshot | snapshots.CommitSnapshot | snapshots.PinSnapshot | snapshots.UnpinSnapshot
+    | snapshots.ForgetSnapshot | snapshots.BeginCapture | snapshots.QuiesceWriters | snapshots.ResumeWriters
+    | snapshots.AddSnapshotPage | snapshots.EndCapture
 )  # fmt: skip
-SnapshotQuery = GetSnapshot | ListSnapshots | GetSnapshotPage | ListAbandonedRestores | ReadView
+SnapshotQuery = (
+    restores.ListAbandonedRestores | snapshots.GetSnapshot | snapshots.ListSnapshots | snapshots.GetSnapshotPage
+    | snapshots.ReadView
+)  # fmt: skip
 
-PartitionCommand = AddReferral | AcceptName | RevokeName | RemoveReferral | ReportPartitions
 AdminCommand = (
-    FormatPartition | DropPartition | SetQuota | CreateQuotaDirectory | DeleteQuotaDirectory | ImportPage | EvictSession
-    | HoldGarbage | SetTrashRetention | PurgeTrash | DeleteSnapshot | PartitionCommand | SetStores
+    partitions.FormatPartition | partitions.DropPartition | partitions.ImportPage | quotas.SetQuota
+    | quotas.CreateQuotaDirectory | quotas.DeleteQuotaDirectory | referrals.AddReferral | referrals.AcceptName
+    | referrals.RevokeName | referrals.RemoveReferral | sessions.EvictSession | snapshots.DeleteSnapshot
+    | space.HoldGarbage | space.ReportPartitions | stores.SetStores | trash.SetTrashRetention | trash.PurgeTrash
 )  # fmt: skip
 MaintenanceCommand = (
-    RenewMaintenance | ReportStore | CollectGarbage | Compact | ForgetChangedChunks | RecordOrphanScan | RestoreTrash
-    | ExpireTrash | SnapshotCommand
+    SnapshotCommand | compaction.Compact | compaction.ForgetChangedChunks | gc.CollectGarbage
+    | sessions.RenewMaintenance | space.ReportStore | space.RecordOrphanScan | trash.RestoreTrash | trash.ExpireTrash
 )  # fmt: skip
 Command = (
-    AdminCommand | RenewSession | EndSession | CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write
-    | Append | Allocate | SetLock | CloseLocks | RequestSpace | AcquireLease | ReplayJournal | InvalidateInodes
-    | ReleaseLeases | LateWrite | ReserveQuota | RecallReservations | SetWriteError | OpenUnlinked | CloseUnlinked
-    | AcquireReadLease | ReleaseReadLease | MaintenanceCommand
+    AdminCommand | MaintenanceCommand | attributes.SetAttributes | attributes.SetXattr | directories.CreateInode
+    | directories.Link | directories.Remove | directories.Rename | gc.OpenUnlinked | gc.CloseUnlinked
+    | leases.AcquireLease | leases.ReplayJournal | leases.InvalidateInodes | leases.ReleaseLeases | locks.SetLock
+    | locks.CloseLocks | read_leases.AcquireReadLease | read_leases.ReleaseReadLease | reservations.ReserveQuota
+    | reservations.RecallReservations | sessions.RenewSession | sessions.EndSession | slices.Write | slices.Append
+    | slices.Allocate | slices.LateWrite | slices.SetWriteError | space.RequestSpace
 )  # fmt: skip
 Query = (
-    Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork
-    | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
-    | ListLocks | GetDeletionBacklog | FindUnlinked | GetWriteBudget | GetSpace | ListChangedChunks | PeekInode
-    | ListSessions | ListTrash | SnapshotQuery | DescribePartition | ListReferrals | GetStores | ListUnchangedFiles
-    | ChoosePartition | GetSmallFiles | GetListings
+    SnapshotQuery | attributes.GetInode | attributes.GetXattr | attributes.PeekInode | compaction.ListChangedChunks
+    | directories.Lookup | directories.ListDirectory | directories.GetEntry | directories.GetEntries
+    | directories.GetListings | gc.GetGcWork | gc.GetDeletionBacklog | gc.FindUnlinked | leases.RecallLease
+    | leases.WatchLease | locks.GetLock | locks.ListLocks | partitions.ExportPage | partitions.DescribePartition
+    | quotas.GetUsage | quotas.GetQuotaDirectory | quotas.ListQuotaDirectories | referrals.ListReferrals
+    | referrals.ChoosePartition | sessions.ListSessions | slices.GetSlices | slices.NextChunk | slices.GetSmallFiles
+    | space.GetWriteBudget | space.GetSpace | stores.GetStores | stores.ListUnchangedFiles | trash.ListTrash
 )  # fmt: skip
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode
 decode_query: Final = msgspec.msgpack.Decoder(Query).decode
 
 _REPLY_TYPES: Final[dict[type, Any]] = {
-    request: get_args(request.__orig_bases__[0])[0] for request in (*get_args(Command), *get_args(Query), ReleaseInode)
+    request: get_args(request.__orig_bases__[0])[0]
+    for request in (*get_args(Command), *get_args(Query), leases.ReleaseInode)
 }
 _REPLY_DECODERS: Final = {request: msgspec.msgpack.Decoder(reply) for request, reply in _REPLY_TYPES.items()}
 
