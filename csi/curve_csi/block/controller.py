@@ -84,9 +84,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         if class_parameters.accessibility == "zone":
             requirements = request.accessibility_requirements
             named = [each.segments for each in (*requirements.requisite, *requirements.preferred)]
-            csi_volume.accessible_topology.extend(
-                csi.Topology(segments=zone) for zone in topology.zones(named, self._driver)
-            )
+            csi_volume.accessible_topology.extend(csi.Topology(segments=zone) for zone in topology.zones(named))
         return csi.CreateVolumeResponse(volume=csi_volume)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:

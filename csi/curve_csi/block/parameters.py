@@ -14,18 +14,7 @@ from curve_storage.errors import InvalidArgument
 
 WRITE_OWNERSHIP = "writeOwnership"
 AUTOMATIC, EXPLICIT = "automatic", "explicit"
-_IMMUTABLE = (
-    "poolset",
-    "owner",
-    "user",
-    "fsType",
-    "fstype",
-    "mkfsOptions",
-    "onDelete",
-    "accessibility",
-    "clusterID",
-    WRITE_OWNERSHIP,
-)
+_IMMUTABLE = ("poolset", "owner", "fsType", "mkfsOptions", "onDelete", "accessibility", "clusterID", WRITE_OWNERSHIP)
 KNOWN = (*_IMMUTABLE, *io_limits.KEYS)
 ATTRIBUTES = ("path", *_IMMUTABLE)
 """The volumeAttributes that a PersistentVolume may have.
@@ -83,8 +72,8 @@ def split_mkfs_options(options: str) -> list[str]:
 
 
 def filesystem_of(raw: Mapping[str, str]) -> str:
-    """Return the file system type from a StorageClass or volume attributes, in any supported spelling, or ''."""
-    return raw.get("fsType") or raw.get("fstype") or raw.get(f"{RESERVED_PREFIX}fstype", "")
+    """Return the file system type from a StorageClass or volume attributes, or ''."""
+    return raw.get("fsType") or raw.get(f"{RESERVED_PREFIX}fstype", "")
 
 
 def write_ownership_of(raw: Mapping[str, str]) -> str:
@@ -110,7 +99,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
     filesystem = filesystem_of(raw)
     split_mkfs_options(own.get("mkfsOptions", ""))
     for key, value, allowed in (
-        ("fstype" if "fstype" in own else "fsType", filesystem, ("", *FILESYSTEMS)),
+        ("fsType", filesystem, ("", *FILESYSTEMS)),
         ("onDelete", own.get("onDelete", "recycle"), ("recycle", "purge")),
         ("accessibility", own.get("accessibility", "anywhere"), ("anywhere", "zone")),
     ):
@@ -122,7 +111,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
             )
     return Parameters(
         poolset=own.get("poolset", ""),
-        owner=own.get("owner", own.get("user", "csi")),
+        owner=own.get("owner", "csi"),
         filesystem=filesystem,
         mkfs_options=own.get("mkfsOptions", ""),
         on_delete=own.get("onDelete", "recycle"),

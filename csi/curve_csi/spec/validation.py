@@ -17,7 +17,6 @@ ATTRIBUTES_CLASS = "VolumeAttributesClass parameters"
 """The name in error messages for a request's mutable parameters."""
 _KUBERNETES_ATTRIBUTES = (RESERVED_PREFIX, "storage.kubernetes.io/")
 """Prefixes of the volume attributes that the kubelet and the provisioner add."""
-_CLUSTER_ID = re.compile("[0-9a-f]{32}")
 _PLAIN_NAME = re.compile(r"^[a-z0-9]([a-z0-9-]{0,98}[a-z0-9])?$")
 
 
@@ -62,13 +61,9 @@ def plain_name(name: str, max_length: int = 100) -> str:
 
 
 def refuse_other_cluster(parameters: Mapping[str, str], cluster: str) -> None:
-    """Raise InvalidArgument if the parameter `clusterID` is the ID of a different cluster.
-
-    A value that does not look like a cluster ID is accepted, because earlier releases accepted any value and
-    StorageClasses are immutable.
-    """
+    """Raise InvalidArgument if the parameter `clusterID` is set and is not the ID of this cluster."""
     named = parameters.get("clusterID", cluster)
-    if named != cluster and _CLUSTER_ID.fullmatch(named):
+    if named != cluster:
         raise InvalidArgument(
             f"parameter clusterID is {named}, but this driver serves cluster {cluster}",
             where="StorageClass parameters",

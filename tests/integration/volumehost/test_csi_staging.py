@@ -44,7 +44,7 @@ class Staging:
             volume_id=f"1.test.default.{volume:x}",
             staging_target_path=str(at or self.path(volume)),
             publish_context={"epoch": "1", "readOnly": "true" if read_only else "false"},
-            volume_context={"fstype": kind},
+            volume_context={"fsType": kind},
         )
         modes = csi.VolumeCapability.AccessMode
         request.volume_capability.access_mode.mode = modes.SINGLE_NODE_WRITER

@@ -24,7 +24,7 @@ def classes(**given: Any) -> list[dict[str, Any]]:
         ({"storageClasses": []}, []),
         ({"storageClasses": [{"name": "a"}, {"name": "curve-block"}]}, ["a", "curve-block", "curve-block-xfs"]),
         ({"storageClasses": [{"name": "a"}, {"name": "a-xfs"}]}, ["a", "a-xfs"]),
-        ({"storageClasses": [{"name": "a", "parameters": {"fstype": "xfs"}}]}, ["a"]),
+        ({"storageClasses": [{"name": "a", "parameters": {"fsType": "xfs"}}]}, ["a"]),
     ],
 )
 def test_xfs_class_is_added_unless_disabled_or_already_present(given: dict[str, Any], made: list[str]) -> None:

@@ -167,11 +167,11 @@ async def test_create_is_idempotent_and_refuses_another_size(world: ControllerHa
     assert await code_of(world.controller.CreateVolume(creation(name=""))) == grpc.StatusCode.INVALID_ARGUMENT
 
 
-@pytest.mark.parametrize("named", ["test", "a-word-of-earlier-times", "0a" * 16])
+@pytest.mark.parametrize("named", ["test", "not-an-id", "0a" * 16])
 async def test_storage_class_of_another_cluster_is_rejected(world: ControllerHarness, named: str) -> None:
     request = creation()
     request.parameters["clusterID"] = named
-    if named == "0a" * 16:
+    if named != "test":
         assert await code_of(world.controller.CreateVolume(request)) == grpc.StatusCode.INVALID_ARGUMENT
         assert not world.mds.volumes
     else:

@@ -56,7 +56,7 @@ def test_storage_class_parameters_are_parsed() -> None:
     )
     assert (parsed.poolset, parsed.filesystem, parsed.on_delete) == ("ssd", "xfs", "purge")
     assert parsed.context() == {"fsType": "xfs"}
-    assert parameters.parse({"fstype": "xfs"}).context() == {"fsType": "xfs"}
+    assert parameters.parse({"fsType": "xfs"}).context() == {"fsType": "xfs"}
     parsed = parameters.parse({"mkfsOptions": "-L 'my volume'"})
     assert parameters.split_mkfs_options(parsed.mkfs_options) == ["-L", "my volume"]
 
@@ -68,7 +68,8 @@ def test_storage_class_parameters_are_parsed() -> None:
         {"onDelete": "keep"},
         {"fsType": "ntfs"},
         {"accessibility": "moon"},
-        {"fstype": "ntfs"},
+        {"fstype": "xfs"},
+        {"user": "x"},
         {"mkfsOptions": "-L 'my volume"},
         {"mkfsOptions": "discard"},
     ],

@@ -21,7 +21,6 @@ from curve_storage.rpc.channel import unix_channel
 
 DRIVER = "block.csi.curve.io"
 REACHABLE = f"topology.{DRIVER}/reachable"
-COPY = f"topology.{DRIVER}/zone"
 
 
 def label(node: dict[str, str]) -> dict[str, str]:
@@ -61,7 +60,7 @@ async def test_node_without_zone_still_reports_topology_segment(tmp_path: Path) 
         assert dict(info.accessible_topology.segments) == {REACHABLE: "true"}
         service = NodeService(volumes, FixedNodes({"n1": "", "n2": "z2"}), "n2", DRIVER)
         info = await service.NodeGetInfo(csi.NodeGetInfoRequest(), None)
-        assert dict(info.accessible_topology.segments) == {REACHABLE: "true", topology.ZONE: "z2", COPY: "z2"}
+        assert dict(info.accessible_topology.segments) == {REACHABLE: "true", topology.ZONE: "z2"}
     finally:
         await volumes.close()
 
@@ -69,25 +68,22 @@ async def test_node_without_zone_still_reports_topology_segment(tmp_path: Path) 
 def test_node_registration_succeeds_after_zone_change() -> None:
     node = label({"kubernetes.io/hostname": "n1"})
     node = label({**node, topology.ZONE: "z1"})
-    assert node[COPY] == "z1"
     node = label({**node, topology.ZONE: "z2"})
-    assert node[COPY] == "z1", "volumes bound to it stay usable here"
     del node[topology.ZONE]
     label(node)
 
 
-@pytest.mark.parametrize("key", [topology.ZONE, COPY])
-def test_allowed_topologies_may_name_either_zone_key(key: str) -> None:
+def test_allowed_topologies_may_name_the_zone() -> None:
     """The provisioner passes on the StorageClass's allowed segments, which the selected node must have."""
-    allowed = {key: "z1"}
+    allowed = {topology.ZONE: "z1"}
     assert allowed.items() <= topology.segments({topology.ZONE: "z1"}, DRIVER).items()
-    assert topology.zones([allowed], DRIVER) == [allowed]
+    assert topology.zones([allowed]) == [allowed]
 
 
 def test_volume_topology_lists_each_requested_zone_once() -> None:
     nodes = [topology.segments({topology.ZONE: zone} if zone else {}, DRIVER) for zone in ("z2", "z1", "z2", "")]
-    assert topology.zones(nodes, DRIVER) == [{topology.ZONE: "z1"}, {topology.ZONE: "z2"}]
-    assert topology.zones(nodes[3:], DRIVER) == [], "no zone to be bound to: usable everywhere"
+    assert topology.zones(nodes) == [{topology.ZONE: "z1"}, {topology.ZONE: "z2"}]
+    assert topology.zones(nodes[3:]) == [], "no zone to be bound to: usable everywhere"
 
 
 async def test_driver_reregisters_when_node_gets_a_zone(tmp_path: Path) -> None:

@@ -28,12 +28,12 @@ app.kubernetes.io/part-of: curve
 {{- $model := get $named "curve-block" | default (first .Values.cluster.storageClasses) }}
 {{- $name := printf "%s-xfs" $model.name }}
 {{- $given := $model.parameters | default dict }}
-{{- $kind := pick $given "csi.storage.k8s.io/fstype" "fsType" "fstype" }}
+{{- $kind := pick $given "csi.storage.k8s.io/fstype" "fsType" }}
 {{- $found := lookup "storage.k8s.io/v1" "StorageClass" "" $name }}
 {{- $foreign := and $found (ne (include "curve.cluster.owner" $found) (printf "%s/%s" .Release.Namespace .Release.Name)) }}
 {{- if not (or (hasKey $named $name) (has "xfs" (values $kind)) $foreign) }}
 {{- /* The mkfs and mount options are dropped, because they are meant for ext4. */}}
-{{- $parameters := set (omit $given "fsType" "fstype" "mkfsOptions") "csi.storage.k8s.io/fstype" "xfs" }}
+{{- $parameters := set (omit $given "fsType" "mkfsOptions") "csi.storage.k8s.io/fstype" "xfs" }}
 {{- toYaml (set (set (omit $model "default" "mountOptions") "name" $name) "parameters" $parameters) }}
 {{- end }}
 {{- end }}
