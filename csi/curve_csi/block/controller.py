@@ -20,6 +20,7 @@ from curve_csi.spec import capacity as sizes
 from curve_csi.spec import topology, validation
 from curve_csi.spec.health import Condition, volume_condition, volume_health
 from curve_csi.spec.labels import claim_labels
+from curve_csi.spec.validation import require
 from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 
@@ -44,10 +45,9 @@ def _published_nodes(volume: mds.Volume) -> list[str]:
 class ControllerService(csi_pb2_grpc.ControllerServicer):
     """Implements the CSI controller service for block volumes, with one operation per volume at a time."""
 
-    def __init__(self, backend: BlockBackend, nodes: NodeDirectory, driver: str) -> None:
+    def __init__(self, backend: BlockBackend, nodes: NodeDirectory) -> None:
         self._backend = backend
         self._nodes = nodes
-        self._driver = driver
         self._locks = OperationLocks()
         self._snapshots = SnapshotCatalog(LocalSnapshots(backend), BlockBackups(backend))
         self._sources = VolumeSources(backend)
@@ -88,8 +88,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return csi.CreateVolumeResponse(volume=csi_volume)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:
-        if not request.volume_id:
-            raise InvalidArgument("the volume id is empty", where="volume_id", todo="Pass the volume's id")
+        require(request.volume_id, "volume_id")
         with self._locks.hold(request.volume_id, "DeleteVolume"):
             try:
                 volume = await self._backend.get(request.volume_id)
@@ -102,10 +101,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def ControllerPublishVolume(
         self, request: csi.ControllerPublishVolumeRequest, context: Any
     ) -> csi.ControllerPublishVolumeResponse:
-        if not request.volume_id:
-            raise InvalidArgument("the volume id is empty", where="volume_id", todo="Pass the volume's id")
-        if not request.node_id:
-            raise InvalidArgument("the node id is empty", where="node_id", todo="Pass the node's name")
+        require(request.volume_id, "volume_id")
+        require(request.node_id, "node_id")
         capability = capabilities.check_one(request.volume_capability)
         read_only = request.readonly or capability.access_mode.mode in capabilities.READER_MODES
         ownership = ""
@@ -144,8 +141,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def ControllerUnpublishVolume(
         self, request: csi.ControllerUnpublishVolumeRequest, context: Any
     ) -> csi.ControllerUnpublishVolumeResponse:
-        if not request.volume_id:
-            raise InvalidArgument("the volume id is empty", where="volume_id", todo="Pass the volume's id")
+        require(request.volume_id, "volume_id")
         with self._locks.hold(request.volume_id, "ControllerUnpublishVolume"):
             await self._backend.release(request.volume_id, request.node_id)
         return csi.ControllerUnpublishVolumeResponse()
@@ -153,8 +149,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def ValidateVolumeCapabilities(
         self, request: csi.ValidateVolumeCapabilitiesRequest, context: Any
     ) -> csi.ValidateVolumeCapabilitiesResponse:
-        if not request.volume_id:
-            raise InvalidArgument("the volume id is empty", where="volume_id", todo="Pass the volume's id")
+        require(request.volume_id, "volume_id")
         if not request.volume_capabilities:
             raise InvalidArgument(
                 "no volume capability given", where="volume_capabilities", todo="Specify the capabilities to validate"
@@ -180,7 +175,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         for volume in volumes:
             status = csi.ListVolumesResponse.VolumeStatus(
                 published_node_ids=_published_nodes(volume),
-                volume_condition=csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message),
+                volume_condition=condition.to_csi(),
             )
             reply.entries.append(csi.ListVolumesResponse.Entry(volume=await self._to_csi(volume), status=status))
         return reply
@@ -203,7 +198,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             volume=await self._to_csi(volume),
             status=csi.ControllerGetVolumeResponse.VolumeStatus(
                 published_node_ids=_published_nodes(volume),
-                volume_condition=csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message),
+                volume_condition=condition.to_csi(),
             ),
         )
 
@@ -246,8 +241,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def ControllerExpandVolume(
         self, request: csi.ControllerExpandVolumeRequest, context: Any
     ) -> csi.ControllerExpandVolumeResponse:
-        if not request.volume_id:
-            raise InvalidArgument("the volume id is empty", where="volume_id", todo="Pass the volume's id")
+        require(request.volume_id, "volume_id")
         if not request.HasField("capacity_range"):
             raise InvalidArgument("no capacity range given", where="capacity_range", todo="Specify the requested size")
         size = sizes.choose_size(request.capacity_range)
@@ -260,7 +254,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def ControllerModifyVolume(
         self, request: csi.ControllerModifyVolumeRequest, context: Any
     ) -> csi.ControllerModifyVolumeResponse:
-        validation.require(request.volume_id, "volume_id")
+        require(request.volume_id, "volume_id")
         limits = io_limits.parse_mutable(request.mutable_parameters)
         with self._locks.hold(request.volume_id, "ControllerModifyVolume"):
             volume = await self._backend.get(request.volume_id)
@@ -281,9 +275,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return await self._snapshots.list_page(request)
 
     async def _to_csi(self, volume: mds.Volume) -> csi.Volume:
-        csi_volume = csi.Volume(
+        return csi.Volume(
             capacity_bytes=volume.size,
             volume_id=str(await self._backend.id_of(volume)),
             volume_context={PATH: volume.path},
         )
-        return csi_volume

@@ -27,7 +27,7 @@ from curve_storage.client.cluster import Cluster
 def _controller(
     options: Options, cluster: Cluster, nodes: NodeDirectory
 ) -> tuple[ControllerService, list[BackgroundTask]]:
-    return ControllerService(BlockBackend(cluster.mds, options.driver, cluster.config.tls), nodes, options.driver), []
+    return ControllerService(BlockBackend(cluster.mds, options.driver, cluster.config.tls), nodes), []
 
 
 def _add_snapshot_services(server: aio.Server, options: Options, cluster: Cluster) -> None:

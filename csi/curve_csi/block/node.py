@@ -357,8 +357,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 reply.usage.extend(await usage_of(path, USAGE_TIMEOUT))
             except DeadlineExceeded as error:
                 condition = Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE)
-        reply.volume_condition.abnormal = condition.abnormal
-        reply.volume_condition.message = condition.message
+        reply.volume_condition.CopyFrom(condition.to_csi())
         return reply
 
     async def _require_attachment(self, text: str) -> host.Attachment:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from curve_csi.spec.validation import MAX_ID_LENGTH, plain_name
+from curve_csi.spec.validation import MAX_ID_LENGTH, plain_name, require
 from curve_storage.errors import InvalidArgument, NotFound
 
 VERSION = "1"
@@ -46,11 +46,7 @@ def create(cluster: str, poolset: str, number: int) -> VolumeId:
 
 def parse(text: str) -> VolumeId:
     """Parse a volume ID. Raises InvalidArgument if it is empty, and NotFound if it has another format."""
-    if not text:
-        raise InvalidArgument(
-            "the volume id is empty", where="volume_id", todo="Pass the id that CreateVolume returned"
-        )
-    parts = text.split(".")
+    parts = require(text, "volume_id").split(".")
     if len(parts) == 4 and parts[0] == VERSION and re.fullmatch(r"[0-9a-f]{1,16}", parts[3]):
         return VolumeId(parts[1], parts[2], int(parts[3], 16))
     raise NotFound("no volume has this id", where=text[:MAX_ID_LENGTH], todo="Pass the id that CreateVolume returned")

@@ -105,7 +105,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
 
     async def ListVolumes(self, request: csi.ListVolumesRequest, context: Any) -> csi.ListVolumesResponse:
         found, token = await self._page(request.max_entries, request.starting_token)
-        status = csi.ListVolumesResponse.VolumeStatus(volume_condition=_to_csi_condition(await self._condition()))
+        status = csi.ListVolumesResponse.VolumeStatus(volume_condition=(await self._condition()).to_csi())
         reply = csi.ListVolumesResponse(next_token=token)
         for text, size in found.items():
             reply.entries.add(volume=csi.Volume(volume_id=text, capacity_bytes=size), status=status)
@@ -115,9 +115,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         self, request: csi.ControllerGetVolumeRequest, context: Any
     ) -> csi.ControllerGetVolumeResponse:
         volume = csi.Volume(volume_id=request.volume_id, capacity_bytes=await self._backend.size(request.volume_id))
-        status = csi.ControllerGetVolumeResponse.VolumeStatus(
-            volume_condition=_to_csi_condition(await self._condition())
-        )
+        status = csi.ControllerGetVolumeResponse.VolumeStatus(volume_condition=(await self._condition()).to_csi())
         return csi.ControllerGetVolumeResponse(volume=volume, status=status)
 
     async def ControllerGetVolumeHealth(
@@ -160,7 +158,3 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         raise Unimplemented("the file system driver does not attach volumes or report capacity")
 
     ControllerPublishVolume = ControllerUnpublishVolume = GetCapacity = _unimplemented
-
-
-def _to_csi_condition(condition: Condition) -> csi.VolumeCondition:
-    return csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message)

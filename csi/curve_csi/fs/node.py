@@ -135,10 +135,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     ) -> csi.NodeGetVolumeStatsResponse:
         require(request.volume_id, "volume_id")
         condition, usage = await self._inspect(request.volume_id, require(request.volume_path, "volume_path"))
-        csi_condition = csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message)
         # The kubelet ignores a reply without usage, including its condition.
         usage = usage or [csi.VolumeUsage(unit=csi.VolumeUsage.BYTES)]
-        return csi.NodeGetVolumeStatsResponse(usage=usage, volume_condition=csi_condition)
+        return csi.NodeGetVolumeStatsResponse(usage=usage, volume_condition=condition.to_csi())
 
     async def NodeGetVolumeHealth(
         self, request: csi.NodeGetVolumeHealthRequest, context: Any

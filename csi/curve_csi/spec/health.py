@@ -16,6 +16,9 @@ class Condition(NamedTuple):
     message: str
     kind: int = csi.DEGRADED
 
+    def to_csi(self) -> csi.VolumeCondition:
+        return csi.VolumeCondition(abnormal=self.abnormal, message=self.message)
+
 
 HEALTHY = Condition(False, "The volume is healthy")
 

@@ -19,14 +19,12 @@ class ResourceKind:
     """The definition of one custom resource kind.
 
     Attributes:
-        label: The `app.kubernetes.io/name` of the objects created for a resource of this kind.
         rules: CEL rules that apply to the whole resource.
     """
 
     kind: str
     plural: str
     description: str
-    label: str
     spec: type[ApiModel]
     status: type[ApiModel]
     columns: tuple[Column, ...]
@@ -52,7 +50,6 @@ CLUSTER = ResourceKind(
     names.KIND,
     names.PLURAL,
     "A Curve storage cluster: etcd, MDS, one chunkserver per disk, and metaservers for file systems",
-    names.APPLICATION,
     spec.ClusterSpec,
     ClusterStatus,
     (
@@ -71,7 +68,6 @@ FILESYSTEM = ResourceKind(
     names.FILESYSTEM_KIND,
     "curvefilesystems",
     "A shared file system in a Curve cluster, and the object store for its data",
-    names.STORE_APPLICATION,
     filesystem.FilesystemSpec,
     filesystem.FilesystemStatus,
     (
@@ -98,7 +94,6 @@ SCHEDULE = ResourceKind(
     names.SCHEDULE_KIND,
     "curvesnapshotschedules",
     "A schedule for VolumeSnapshots or backups of the PVCs in its namespace",
-    "",
     snapshot_schedule.ScheduleSpec,
     snapshot_schedule.ScheduleStatus,
     (
@@ -118,6 +113,4 @@ SCHEDULE = ResourceKind(
     ),
 )
 
-WATCHED = (CLUSTER, FILESYSTEM)
-"""The kinds that are reconciled on events, and only in the operator's namespaces."""
-ALL = (*WATCHED, SCHEDULE)
+ALL = (CLUSTER, FILESYSTEM, SCHEDULE)

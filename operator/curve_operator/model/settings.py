@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from curve_operator import names
@@ -196,7 +196,6 @@ class ClusterSettings:
     backup: Backup | None = None
     notes: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
-    labels: dict[str, str] = field(default_factory=dict)
 
     @property
     def etcd_service(self) -> str:

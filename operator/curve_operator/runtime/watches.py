@@ -46,26 +46,21 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
     found = kopf.OperatorRegistry()
     needs_reconcile = FilesystemEventFilter()
 
-    def wake_owner(label: str | None, namespace: str | None, name: str | None) -> None:
-        """Request a reconcile of the named resource of the kind whose objects carry this application label."""
-        for each in kinds.WATCHED:
-            if each.label == label and namespace and name:
-                wake(each.kind, namespace, name)
+    @kopf.on.event(names.GROUP, names.VERSION, kinds.CLUSTER.plural, registry=found, id=kinds.CLUSTER.plural)
+    async def cluster(event: kopf.RawEvent, **_: Any) -> None:
+        body: Mapping[str, Any] = event["object"]
+        WATCH_EVENTS.labels("cluster").inc()
+        wake(names.KIND, body["metadata"]["namespace"], body["metadata"]["name"])
 
-    for resource in kinds.WATCHED:
-
-        @kopf.on.event(names.GROUP, names.VERSION, resource.plural, registry=found, id=resource.plural, param=resource)
-        async def own(event: kopf.RawEvent, param: Any = None, **_: Any) -> None:
-            body: Mapping[str, Any] = event["object"]
-            namespace, name = body["metadata"]["namespace"], body["metadata"]["name"]
-            WATCH_EVENTS.labels("filesystem" if param is kinds.FILESYSTEM else "cluster").inc()
-            if param is not kinds.FILESYSTEM:
-                wake(param.kind, namespace, name)
-            elif needs_reconcile(body, deleted=event["type"] == "DELETED"):
-                wake(param.kind, namespace, name)
-                wake_owner(
-                    names.APPLICATION, namespace, body["spec"].get("clusterName")
-                )  # The cluster's deletion may be waiting for this file system.
+    @kopf.on.event(names.GROUP, names.VERSION, kinds.FILESYSTEM.plural, registry=found, id=kinds.FILESYSTEM.plural)
+    async def filesystem(event: kopf.RawEvent, **_: Any) -> None:
+        body: Mapping[str, Any] = event["object"]
+        WATCH_EVENTS.labels("filesystem").inc()
+        if needs_reconcile(body, deleted=event["type"] == "DELETED"):
+            wake(names.FILESYSTEM_KIND, body["metadata"]["namespace"], body["metadata"]["name"])
+            # The cluster's deletion may be waiting for this file system.
+            if cluster_name := body["spec"].get("clusterName"):
+                wake(names.KIND, body["metadata"]["namespace"], cluster_name)
 
     ours = {names.LABEL_MANAGED_BY: names.FIELD_MANAGER}
     for group, version, plural in OWNED:
@@ -74,9 +69,10 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
         async def owned(namespace: str | None, labels: Mapping[str, str], plural: str = plural, **_: Any) -> None:
             WATCH_EVENTS.labels(plural).inc()
             application, instance = labels.get(names.LABEL_NAME), labels.get(names.LABEL_INSTANCE)
-            if instance and application == names.STORE_APPLICATION:
-                instance = names.parse_added_store(instance)[0]
-            wake_owner(application, namespace, instance)
+            if namespace and instance and application == names.APPLICATION:
+                wake(names.KIND, namespace, instance)
+            elif namespace and instance and application == names.STORE_APPLICATION:
+                wake(names.FILESYSTEM_KIND, namespace, names.parse_added_store(instance)[0])
 
     @kopf.on.login(registry=found, id="login")
     def login(settings: kopf.OperatorSettings, **_: Any) -> kopf.ConnectionInfo | None:

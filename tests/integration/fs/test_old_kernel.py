@@ -189,7 +189,7 @@ def test_upgrade_of_a_volume_fails_no_request_that_its_limit_delays(files: FsPla
 
     def controller(method: str, request: object) -> csi.CreateVolumeResponse:
         async def call(cluster: Cluster) -> object:
-            service = ControllerService(BlockBackend(cluster.mds, "test"), FixedNodes({}), "test")
+            service = ControllerService(BlockBackend(cluster.mds, "test"), FixedNodes({}))
             return await getattr(service, method)(request, None)
 
         reply: csi.CreateVolumeResponse = files.on_cluster(call)

@@ -54,7 +54,7 @@ def provision(site: Site, name: str, **parameters: str) -> str:
     def controller(cluster: Cluster) -> Any:
         if "filesystem" in parameters:
             return fs.ControllerService(FilesystemBackend(cluster), DRIVERS["fs"])
-        return block.ControllerService(BlockBackend(cluster.mds, DRIVERS["block"]), FixedNodes({}), DRIVERS["block"])
+        return block.ControllerService(BlockBackend(cluster.mds, DRIVERS["block"]), FixedNodes({}))
 
     return site.on_cluster(lambda cluster: controller(cluster).CreateVolume(request, None)).volume.volume_id
 

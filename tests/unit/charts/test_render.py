@@ -101,7 +101,7 @@ def test_operator_is_restricted_and_has_required_rbac() -> None:
         item for item in documents if item["kind"] == "ClusterRole" and item["metadata"]["name"].endswith("operator")
     ]
     rules = own["rules"]
-    for each in resources.WATCHED:
+    for each in (resources.CLUSTER, resources.FILESYSTEM):
         assert all(allowed("operator.curve.io", each.plural, verb) for verb in ("get", "list", "watch", "patch"))
         assert allowed("operator.curve.io", f"{each.plural}/status", "patch")
     assert allowed("operator.curve.io", "curvefilesystems", "delete")

@@ -123,7 +123,7 @@ async def world(tmp_path: Path) -> AsyncIterator[ControllerHarness]:
     client = MdsClient([f"127.0.0.1:{port}"])
     backend = BlockBackend(client, DRIVER)
     front = create_server(interceptors=[CsiInterceptor()])
-    controller = ControllerService(backend, FixedNodes({"n1": "z1", "n2": "z2"}), DRIVER)
+    controller = ControllerService(backend, FixedNodes({"n1": "z1", "n2": "z2"}))
     csi_pb2_grpc.add_ControllerServicer_to_server(controller, front)
     csi_pb2_grpc.add_IdentityServicer_to_server(IdentityService(DRIVER, lambda: asyncio.sleep(0, True)), front)
     listen(front, f"unix:{tmp_path / 'csi.sock'}")

@@ -89,7 +89,7 @@ async def driver(pooled: Cluster, tmp_path: Path) -> AsyncIterator[Driver]:
     listen(back, address)
     await back.start()
     client = MdsClient([address])
-    controller = ControllerService(BlockBackend(client, DRIVER), FixedNodes({"n1": "", "n2": ""}), DRIVER)
+    controller = ControllerService(BlockBackend(client, DRIVER), FixedNodes({"n1": "", "n2": ""}))
     csi_pb2_grpc.add_ControllerServicer_to_server(controller, front)
     listen(front, f"unix:{tmp_path / 'csi.sock'}")
     await front.start()
