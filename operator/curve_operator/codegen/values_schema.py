@@ -22,6 +22,11 @@ def _closed(*required: str, **properties: Schema) -> Schema:
     return {**closed, "required": list(required)} if required else closed
 
 
+def _switch(*required: str, **properties: Schema) -> Schema:
+    """Like `_closed`, with the property `enabled`. It is required, because null would otherwise mean false."""
+    return _closed("enabled", *required, enabled=BOOLEAN, **properties)
+
+
 def _list(items: Schema) -> Schema:
     return {"type": "array", "items": items}
 
@@ -47,7 +52,6 @@ FRACTION: Schema = {"type": "number", "minimum": 0, "maximum": 1}
 NAME: Schema = {**_matching("[a-z]([a-z0-9-]*[a-z0-9])?"), "maxLength": names.MAX_CLUSTER_NAME}
 PEERS = _list({"type": "object", "minProperties": 1})
 PORT = _integer(1, 65535)
-SWITCH = _closed(enabled=BOOLEAN)
 AUTOMATIC = _one_of("auto", "always", "never")
 LOG_LEVEL = _one_of("debug", "info", "warning", "error")
 PULL_POLICY = _one_of("Always", "IfNotPresent", "Never")
@@ -83,10 +87,9 @@ def render() -> str:
         image=_closed(**IMAGE, tag=STRING, pullPolicy=PULL_POLICY),
         imageRegistry=STRING,
         imagePullSecrets=_list(_closed("name", name=STRING)),
-        deletionProtection=SWITCH,
+        deletionProtection=_switch(),
         priorityClassQuota=AUTOMATIC,
-        networkPolicy=_closed(
-            enabled=BOOLEAN,
+        networkPolicy=_switch(
             operatorNamespace=STRING,
             **dict.fromkeys(("clientsFrom", "restFrom", "dashboardFrom", "metricsFrom"), PEERS),
         ),
@@ -102,25 +105,26 @@ def render() -> str:
 
 
 def _metrics() -> Schema:
-    optional = {"enabled": BOOLEAN, "labels": STRING_MAP}
-    override = _closed(**optional, annotations=STRING_MAP, expr=STRING, **{"for": _matching("([0-9]+[smhdw])+")})
+    duration = _matching("([0-9]+[smhdw])+")
+    override = _closed(enabled=BOOLEAN, labels=STRING_MAP, annotations=STRING_MAP, expr=STRING, **{"for": duration})
     return _closed(
-        podMonitor=_closed(**optional, interval=STRING),
-        prometheusRule=_closed(**optional, runbookUrl=STRING, overrides={**OBJECT, "additionalProperties": override}),
-        grafanaDashboards=_closed(**optional, annotations=STRING_MAP),
+        podMonitor=_switch(labels=STRING_MAP, interval=STRING),
+        prometheusRule=_switch(
+            labels=STRING_MAP, runbookUrl=STRING, overrides={**OBJECT, "additionalProperties": override}
+        ),
+        grafanaDashboards=_switch(labels=STRING_MAP, annotations=STRING_MAP),
     )
 
 
 def _operator() -> Schema:
-    return _closed(
-        enabled=BOOLEAN,
+    return _switch(
         upgradeCrds=BOOLEAN,
         daemonImage=STRING,
         replicas=_integer(1, 5),
         watchNamespaces=_list({**_matching(r"(\*|[a-z0-9]([a-z0-9-]*[a-z0-9])?)"), "maxLength": 63}),
         logLevel=LOG_LEVEL,
         httpPort=PORT,
-        snapshotSchedules=SWITCH,
+        snapshotSchedules=_switch(),
         **POD,
         **EXTRAS,
         podLabels=STRING_MAP,
@@ -131,21 +135,19 @@ def _operator() -> Schema:
 
 
 def _cluster() -> Schema:
-    return _closed(
+    return _switch(
         "name",
         "spec",
-        enabled=BOOLEAN,
         name=NAME,
         spec=_strict(structural(ClusterSpec)),
         labels=STRING_MAP,
         annotations=STRING_MAP,
         storageClasses=_list(_closed("name", name=NOT_EMPTY, **CLASS, allowedTopologies=_list(OBJECT))),
-        xfsClass=SWITCH,
-        filesystem=_closed(
-            enabled=BOOLEAN,
+        xfsClass=_switch(),
+        filesystem=_switch(
             name=NAME,
             spec=_strict(structural(FilesystemSpec)),
-            storageClass=_closed(enabled=BOOLEAN, name=STRING, **CLASS),
+            storageClass=_switch(name=STRING, **CLASS),
         ),
         dashboardIngress=_closed(host=STRING, tlsSecretName=STRING, className=STRING, annotations=STRING_MAP),
     )
@@ -154,8 +156,7 @@ def _cluster() -> Schema:
 def _csi() -> Schema:
     directory = _matching("/.*[^/]")
     strategy = _closed(type=_one_of("RollingUpdate", "OnDelete"), rollingUpdate=OBJECT)
-    return _closed(
-        enabled=BOOLEAN,
+    return _switch(
         drivers=_closed(block=BOOLEAN, fs=BOOLEAN),
         driverName={**_matching("[a-z0-9]([a-z0-9.-]*[a-z0-9])?"), "maxLength": 63},
         kubeletDir=directory,
@@ -163,7 +164,7 @@ def _csi() -> Schema:
         dataDir=_matching("(/.*[^/])?"),
         logLevel=LOG_LEVEL,
         csiDriver=_closed(fsGroupPolicy=_one_of("File", "None", "ReadWriteOnceWithFSType"), storageCapacity=BOOLEAN),
-        nodeLoss=_closed(enabled=BOOLEAN, afterSeconds=_integer(30, 86400)),
+        nodeLoss=_switch(afterSeconds=_integer(30, 86400)),
         controller=_closed(
             **POD, **EXTRAS, replicas=_integer(1, 5), httpPort=PORT, serviceAccountAnnotations=STRING_MAP
         ),
@@ -173,13 +174,10 @@ def _csi() -> Schema:
             timeout=_matching("[0-9]+(s|m)"),
             logLevel=_integer(0, 10),
         ),
-        snapshots=_closed(
-            enabled=BOOLEAN,
-            classes=_closed(enabled=BOOLEAN, prefix=STRING),
+        snapshots=_switch(
+            classes=_switch(prefix=STRING),
             controller=_closed(install=AUTOMATIC, replicas={"type": "integer", "minimum": 1}, **SIDECAR),
-            metadata=_closed(
-                "tlsSecret", "caCert", enabled=BOOLEAN, tlsSecret=STRING, caCert=STRING, clientsFrom=PEERS, **SIDECAR
-            ),
+            metadata=_switch("tlsSecret", "caCert", tlsSecret=STRING, caCert=STRING, clientsFrom=PEERS, **SIDECAR),
         ),
         node=_closed(**POD, httpPort=PORT, updateStrategy=strategy, maxVolumes=_integer(0, 10000)),
         volumehost=_closed(

@@ -140,7 +140,9 @@ def test_every_chart_value_changes_rendered_manifests() -> None:
             if leaf[:2] != SPEC and changes(case, leaf):
                 other = copy.deepcopy(case)
                 for each in holders(other, leaf):
-                    each.update({leaf[-1]: f"{each[leaf[-1]]}x"}) if required else each.pop(leaf[-1])
+                    value = each.pop(leaf[-1])
+                    if required and isinstance(value, str):
+                        each[leaf[-1]] = f"{value}x"
                 tried.append((leaf, number, other))
                 if leaf[-1] == "enabled" and len(leaf) == 2:
                     break  # Most cases disable two of the three parts.

@@ -46,6 +46,9 @@ def test_default_values_match_chart_schema() -> None:
     [
         {"spec": {}},
         {"image": {"repo": "x"}},
+        {"deletionProtection": {"enabled": None}},
+        {"operator": {"enabled": None}},
+        {"cluster": {"filesystem": {"enabled": None}}},
         {"operator": {"replica": 1}},
         {"operator": {"replicas": 0}},
         {"operator": {"image": {"tag": "1"}}},
