@@ -387,19 +387,18 @@ class _Connector:
 
 
 class Channel:
-    """Sends calls to one address over one or more connections. Obtain channels from a `ChannelPool`.
+    """Sends calls to one address over one connection. Obtain channels from a `ChannelPool`.
 
     Calls report errors through their future instead of raising them.
     """
 
-    def __init__(self, connectors: Sequence[_Connector]) -> None:
-        self._connectors = list(connectors)
-        self._next = 0
-        self.address = connectors[0].address
+    def __init__(self, connector: _Connector) -> None:
+        self._connector = connector
+        self.address = connector.address
 
     @property
     def connected(self) -> bool:
-        return any(connector.connected for connector in self._connectors)
+        return self._connector.connected
 
     def call(
         self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"", *, timeout: float
@@ -411,35 +410,28 @@ class Channel:
         timeout or a cancellation, so requests must be idempotent.
         """
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        self._choose().call(type, meta, payload, timeout, future, flush=False)
+        self._connector.call(type, meta, payload, timeout, future, flush=False)
         return future
 
     def begin(
         self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer], *, timeout: float, outcome: Outcome
     ) -> None:
         """Send a request like `call`, but write it to the socket now, and deliver the result to `outcome`."""
-        self._choose().call(type, meta, payload, timeout, outcome, flush=True)
+        self._connector.call(type, meta, payload, timeout, outcome, flush=True)
 
     def post(self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"") -> bool:
         """Send a one-way message now. Returns False if it was dropped because the peer is disconnected or too slow.
 
-        All one-way messages use the channel's first connection, so they arrive in order. Raises InvalidArgument if the
-        message exceeds the size limit of its type.
+        One-way messages arrive in order. Raises InvalidArgument if the message exceeds the size limit of its type.
         """
-        return self._connectors[0].post(type, meta, payload)
+        return self._connector.post(type, meta, payload)
 
     def flush(self) -> None:
         """Write queued frames to the socket now, instead of in the next iteration of the event loop."""
-        for connector in self._connectors:
-            connector.flush()
+        self._connector.flush()
 
     async def close(self) -> None:
-        for connector in self._connectors:
-            await connector.close()
-
-    def _choose(self) -> _Connector:
-        self._next = (self._next + 1) % len(self._connectors)
-        return self._connectors[self._next]
+        await self._connector.close()
 
 
 class ChannelPool:
@@ -449,23 +441,12 @@ class ChannelPool:
         token: Returns the capability token. It is called before every request, so it must be cheap and should return
             the same object until the token changes.
         client: The name of this client in the server's log.
-        connections: The number of connections per channel.
     """
 
-    def __init__(
-        self,
-        *,
-        token: Callable[[], bytes] | None,
-        client: str,
-        tls: TlsFiles | None = None,
-        connections: int = 1,
-    ) -> None:
-        if connections < 1:
-            raise InvalidArgument("a channel needs at least one connection")
+    def __init__(self, *, token: Callable[[], bytes] | None, client: str, tls: TlsFiles | None = None) -> None:
         self._token = token
         self._client = client
         self._tls = TlsContexts(tls, "client") if tls is not None else None
-        self._connections = connections
         self._channels: dict[str, Channel] = {}
 
     def channel(self, address: str) -> Channel:
@@ -473,9 +454,7 @@ class ChannelPool:
         existing = self._channels.get(address)
         if existing is None:
             loop = asyncio.get_running_loop()
-            existing = Channel(
-                [_Connector(address, self._token, self._client, self._tls, loop) for _ in range(self._connections)]
-            )
+            existing = Channel(_Connector(address, self._token, self._client, self._tls, loop))
             self._channels[address] = existing
         return existing
 

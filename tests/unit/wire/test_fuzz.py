@@ -218,7 +218,7 @@ def test_client_survives_malformed_replies() -> None:
             link = _Link(connector, loop)
             link.connection_made(Sink())  # type: ignore[arg-type]
             connector._link = link
-            calls = [Channel([connector]).call(MessageType.CHUNK_READ, META, timeout=1000.0) for _ in range(3)]
+            calls = [Channel(connector).call(MessageType.CHUNK_READ, META, timeout=1000.0) for _ in range(3)]
             stream = fuzzer.stream() if number % 2 else encode(17, rng.randbytes(9), flags=1, status=9, request_id=1)
             feed(link, stream, rng)
             link.connection_lost(None)

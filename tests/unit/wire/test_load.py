@@ -231,7 +231,7 @@ async def test_one_way_frames_with_large_metadata_and_payloads_are_delivered() -
         await channel.call(MessageType.PING, b"", timeout=30)
         for meta, payload in wanted:
             assert channel.post(MessageType.RAFT_BATCH, bytes(meta), bytes(payload))
-            await until(lambda: not channel._connectors[0]._link.paused)  # type: ignore[union-attr]
+            await until(lambda: not channel._connector._link.paused)  # type: ignore[union-attr]
         await channel.call(MessageType.PING, b"", timeout=30)
     assert sizes == wanted
 
@@ -302,7 +302,7 @@ async def test_client_bounds_data_sent_to_a_server_that_does_not_read() -> None:
     deaf.close()
 
 
-async def test_channel_uses_several_connections() -> None:
+async def test_channel_keeps_one_connection_until_it_is_dropped() -> None:
     peers = set()
     server = Server(verifier=None)
 
@@ -312,10 +312,10 @@ async def test_channel_uses_several_connections() -> None:
 
     server.handle(INFO, handler, scope="any")
     port = await server.start("127.0.0.1", 0)
-    pool = ChannelPool(token=None, client="test", connections=3)
+    pool = ChannelPool(token=None, client="test")
     channel = pool.channel(f"127.0.0.1:{port}")
     await asyncio.gather(*[channel.call(INFO, b"", timeout=30) for _ in range(9)])
-    assert len(peers) == 3
+    assert len(peers) == 1
     await pool.drop(f"127.0.0.1:{port}")
     await until(lambda: server.connections == 0)
     assert pool.channel(f"127.0.0.1:{port}") is not channel
