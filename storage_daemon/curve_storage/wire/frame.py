@@ -18,7 +18,6 @@ The frame has no checksum for the payload, because block data has one CRC32C per
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from struct import Struct
 from typing import Final
 
@@ -77,18 +76,3 @@ def head(
     if meta:
         crc = crc32c(meta, crc)
     return prefix, CRC.pack(crc)
-
-
-def encode(
-    message_type: int,
-    meta: Buffer = b"",
-    payload: Buffer | Sequence[Buffer] = b"",
-    *,
-    flags: int = 0,
-    status: int = 0,
-    request_id: int = 0,
-) -> bytes:
-    """Return a whole frame as bytes. This is for tests and tools; the data path never copies payloads this way."""
-    pieces = (payload,) if isinstance(payload, bytes | bytearray | memoryview) else tuple(payload)
-    prefix, crc = head(message_type, flags, status, request_id, meta, sum(len(piece) for piece in pieces))
-    return b"".join((prefix, crc, meta, *pieces))

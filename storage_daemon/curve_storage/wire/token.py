@@ -150,19 +150,6 @@ class Keyring:
             raise
         self._path, self._stamp = path, _stamp(path)
 
-    def rotate(self) -> str:
-        """Add a new key, make it active and return its ID. Older keys stay valid until `retire`."""
-        number = 1 + max((int(kid[1:]) for kid in self.keys if kid[:1] == "k" and kid[1:].isdigit()), default=0)
-        self.active = f"k{number}"
-        self.keys[self.active] = secrets.token_bytes(_KEY_SIZE)
-        return self.active
-
-    def retire(self, keep: int = 2) -> None:
-        """Remove all but the newest `keep` keys. The active key is always kept."""
-        old = [kid for kid in self.keys if kid != self.active]
-        for kid in old[: max(0, len(old) - (keep - 1))]:
-            del self.keys[kid]
-
     def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes:
         """Return a token for `scope` (see `scope` and CLUSTER_SCOPE) that expires at the Unix time `expires`."""
         self.refresh()
@@ -210,9 +197,6 @@ class Keyring:
         for kid, key in keys.items():
             if len(key) < 16:
                 raise ConfigError(f"key {kid!r} is shorter than 16 bytes", where=where, todo="Generate a new keyring")
-
-
-TokenSigner = Keyring
 
 
 class TokenVerifier:

@@ -18,12 +18,13 @@ from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.state.etcd_store import EtcdStore
 from curve_storage.mds.state.records import CopysetRecord, EntryRecord, encode
-from curve_storage.mds.state.store import MAX_CHANGES, MemoryStore, Store
+from curve_storage.mds.state.store import MAX_CHANGES, Store
 from curve_storage.mds.state.tables import ClusterState
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 from tests.support.certificates import Authority
 from tests.support.etcd_cluster import EtcdCluster
+from tests.support.memory_store import MemoryStore
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(120)]

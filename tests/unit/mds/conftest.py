@@ -18,13 +18,13 @@ from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
-from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.topology.heartbeat import HeartbeatResult, Order, OrderKind
 from curve_storage.mds.topology.metadata_version import MetadataMark
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.reports import ReplicaReport, ServerReport
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
 from curve_storage.wire.messages import MessageType, split_group
+from tests.support.memory_store import MemoryStore
 
 
 class EarlyClock(ManualClock):

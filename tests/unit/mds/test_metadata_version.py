@@ -14,13 +14,13 @@ from curve_storage.feature_level import LEVEL
 from curve_storage.mds import leader_term as term
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.health import evaluate
-from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.topology.metadata_version import KEPT_TERMS, MetadataMark, is_from_lost_history
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING
 from curve_storage.mds.view.reports import DiskState, ServerReport
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
+from tests.support.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from conftest import MiniCluster as Cluster

@@ -9,9 +9,9 @@ import pytest
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.mds.state import records
 from curve_storage.mds.state.records import ChunkServerRecord, EntryRecord, decode, encode
-from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.state.tables import ClusterState
 from tests.support.builds import previous_module
+from tests.support.memory_store import MemoryStore
 
 ENTRY = EntryRecord(id=16, parent=1, name="v", size=1 << 30)
 

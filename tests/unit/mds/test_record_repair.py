@@ -6,9 +6,10 @@ import pytest
 
 from curve_storage.errors import Corruption, NoSpace, NotLeader
 from curve_storage.mds.state.records import EntryRecord, encode
-from curve_storage.mds.state.store import MemberCopy, MemoryStore
+from curve_storage.mds.state.store import MemberCopy
 from curve_storage.mds.state.tables import ClusterState
 from curve_storage.telemetry import metrics
+from tests.support.memory_store import MemoryStore
 
 OLD = EntryRecord(id=16, parent=1, name="a", size=1 << 30, epoch=1)
 NEW = EntryRecord(id=16, parent=1, name="a", size=1 << 30, epoch=2)

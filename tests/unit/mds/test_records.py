@@ -28,8 +28,8 @@ from curve_storage.mds.state.records import (
     encode,
     pack_ids,
 )
-from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.state.tables import ClusterState, Tables
+from tests.support.memory_store import MemoryStore
 
 RECORDS: list[EtcdRecord] = [
     EntryRecord(id=16, parent=1, name="ä", size=1 << 40, labels={"a": "b"}, epoch=7, attached_node="n"),

@@ -35,7 +35,6 @@ from curve_storage.mds.state.records import (
     RestoreRecord,
     SegmentRecord,
 )
-from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING
@@ -46,6 +45,7 @@ from curve_storage.units import GiB
 from curve_storage.wire.inventory import DELETED, Inventory, PartitionInventory, VolumeWriter
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.token import Keyring
+from tests.support.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from conftest import MiniCluster as Cluster

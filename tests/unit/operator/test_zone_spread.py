@@ -15,8 +15,8 @@ from curve_storage.clock import ManualClock
 from curve_storage.config import EtcdConfig
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
-from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.topology.registry import Registration
+from tests.support.memory_store import MemoryStore
 
 DISKS = [{"path": "/d0"}, {"path": "/d1"}, {"path": "/d2"}]
 

@@ -127,7 +127,7 @@ def test_cluster_token_is_renewed_periodically_and_after_key_rotation(tmp_path: 
     clock.advance(700)
     second = token()
     assert second != first
-    keyring.rotate()
+    keyring.active, keyring.keys["k2"] = "k2", os.urandom(32)
     keyring.save(file)
     clock.advance(2)
     third = token()

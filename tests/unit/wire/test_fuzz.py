@@ -20,10 +20,11 @@ import uvloop
 from curve_storage.units import KiB, MiB
 from curve_storage.wire.channel import Channel, ChannelPool, _Connector, _Link
 from curve_storage.wire.connection import SHARED_POOL
-from curve_storage.wire.frame import HEADER, MAGIC, VERSION, encode
+from curve_storage.wire.frame import HEADER, MAGIC, VERSION
 from curve_storage.wire.messages import ChunkMeta, MessageType, unpack_chunk
 from curve_storage.wire.server import Request, Server, ServerConnection
 from curve_storage.wire.token import CLUSTER_SCOPE, Keyring, TokenVerifier
+from tests.support.frames import encode
 
 SEED = int(os.environ.get("CURVE_FUZZ_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 32)
 STREAMS = 100_000

@@ -19,9 +19,10 @@ from curve_storage.errors import (
 )
 from curve_storage.units import KiB, MiB
 from curve_storage.wire.channel import Channel, ChannelPool
-from curve_storage.wire.frame import HEADER, HEADER_SIZE, REPLY, encode
+from curve_storage.wire.frame import HEADER, HEADER_SIZE, REPLY
 from curve_storage.wire.messages import MessageType, unpack_chunk
 from curve_storage.wire.server import Request, Server
+from tests.support.frames import encode
 
 WRITE, READ, INFO = MessageType.CHUNK_WRITE, MessageType.CHUNK_READ, MessageType.CHUNK_INFO
 

@@ -18,11 +18,11 @@ from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError, CurveError, PermissionDenied, Unauthenticated, Unavailable
 from curve_storage.wire import server as server_module
 from curve_storage.wire.channel import Channel, ChannelPool
-from curve_storage.wire.frame import encode
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Server
 from curve_storage.wire.token import CLUSTER_SCOPE, VOLUME, Keyring, TokenClaims, TokenVerifier, scope, volume_scope
 from tests.support.certificates import Authority
+from tests.support.frames import encode
 
 INFO, BATCH, PING = MessageType.CHUNK_INFO, MessageType.FENCE, MessageType.PING
 
@@ -217,7 +217,7 @@ def test_keyring_file_is_reloaded_after_key_rotation(tmp_path: Path) -> None:
     verifier = TokenVerifier(Keyring.load(path, clock), clock)
     old = signer.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=4e9)
     verifier.verify(old)
-    assert signer.rotate() == "k2"
+    signer.active, signer.keys["k2"] = "k2", os.urandom(32)
     new = signer.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=4e9)
     with pytest.raises(Unauthenticated, match="not in the keyring"):
         verifier.verify(new)
@@ -225,9 +225,8 @@ def test_keyring_file_is_reloaded_after_key_rotation(tmp_path: Path) -> None:
     # An unknown key ID makes the verifier reload the file immediately.
     verifier.verify(new)
     verifier.verify(old)
-    signer.rotate()
-    signer.retire(keep=2)
-    assert sorted(signer.keys) == ["k2", "k3"]
+    signer.active, signer.keys["k3"] = "k3", os.urandom(32)
+    del signer.keys["k1"]
     signer.save(path)
     clock.advance(5)
     with pytest.raises(Unauthenticated):

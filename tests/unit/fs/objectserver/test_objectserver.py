@@ -32,10 +32,10 @@ from curve_storage.objectstore.api import MARKER_NAME, release_marker
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.units import MiB
 from curve_storage.wire.channel import ChannelPool
-from curve_storage.wire.frame import encode
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Server
 from curve_storage.wire.token import Keyring
+from tests.support.frames import encode
 
 NAME = f"{5:016x}/2_1_0_0"
 
