@@ -211,7 +211,6 @@ class EtcdClient:
         puts: Mapping[bytes, bytes] | None = None,
         deletes: Sequence[bytes] = (),
         *,
-        delete_prefixes: Sequence[bytes] = (),
         lease: int = 0,
         otherwise_get: Sequence[bytes] = (),
         repeatable: bool = False,
@@ -224,17 +223,8 @@ class EtcdClient:
             repeatable: The transaction may be resent, because the compares reveal whether an earlier attempt took
                 effect. Otherwise a request without a reply raises Aborted, as its outcome is unknown.
         """
-        operations = [
-            rpc.RequestOp(request_put=rpc.PutRequest(key=self._prefix + key, value=value, lease=lease))
-            for key, value in (puts or {}).items()
-        ]
-        operations += [
-            rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=self._prefix + key)) for key in deletes
-        ]
-        for prefix in delete_prefixes:
-            start = self._prefix + prefix
-            request = rpc.DeleteRangeRequest(key=start, range_end=prefix_end(start))
-            operations.append(rpc.RequestOp(request_delete_range=request))
+        operations = [self.put_operation(key, value, lease) for key, value in (puts or {}).items()]
+        operations += [self.delete_operation(key) for key in deletes]
         return await self.submit(
             compares, operations, otherwise_get=otherwise_get, repeatable=repeatable, deadline=deadline
         )

@@ -44,26 +44,16 @@ class FencedStore:
         self._newest = (0, 0)
         """The etcd revision of this leader's newest acknowledged commit, or 0, and the slot whose key recorded it."""
 
-    async def commit(
-        self,
-        puts: Mapping[bytes, bytes] | None = None,
-        deletes: Sequence[bytes] = (),
-        *,
-        delete_prefixes: Sequence[bytes] = (),
-        compares: Sequence[Compare] = (),
-    ) -> int:
+    async def commit(self, puts: Mapping[bytes, bytes] | None = None, deletes: Sequence[bytes] = ()) -> int:
         """Atomically apply up to 127 puts and deletes to etcd if this process still leads, and return the new revision.
-
-        A prefix deletion counts as one operation.
 
         Raises:
             NotLeader: This process is not the leader, and nothing was written.
-            Aborted: One of `compares` failed, or the outcome is unknown. In the latter case leadership is given up,
-                because the in-memory state may no longer match etcd.
+            Aborted: The outcome is unknown. Leadership is given up, because the in-memory state may no longer match
+                etcd.
         """
         operations = [self._client.put_operation(key, value) for key, value in (puts or {}).items()]
         operations += [self._client.delete_operation(key) for key in deletes]
-        operations += [self._client.delete_operation(key, prefix=True) for key in delete_prefixes]
         if len(operations) > MAX_COMMIT_OPERATIONS:
             raise InvalidArgument(
                 f"an etcd commit of {len(operations)} operations is too large",
@@ -72,11 +62,11 @@ class FencedStore:
         async with self._slot_semaphore:
             slot = self._free.pop()
             try:
-                return await self._commit(slot, operations, compares)
+                return await self._commit(slot, operations)
             finally:
                 self._free.append(slot)
 
-    async def _commit(self, slot: int, operations: list[object], compares: Sequence[Compare]) -> int:
+    async def _commit(self, slot: int, operations: list[object]) -> int:
         election = self._election
         await election.wait_while_in_doubt()
         guard = election.guard
@@ -93,7 +83,7 @@ class FencedStore:
         mark = self._client.put_operation(key, commit_id, election.lease_id)
         try:
             result = await self._client.submit(
-                [guard, condition, not_rolled_back, *compares],
+                [guard, condition, not_rolled_back],
                 [*operations, mark],
                 otherwise_get=[guard.key, key],
                 repeatable=True,
@@ -124,8 +114,6 @@ class FencedStore:
         if leader is None or leader.create_revision != term:
             election.abandon("the leader key is gone")
             raise NotLeader("this process is no longer the leader", todo="Send the request to the leader")
-        if compares:
-            raise Aborted("a record that the etcd commit depends on has changed", todo="Read again")
         election.abandon("the commit slots were changed by another writer, or etcd was rolled back")
         raise NotLeader("this process is no longer the only writer", todo="Send the request to the leader")
 

@@ -18,7 +18,7 @@ from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import MAX_COMMIT_OPERATIONS, FencedStore
 from curve_storage.coordination.model import Compare
 from curve_storage.coordination.watch import watch
-from curve_storage.errors import Aborted, InvalidArgument, NotFound, NotLeader, Unavailable
+from curve_storage.errors import InvalidArgument, NotFound, NotLeader, Unavailable
 from curve_storage.mds.state.etcd_store import EtcdStore
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.ports import free_ports
@@ -56,7 +56,7 @@ async def test_transactions_apply_only_if_comparisons_hold(client: EtcdClient) -
     assert not second.succeeded
     assert second.found[0] is not None and second.found[0].value == b"1" and second.found[1] is None
     assert (await client.txn([Compare.created(b"k", first.revision)], {b"k": b"3", b"l": b"4"})).succeeded
-    assert (await client.txn([Compare.equals(b"k", b"3")], deletes=[b"k"], delete_prefixes=[b"l"])).succeeded
+    assert (await client.txn([Compare.equals(b"k", b"3")], deletes=[b"k", b"l"])).succeeded
     assert (await client.get_prefix(b""))[0] == []
     with pytest.raises(InvalidArgument, match="129 operations"):
         await client.txn(puts={b"%d" % number: b"" for number in range(129)})
@@ -230,14 +230,11 @@ async def test_guarded_commits_succeed_only_while_leader(client: EtcdClient) -> 
     revisions = await asyncio.gather(*[store.commit({b"n/%d" % number: b"v"}) for number in range(200)])
     assert len(set(revisions)) == 200
     assert len((await client.get_prefix(b"n/"))[0]) == 200
-    await store.commit({b"x": b"1"}, [b"n/1"], delete_prefixes=[b"n/2"])
-    assert len((await client.get_prefix(b"n/"))[0]) == 200 - 1 - 11
+    await store.commit({b"x": b"1"}, [b"n/1"])
+    assert len((await client.get_prefix(b"n/"))[0]) == 200 - 1
     await store.commit({b"%d" % number: b"" for number in range(MAX_COMMIT_OPERATIONS)})
     with pytest.raises(InvalidArgument):
         await store.commit({b"%d" % number: b"" for number in range(MAX_COMMIT_OPERATIONS + 1)})
-    with pytest.raises(Aborted):
-        await store.commit({b"x": b"2"}, compares=[Compare.equals(b"x", b"other")])
-    assert one.is_leader(), "a failed condition of the caller's is not a lost leadership"
     assert [found.name for found in await one.candidates()] == ["one"]
     await client.delete(one.key)
     with pytest.raises(NotLeader):
