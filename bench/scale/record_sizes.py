@@ -46,7 +46,7 @@ def record_bytes() -> dict[str, int]:
     )  # fmt: skip
     session = SessionRecord(
         id=f"{rng.getrandbits(128):032x}", volume=number, write=True, epoch=3, generation=2,
-        client="worker-0123", opened_ms=1_800_000_000_000,
+        client="worker-0123",
     )  # fmt: skip
     segment = SegmentRecord(
         volume=number, index=99_999, pool=3, first_chunk=number * CHUNKS_PER_SEGMENT, copysets=pack_ids(copysets)

@@ -40,7 +40,6 @@ from curve_storage.rpc.caller_identity import CALLER_KEY
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.server import REQUEST_ID_KEY
-from curve_storage.telemetry import logs
 from curve_storage.wire.tls import tls_stamp
 
 _MIN_BACKOFF_SECONDS = 0.05
@@ -49,8 +48,6 @@ _MIN_ATTEMPT_SECONDS = 0.05
 _PROBE_INTERVAL_SECONDS = 5.0
 _PROBE_TIMEOUT_SECONDS = 2.0
 _RELAY = "/curve.mds.v1.Relay/Call"
-
-log = logs.get("rpc.mds_client")
 
 
 class MdsClient:

@@ -105,7 +105,6 @@ class ChunkService:
     ) -> None:
         self._host = host
         self._cluster_clock = cluster_clock
-        self._copysets = copysets
         self._groups = copysets.by_group
         self._pool = pool
         self._admission = ChunkAdmission(pool)

@@ -55,7 +55,6 @@ class VolumeSession:
     def __init__(
         self,
         mds: MdsClient,
-        clock: Clock,
         *,
         path: str,
         volume_id: int,
@@ -65,7 +64,6 @@ class VolumeSession:
         shared_node: str = "",
     ) -> None:
         self._mds = mds
-        self._clock = clock
         self._ref = mds_pb2.VolumeRef(id=volume_id) if volume_id else mds_pb2.VolumeRef(path=path)
         self.read_only = read_only
         self._host = host

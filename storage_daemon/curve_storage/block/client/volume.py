@@ -113,7 +113,6 @@ class BlockVolume:
         """
         session = VolumeSession(
             cluster.mds,
-            cluster.clock,
             path=path,
             volume_id=volume_id,
             epoch=epoch,

@@ -63,7 +63,6 @@ class Peers:
         `notices` and `last_notices` are the host's tables of the status words that live and timed-out peers last sent
         (see `ConsensusHost`). The tracker updates them in place.
         """
-        self._config = config
         self._engine = engine
         self._notices = notices
         self._last_notices = last_notices

@@ -56,7 +56,6 @@ class MultiRaftEngine:
         """The earliest timer deadline of any group. `tick` has nothing to do before this time."""
         self.touched: set[int] = set()
         """The IDs of the groups that have had activity since the caller last cleared this set."""
-        self.queued_requests = self.queued_bytes = 0
         self.applied_entries = self.leaderships = 0
 
     # --- groups ----------------------------------------------------------------------------------------------------
@@ -231,8 +230,6 @@ class MultiRaftEngine:
                 todo="Send the request to the leader",
             )  # fmt: skip
         group.queue.append((header, payload, token))
-        self.queued_requests += 1
-        self.queued_bytes += len(header) + len(payload)
         if not group.dirty:
             group.dirty = True
             self._dirty.append(group)
@@ -390,8 +387,7 @@ class MultiRaftEngine:
         try:
             index = raft.propose([(header, payload) for header, payload, _ in queue], now)
         except NotLeader as error:
-            for header, payload, token in queue:
-                self._uncount(header, payload)
+            for _header, _payload, token in queue:
                 self._listener.failed(
                     token,
                     NotLeader(
@@ -400,14 +396,9 @@ class MultiRaftEngine:
                 )
             return
         term = raft.term
-        for header, payload, token in queue:
-            self._uncount(header, payload)
+        for _header, _payload, token in queue:
             group.pending.append((index, term, token))
             index += 1
-
-    def _uncount(self, header: bytes, payload: Buffer) -> None:
-        self.queued_requests -= 1
-        self.queued_bytes -= len(header) + len(payload)
 
     def _apply(self, group: Group, entries: list[LogEntry], now: float) -> None:
         apply = group.machine.apply
@@ -470,8 +461,7 @@ class MultiRaftEngine:
         for _, _, token in pending:
             self._listener.failed(token, Aborted(reason, where=where, todo="Retry the request"))
         queue, group.queue = group.queue, []
-        for header, payload, token in queue:
-            self._uncount(header, payload)
+        for _header, _payload, token in queue:
             self._listener.failed(token, NotLeader(reason, where=where, todo="Send the request to the leader"))
         reads, group.reads = group.reads, {}
         if group.raft is not None and self.groups.get(group.id) is group:

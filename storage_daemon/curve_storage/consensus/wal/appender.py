@@ -103,7 +103,6 @@ class LogAppender:
         self._batch = WalBatch()
         self._buffers: list[Buffer] = []
         self._current: WalSegment
-        self.appended_bytes = 0
 
     def _put(self, log: GroupLog, kind: int, *, term: int = 0, index: int = 0, header: bytes = b"") -> bool:
         """Append a group's WAL record other than a log entry, such as a vote. Returns False if the WAL is full."""
@@ -126,7 +125,6 @@ class LogAppender:
         )  # fmt: skip
         self._buffers.append(head + header + _PAD[length - HEADER_SIZE - len(header)])
         segment.tail += length
-        self.appended_bytes += length
 
     def _reserve_space(self, length: int) -> bool:
         """Ensure that a WAL record of `length` bytes fits, starting a new segment if needed.
@@ -193,4 +191,3 @@ class LogAppender:
             if pad:
                 self._buffers.append(pad)
         segment.tail += length
-        self.appended_bytes += length

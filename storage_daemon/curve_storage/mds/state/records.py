@@ -277,7 +277,6 @@ class SessionRecord(EtcdRecord, frozen=True, kw_only=True):
     epoch: int
     generation: int
     client: str = ""
-    opened_ms: int = 0
     opener: int = 0
     attempt: int = 0
     level: int = OLDEST
@@ -359,7 +358,6 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
     scatter_width: int
     zones: int
     complete: bool = False
-    requested_copysets: int = 0
     requested_scatter: int = 0
     kind: int = BLOCK
     deleting: bool = False

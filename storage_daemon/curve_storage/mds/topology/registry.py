@@ -503,7 +503,6 @@ class TopologyRegistry:
                     copysets=len(plan.copysets),
                     scatter_width=plan.min_scatter_width,
                     zones=zones,
-                    requested_copysets=copysets,
                     requested_scatter=scatter_width,
                     kind=kind,
                 )

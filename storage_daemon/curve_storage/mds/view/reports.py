@@ -135,8 +135,6 @@ class ClusterMonitor:
         self.leaderless: set[CopysetKey] = set()
         # Copysets that have learners or lagging voters.
         self.lagging: set[CopysetKey] = set()
-        # Increases whenever a copyset changes or loses its leader.
-        self.leadership_version = 0
         # When the last leader of each leaderless copyset reported that it had stepped down.
         self._leaderless_since: dict[CopysetKey, float] = {}
 
@@ -227,7 +225,6 @@ class ClusterMonitor:
                 else:
                     self.lagging.discard(key)
                 if known is None or known.leader != chunkserver:
-                    self.leadership_version += 1
                     state.leads.add(key)
                     self._leaderless_since.pop(key, None)
                     self.leaderless.discard(key)
@@ -258,7 +255,6 @@ class ClusterMonitor:
     def _no_leader(self, key: CopysetKey, former: ServerState) -> None:
         del self.leaders[key]
         self.lagging.discard(key)
-        self.leadership_version += 1
         self.leaderless.add(key)
         former.leads.discard(key)
         self._leaderless_since[key] = former.last_seen

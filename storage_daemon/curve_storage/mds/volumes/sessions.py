@@ -87,7 +87,6 @@ class Sessions:
             epoch=entry.epoch,
             generation=entry.generation,
             client=client,
-            opened_ms=self._context.now_ms(),
             opener=opener,
             attempt=attempt,
             level=level,
@@ -171,7 +170,7 @@ class Sessions:
                 raise ValueError
             return SessionRecord(
                 id=session_id, volume=entry.id, write=kind == "w", epoch=int(epoch), generation=int(generation),
-                client="(renewed)", opened_ms=self._context.now_ms(),
+                client="(renewed)",
             )  # fmt: skip
         except ValueError:
             raise InvalidArgument(

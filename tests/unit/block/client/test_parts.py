@@ -205,7 +205,7 @@ async def test_every_attempt_to_open_is_numbered() -> None:
 
     clock = SystemClock()
     for _ in range(2):
-        session = VolumeSession(Mds(), clock, path="/v", volume_id=0, epoch=0, read_only=False)  # type: ignore[arg-type]
+        session = VolumeSession(Mds(), path="/v", volume_id=0, epoch=0, read_only=False)  # type: ignore[arg-type]
         await open_with_retries(session, None, clock, StallMonitor(clock, "/v"))
     (first, *others, last) = seen
     assert [attempt for _, attempt in seen] == [1, 2, 3, 1]
