@@ -88,14 +88,6 @@ class FeatureLevelManager:
         ]
         return PendingLevel(LEVEL, behind, max(0.0, context.config.feature_level_delay - self._elapsed))
 
-    def sessions_behind(self) -> int:
-        """Return the number of volumes that are open in a client that does not support the cluster's level.
-
-        Such clients keep working, so a feature that also needs client support must check this number.
-        """
-        level, sessions = self._context.tables.level, self._context.tables.sessions
-        return sum(any(each.level < level for each in of_one.values()) for of_one in sessions.values())
-
     @property
     def is_disabled(self) -> bool:
         return not self._context.tables.schedulers.get(NAME, self._context.config.schedulers.level)

@@ -945,7 +945,6 @@ class OpenVolumeRequest(_message.Message):
     OPENER_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
-    LEVEL_FIELD_NUMBER: _builtins.int
     SHARED_NODE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """0 means the current epoch."""
@@ -959,7 +958,6 @@ class OpenVolumeRequest(_message.Message):
     attempt: _builtins.int
     host: _builtins.str
     """The machine's persistent ID, if any, because two machines may have the same node name."""
-    level: _builtins.int
     shared_node: _builtins.str
     """For a shared volume, the node on which the client runs."""
     @_builtins.property
@@ -974,12 +972,11 @@ class OpenVolumeRequest(_message.Message):
         opener: _builtins.int = ...,
         attempt: _builtins.int = ...,
         host: _builtins.str = ...,
-        level: _builtins.int = ...,
         shared_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "client", b"client", "epoch", b"epoch", "host", b"host", "level", b"level", "opener", b"opener", "rights", b"rights", "shared_node", b"shared_node", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "client", b"client", "epoch", b"epoch", "host", b"host", "opener", b"opener", "rights", b"rights", "shared_node", b"shared_node", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1030,11 +1027,9 @@ class RefreshSessionRequest(_message.Message):
 
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
-    LEVEL_FIELD_NUMBER: _builtins.int
     SHARED_NODE_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     session: _builtins.str
-    level: _builtins.int
     shared_node: _builtins.str
     """As in OpenVolumeRequest."""
     def __init__(
@@ -1042,12 +1037,11 @@ class RefreshSessionRequest(_message.Message):
         *,
         volume_id: _builtins.int = ...,
         session: _builtins.str = ...,
-        level: _builtins.int = ...,
         shared_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level", "session", b"session", "shared_node", b"shared_node", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "shared_node", b"shared_node", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2715,26 +2709,22 @@ class FeatureLevel(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
-    SESSIONS_BEHIND_FIELD_NUMBER: _builtins.int
     level: _builtins.int
     """The current level. It never decreases."""
     next: _builtins.int
     """The level that is possible once all daemons support it, or 0 if there is none."""
     note: _builtins.str
     """What the next level is waiting for. Empty if `next` is 0."""
-    sessions_behind: _builtins.int
-    """The number of volumes in use by clients that do not support `level`."""
     def __init__(
         self,
         *,
         level: _builtins.int = ...,
         next: _builtins.int = ...,
         note: _builtins.str = ...,
-        sessions_behind: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level", "next", b"next", "note", b"note", "sessions_behind", b"sessions_behind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level", "next", b"next", "note", b"note"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -141,18 +141,6 @@ async def test_mds_below_cluster_level_refuses_to_lead(cluster) -> None:  # type
         await cluster.lead()
 
 
-@pytest.mark.usefixtures("next_release")
-async def test_volumes_of_clients_below_the_cluster_level_are_counted(pooled) -> None:  # type: ignore[no-untyped-def]
-    term = pooled.term
-    await term.namespace.create_volume("/v", 1 << 30)
-    opened = await term.attachments.open("/v", 0, epoch=0, write=True, client="c", timeout=1, level=OLDEST)
-    assert term.feature_levels.sessions_behind() == 0
-    await term.context.state.commit(LevelRecord(level=NEXT))
-    assert term.feature_levels.sessions_behind() == 1
-    await term.attachments.refresh(opened.entry.id, opened.session.id, level=NEXT)
-    assert term.feature_levels.sessions_behind() == 0
-
-
 def test_level_that_a_daemon_has_learned_never_decreases() -> None:
     level = FeatureLevel()
     assert level.number == OLDEST

@@ -26,7 +26,6 @@ from curve_storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from curve_storage.feature_level import LEVEL
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
@@ -110,7 +109,6 @@ class VolumeSession:
             opener=self._opener,
             attempt=self._attempt,
             host=self._host,
-            level=LEVEL,
             shared_node=self.shared_node,
         )
         reply = await self._mds.namespace.OpenVolume(request, timeout=timeout)
@@ -135,9 +133,7 @@ class VolumeSession:
             NotFound: The MDS no longer has the session.
         """
         reply = await self._mds.namespace.RefreshSession(
-            mds_pb2.RefreshSessionRequest(
-                volume_id=self.volume_id, session=self._id, level=LEVEL, shared_node=self.shared_node
-            ),
+            mds_pb2.RefreshSessionRequest(volume_id=self.volume_id, session=self._id, shared_node=self.shared_node),
             timeout=timeout,
         )
         self._claiming = reply.claim_wanted

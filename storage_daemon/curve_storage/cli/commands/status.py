@@ -118,9 +118,6 @@ def render_status(data: dict[str, Any]) -> Group:
         facts.add_row("feature level", f"{feature['level']} (next is {feature['next']}: {feature['note']})")
     elif feature:
         facts.add_row("feature level", str(feature["level"]))
-    if feature and feature["sessions_behind"]:
-        behind = f"{feature['sessions_behind']} volumes are in use by clients of an older version: curve volume upgrade"
-        facts.add_row("", Text(behind, style="yellow"))
     parts += [Text(), facts]
     if data["pools"]:
         parts += [Text(), table(data["pools"], POOL_COLUMNS)]

@@ -216,7 +216,6 @@ def feature_level(context: MdsContext, levels: FeatureLevelManager) -> pb.Featur
         level=context.tables.level,
         next=prospect.next if prospect is not None else 0,
         note=levels.note(),
-        sessions_behind=levels.sessions_behind(),
     )
 
 

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 from curve_storage.errors import InvalidArgument, NotFound
-from curve_storage.feature_level import OLDEST
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.authorization import check_server
 from curve_storage.mds.api.base import Context, Service, calling_node, time_left
@@ -194,7 +193,6 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 opener=request.opener,
                 attempt=request.attempt,
                 host=request.host,
-                level=request.level,
                 node=calling_node(),
                 shared_node=shared_node,
             )
@@ -215,7 +213,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     ) -> pb.RefreshSessionReply:
         if self._leadership.term().restore.wants_claim(request.volume_id, request.session):
             return pb.RefreshSessionReply(claim_wanted=True)
-        return await self._refresh(request.volume_id, request.session, request.level, context, request.shared_node)
+        return await self._refresh(request.volume_id, request.session, context, request.shared_node)
 
     async def ClaimVolume(self, request: pb.ClaimVolumeRequest, context: Context[Any, Any]) -> pb.RefreshSessionReply:
         term = self._leadership.term()
@@ -225,7 +223,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         _restrict_server(term, "", request.volume.id)
         check_server(claim.entry)
         await term.run(term.restore.claim(claim, time_left(context)))
-        return await self._refresh(request.volume.id, request.session, OLDEST, context)
+        return await self._refresh(request.volume.id, request.session, context)
 
     async def _term_for_volume(self, volume: int, context: Context[Any, Any]) -> LeaderTerm:
         """Return the leader's services for a request about one volume, or raise Unavailable if it cannot be served yet.
@@ -241,11 +239,11 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         return term
 
     async def _refresh(
-        self, volume: int, session: str, level: int, context: Context[Any, Any], shared_node: str = ""
+        self, volume: int, session: str, context: Context[Any, Any], shared_node: str = ""
     ) -> pb.RefreshSessionReply:
         term = await self._term_for_volume(volume, context)
         _restrict_server(term, "", volume)
-        opened = await term.run(term.attachments.refresh(volume, session, calling_node(), level))
+        opened = await term.run(term.attachments.refresh(volume, session, calling_node()))
         term.node_liveness.record_session_contact(opened.entry, opened.session, calling_node() or shared_node)
         return pb.RefreshSessionReply(
             volume=convert.volume(term.context, term.sessions, opened.entry),

@@ -279,7 +279,6 @@ class SessionRecord(EtcdRecord, frozen=True, kw_only=True):
     client: str = ""
     opener: int = 0
     attempt: int = 0
-    level: int = OLDEST
 
     @property
     def key(self) -> str:

@@ -21,7 +21,6 @@ from dataclasses import dataclass
 import msgspec
 
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable
-from curve_storage.feature_level import OLDEST
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, SessionRecord, SharedAttachment
 from curve_storage.mds.volumes import sharing
@@ -269,7 +268,6 @@ class Attachments:
         opener: int = 0,
         attempt: int = 0,
         host: str = "",
-        level: int = OLDEST,
         node: str = "",
         shared_node: str = "",
     ) -> OpenedVolume:
@@ -285,7 +283,6 @@ class Attachments:
             opener: See `Sessions.open`.
             attempt: See `Sessions.open`.
             host: The ID of the client's machine, or "" if the client did not send one.
-            level: The highest feature level that the client supports.
             node: See `check_node`.
             shared_node: The node on which the client of a shared volume runs.
         """
@@ -315,7 +312,7 @@ class Attachments:
                 entry = await self._switch_host(entry, host)
             entry = await self.fence(entry, timeout)
             entry, session = await self._sessions.open(
-                entry, write=write, client=client, opener=opener, attempt=attempt, level=level
+                entry, write=write, client=client, opener=opener, attempt=attempt
             )
             return self._issue_token(entry, session)
 
@@ -374,18 +371,14 @@ class Attachments:
         )
         return entry
 
-    async def refresh(self, volume: int, session_id: str, node: str = "", level: int = OLDEST) -> OpenedVolume:
-        """Extend a session and issue a new access token for it. `level` is as in `open`."""
+    async def refresh(self, volume: int, session_id: str, node: str = "") -> OpenedVolume:
+        """Extend a session and issue a new access token for it."""
         entry = self._namespace.find_volume("", volume)
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
             # A session ID is not proof of access, because anyone can construct one.
             check_node(entry, node, write=session_id.startswith("w."))
             session = await self._sessions.renew(entry, session_id)
-            # A session lacks its level if it has been recreated from its ID.
-            if session.level < level:
-                session = msgspec.structs.replace(session, level=level)
-                await self._context.state.commit(session)
             return self._issue_token(entry, session)
 
     async def close(self, volume: int, session_id: str) -> None:

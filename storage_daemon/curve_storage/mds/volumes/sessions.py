@@ -11,7 +11,6 @@ from __future__ import annotations
 import msgspec
 
 from curve_storage.errors import Aborted, Fenced, InvalidArgument
-from curve_storage.feature_level import OLDEST
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, SessionRecord
 from curve_storage.mds.state.store import MAX_CHANGES
@@ -53,7 +52,7 @@ class Sessions:
         return sum(len(s) for s in self._context.tables.sessions.values())
 
     async def open(
-        self, entry: EntryRecord, *, write: bool, client: str, opener: int = 0, attempt: int = 0, level: int = OLDEST
+        self, entry: EntryRecord, *, write: bool, client: str, opener: int = 0, attempt: int = 0
     ) -> tuple[EntryRecord, SessionRecord]:
         """Create a session, and return it with the updated volume. The caller must hold the volume's lock.
 
@@ -89,7 +88,6 @@ class Sessions:
             client=client,
             opener=opener,
             attempt=attempt,
-            level=level,
         )
         old = [s for s in self._context.tables.sessions.get(entry.id, {}).values() if self._is_outdated(s, entry)]
         # Any sessions that do not fit into this transaction expire later.
