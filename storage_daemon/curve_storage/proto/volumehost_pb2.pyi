@@ -421,56 +421,6 @@ class StatsReply(_message.Message):
 Global___StatsReply: _TypeAlias = StatsReply  # noqa: Y015
 
 @_typing.final
-class FilesystemStatsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PATH_FIELD_NUMBER: _builtins.int
-    path: _builtins.str
-    def __init__(
-        self,
-        *,
-        path: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FilesystemStatsRequest: _TypeAlias = FilesystemStatsRequest  # noqa: Y015
-
-@_typing.final
-class FilesystemStatsReply(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
-    FREE_BYTES_FIELD_NUMBER: _builtins.int
-    AVAILABLE_BYTES_FIELD_NUMBER: _builtins.int
-    TOTAL_INODES_FIELD_NUMBER: _builtins.int
-    FREE_INODES_FIELD_NUMBER: _builtins.int
-    total_bytes: _builtins.int
-    free_bytes: _builtins.int
-    available_bytes: _builtins.int
-    total_inodes: _builtins.int
-    free_inodes: _builtins.int
-    def __init__(
-        self,
-        *,
-        total_bytes: _builtins.int = ...,
-        free_bytes: _builtins.int = ...,
-        available_bytes: _builtins.int = ...,
-        total_inodes: _builtins.int = ...,
-        free_inodes: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "free_bytes", b"free_bytes", "free_inodes", b"free_inodes", "total_bytes", b"total_bytes", "total_inodes", b"total_inodes"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FilesystemStatsReply: _TypeAlias = FilesystemStatsReply  # noqa: Y015
-
-@_typing.final
 class InfoRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

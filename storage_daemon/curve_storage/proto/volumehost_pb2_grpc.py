@@ -69,11 +69,6 @@ class VolumeHostStub:
                 request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.StatsRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.StatsReply.FromString,
                 _registered_method=True)
-        self.FilesystemStats = channel.unary_unary(
-                '/curve.volumehost.v1.VolumeHost/FilesystemStats',
-                request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.FilesystemStatsRequest.SerializeToString,
-                response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.FilesystemStatsReply.FromString,
-                _registered_method=True)
         self.Info = channel.unary_unary(
                 '/curve.volumehost.v1.VolumeHost/Info',
                 request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.InfoRequest.SerializeToString,
@@ -147,13 +142,6 @@ class VolumeHostServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def FilesystemStats(self, request, context):
-        """Calls statfs in a helper process with a deadline, so that a hung mount cannot block the caller.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Info(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -221,11 +209,6 @@ def add_VolumeHostServicer_to_server(servicer, server):
                     servicer.Stats,
                     request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.StatsRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.StatsReply.SerializeToString,
-            ),
-            'FilesystemStats': grpc.unary_unary_rpc_method_handler(
-                    servicer.FilesystemStats,
-                    request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.FilesystemStatsRequest.FromString,
-                    response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.FilesystemStatsReply.SerializeToString,
             ),
             'Info': grpc.unary_unary_rpc_method_handler(
                     servicer.Info,
@@ -442,33 +425,6 @@ class VolumeHost:
             '/curve.volumehost.v1.VolumeHost/Stats',
             curve__storage_dot_proto_dot_volumehost__pb2.StatsRequest.SerializeToString,
             curve__storage_dot_proto_dot_volumehost__pb2.StatsReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def FilesystemStats(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/curve.volumehost.v1.VolumeHost/FilesystemStats',
-            curve__storage_dot_proto_dot_volumehost__pb2.FilesystemStatsRequest.SerializeToString,
-            curve__storage_dot_proto_dot_volumehost__pb2.FilesystemStatsReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,8 +39,6 @@ class VolumeHostStub:
     Upgrade: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.UpgradeRequest, _volumehost_pb2.UpgradeReply]
     List: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.ListRequest, _volumehost_pb2.ListReply]
     Stats: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.StatsRequest, _volumehost_pb2.StatsReply]
-    FilesystemStats: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.FilesystemStatsRequest, _volumehost_pb2.FilesystemStatsReply]
-    """Calls statfs in a helper process with a deadline, so that a hung mount cannot block the caller."""
     Info: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.InfoRequest, _volumehost_pb2.InfoReply]
     MountFilesystem: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.MountRequest, _volumehost_pb2.Mount]
     UnmountFilesystem: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.UnmountRequest, _volumehost_pb2.Empty]
@@ -58,8 +56,6 @@ class VolumeHostAsyncStub(VolumeHostStub):
     Upgrade: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.UpgradeRequest, _volumehost_pb2.UpgradeReply]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.ListRequest, _volumehost_pb2.ListReply]  # type: ignore[assignment]
     Stats: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.StatsRequest, _volumehost_pb2.StatsReply]  # type: ignore[assignment]
-    FilesystemStats: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.FilesystemStatsRequest, _volumehost_pb2.FilesystemStatsReply]  # type: ignore[assignment]
-    """Calls statfs in a helper process with a deadline, so that a hung mount cannot block the caller."""
     Info: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.InfoRequest, _volumehost_pb2.InfoReply]  # type: ignore[assignment]
     MountFilesystem: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.MountRequest, _volumehost_pb2.Mount]  # type: ignore[assignment]
     UnmountFilesystem: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.UnmountRequest, _volumehost_pb2.Empty]  # type: ignore[assignment]
@@ -116,14 +112,6 @@ class VolumeHostServicer(metaclass=_abc_1.ABCMeta):
         request: _volumehost_pb2.StatsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volumehost_pb2.StatsReply, _abc.Awaitable[_volumehost_pb2.StatsReply]]: ...
-
-    @_abc_1.abstractmethod
-    def FilesystemStats(
-        self,
-        request: _volumehost_pb2.FilesystemStatsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_volumehost_pb2.FilesystemStatsReply, _abc.Awaitable[_volumehost_pb2.FilesystemStatsReply]]:
-        """Calls statfs in a helper process with a deadline, so that a hung mount cannot block the caller."""
 
     @_abc_1.abstractmethod
     def Info(

@@ -1,6 +1,7 @@
 """Make file system calls that may hang in a helper process, so that a hung mount never blocks the volume host.
 
-The helper is `python -m curve_storage.volumehost.probe OPERATION PATH`. It prints the result as one JSON object.
+The helper is `python -m curve_storage.volumehost.probe OPERATION PATH`. It prints one JSON object, which describes
+the error and is empty on success.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NotFoun
 from curve_storage.fuse import mount
 
 
-async def probe(operation: str, path: Path, *, deadline: float) -> dict[str, Any]:
-    """Run `statfs`, `stat`, `unmount` or `unmount-lazy` on `path` in a helper process, and return the result.
+async def probe(operation: str, path: Path, *, deadline: float) -> None:
+    """Run `statfs`, `stat`, `unmount` or `unmount-lazy` on `path` in a helper process.
 
     Raises:
         DeadlineExceeded: The call took longer than `deadline` seconds. The helper is killed, but remains if it is
@@ -45,39 +46,25 @@ async def probe(operation: str, path: Path, *, deadline: float) -> dict[str, Any
     if "code" in reply:
         cls = all_errors().get(reply["code"], Internal)
         raise cls(reply["what"], where=reply["where"], todo=reply["todo"])
-    assert isinstance(reply, dict)
-    return reply
 
 
-def perform(operation: str, path: Path) -> dict[str, Any]:
+def perform(operation: str, path: Path) -> None:
     """Run `statfs`, `stat`, `unmount` or `unmount-lazy` on `path` directly. The helper process calls this."""
     if operation == "statfs":
-        space = os.statvfs(path)
-        return {
-            "total_bytes": space.f_blocks * space.f_frsize,
-            "free_bytes": space.f_bfree * space.f_frsize,
-            "available_bytes": space.f_bavail * space.f_frsize,
-            "total_inodes": space.f_files,
-            "free_inodes": space.f_ffree,
-        }
-    if operation == "stat":
-        info = path.stat()
-        return {
-            "size": info.st_size,
-            "major": os.major(info.st_dev),
-            "minor": os.minor(info.st_dev),
-            "inode": info.st_ino,
-        }
-    if operation in ("unmount", "unmount-lazy"):
+        os.statvfs(path)
+    elif operation == "stat":
+        path.stat()
+    elif operation in ("unmount", "unmount-lazy"):
         mount.unmount(path, lazy=operation == "unmount-lazy")
-        return {}
-    raise Internal(f"unknown probe operation {operation!r}")
+    else:
+        raise Internal(f"unknown probe operation {operation!r}")
 
 
 def main() -> None:
     operation, path = sys.argv[1], Path(sys.argv[2])
+    reply: dict[str, Any] = {}
     try:
-        reply = perform(operation, path)
+        perform(operation, path)
     except FileNotFoundError:
         reply = _encode(NotFound("no such file or directory", where=str(path)))
     except OSError as error:

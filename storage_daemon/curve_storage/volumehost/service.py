@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from pathlib import Path
 from typing import Any
 
 from curve_storage import __version__
@@ -15,12 +14,11 @@ from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.volumehost.block.attachment import Attachment
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.host import VolumeHost
-from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.state import Backend
 from curve_storage.volumehost.supervisor.supervised import Health, UpgradeResult
 
 _STATS_TIMEOUT = 5.0
-"""Timeout in seconds for fetching statistics from a mount or a data process."""
+"""Timeout in seconds for fetching statistics from a data process."""
 _BACKENDS = {pb.BACKEND_LOOP: Backend.LOOP, pb.BACKEND_NBD: Backend.NBD}
 _HEALTH = {
     Health.HEALTHY: pb.HEALTH_HEALTHY,
@@ -140,11 +138,6 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
             inflight=report.get("inflight", 0),
             oldest_inflight_ms=round(report.get("oldest", 0.0) * 1000),
         )
-
-    async def FilesystemStats(self, request: pb.FilesystemStatsRequest, context: Any) -> pb.FilesystemStatsReply:
-        if not request.path.startswith("/"):
-            raise InvalidArgument("cannot read file system statistics: the path must be absolute", where=request.path)
-        return pb.FilesystemStatsReply(**await probe("statfs", Path(request.path), deadline=_STATS_TIMEOUT))
 
     async def Info(self, request: pb.InfoRequest, context: Any) -> pb.InfoReply:
         resend = bool(supports_fuse_resend(os.uname().release))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -147,7 +148,7 @@ def test_mounted_volume_can_be_resized_online(node: Any, tmp_path: Path) -> None
     assert resized.size == 640 * MiB and resized.device == device
     assert command("blockdev", "--getsize64", device).stdout.strip() == str(640 * MiB)
     command("xfs_growfs", directory)
-    assert node.call("FilesystemStats", pb.FilesystemStatsRequest(path=str(directory))).total_bytes > 500 * MiB
+    assert shutil.disk_usage(directory).total > 500 * MiB
     data = os.urandom(MiB)
     with open(directory / "after", "wb") as file:
         # Write more than the volume could hold before.
@@ -261,15 +262,13 @@ def test_volume_host_start_removes_unused_orphaned_devices_and_reports_used_ones
     assert remains(node) == []
 
 
-def test_volume_host_reports_statistics_and_metrics(node: Any, tmp_path: Path) -> None:
+def test_volume_host_reports_statistics_and_metrics(node: Any) -> None:
     node.create(1, 64 * MiB)
     device = node.attach(1).device
     command("dd", "if=/dev/urandom", f"of={device}", "bs=1M", "count=8", "oflag=direct")
     stats = node.call("Stats", pb.StatsRequest(volume_id=1))
     assert stats.write_bytes >= 8 * MiB and stats.writes >= 8
     assert stats.attachment.health == pb.HEALTH_HEALTHY and stats.attachment.version
-    with pytest.raises(NotFound):
-        node.call("FilesystemStats", pb.FilesystemStatsRequest(path=str(tmp_path / "absent")))
     info = node.call("Info", pb.InfoRequest())
     assert info.node == "n1" and info.message == ""
     (address,) = node.http_addresses()
