@@ -26,6 +26,7 @@ from curve_storage.mds.state.records import EntryRecord, SessionRecord, SharedAt
 from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.wire.token import volume_scope
 
 _MAX_REMEMBERED_HOSTS = 8
 """The number of recent writer machines that are remembered for each attachment."""
@@ -405,6 +406,6 @@ class Attachments:
     def _issue_token(self, entry: EntryRecord, session: SessionRecord) -> OpenedVolume:
         expires = self._context.clock.wall() + self._context.config.token_ttl
         token = self._context.signer.sign(
-            f"volume:{entry.id}", epoch=session.epoch, rights="rw" if session.write else "r", expires=expires
+            volume_scope(entry.id), epoch=session.epoch, rights="rw" if session.write else "r", expires=expires
         )
         return OpenedVolume(entry, session, token, int(expires * 1000))
