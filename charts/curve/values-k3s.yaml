@@ -1,5 +1,4 @@
-# k3s with three or more nodes. For one node, pass values-single-node.yaml after this file. See
-# docs/how-to/platforms.md.
+# k3s with three or more nodes. For one node, use values-single-node.yaml instead. See docs/how-to/platforms.md.
 cluster:
   spec:
     storage:

@@ -10,9 +10,9 @@ image:
 imageRegistry: ""
 imagePullSecrets: []
 
-# Make `helm uninstall` fail, before it deletes anything, while the cluster has volumes or files, a PVC is bound or a
-# VolumeSnapshotContent remains. Also make the API server refuse to delete a CurveCluster with volumes, or its
-# namespace, unless the deletion was confirmed. This needs Kubernetes 1.30 or later.
+# Make `helm uninstall` fail, before it deletes anything, while the cluster has volumes or files, a PVC is bound, a
+# VolumeSnapshotContent remains or the operator manages another cluster. Also make the API server refuse to delete a
+# CurveCluster with volumes, or its namespace, unless the deletion was confirmed. This needs Kubernetes 1.30 or later.
 deletionProtection:
   enabled: true
 
@@ -105,7 +105,8 @@ operator:
 cluster:
   # Disable this to create the CurveCluster and its StorageClasses yourself.
   enabled: true
-  # The name of the CurveCluster. The CSI drivers serve the cluster of this name in the release's namespace.
+  # The name of the CurveCluster. The CSI drivers serve the cluster of this name in the release's namespace. It cannot
+  # change after the installation.
   name: curve
 
   # The spec of the CurveCluster (see `kubectl explain curvecluster.spec`). To enable backups of volumes, set bucket,
@@ -183,7 +184,7 @@ csi:
   otherKubeletDirs: []
   # The directory of the volume host and the keeper on each node. Their sockets are in its subdirectory volumehost. Each
   # release needs its own. If empty, an installed release keeps its directory, and a new one uses /var/lib/curve, or
-  # /var/lib/curve-<driverName> if driverName is not the default.
+  # /var/lib/curve-<driverName> if driverName is not the default. It cannot change after the installation.
   dataDir: ""
   logLevel: info
 

@@ -1,7 +1,7 @@
-{{- /* This file makes `helm uninstall` fail while the cluster holds data or the drivers are in use. The ConfigMap is
-       both an object of the release and its first pre-delete hook. Helm begins a hook by deleting the existing object,
-       and the policies refuse that. At that point Helm has not yet marked the release as uninstalling, so it can still
-       be upgraded, which is not the case after a failed hook Job. */}}
+{{- /* This file makes `helm uninstall` fail while the cluster holds data, or the drivers or the operator are in use.
+       The ConfigMap is both an object of the release and its first pre-delete hook. Helm begins a hook by deleting the
+       existing object, and the policies refuse that. At that point Helm has not yet marked the release as uninstalling,
+       so it can still be upgraded, which is not the case after a failed hook Job. */}}
 
 {{- /* The start of a policy that guards the ConfigMap. Takes a dict with root, name and paramRef, which selects the
        objects to check. The caller appends paramKind and the validations. */}}
@@ -35,9 +35,10 @@ spec:
 {{- end }}
 
 {{- /* `lookup` finds nothing under `helm template`, whose output Helm never uninstalls. */}}
-{{- $guarded := and .Values.deletionProtection.enabled (or .Values.cluster.enabled .Values.csi.enabled) }}
+{{- $guarded := and .Values.deletionProtection.enabled (or .Values.operator.enabled .Values.cluster.enabled .Values.csi.enabled) }}
 {{- if and $guarded (semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version) (lookup "v1" "Namespace" "" "kube-system") }}
 {{- $guard := printf "%s-uninstall-guard" .Release.Name }}
+{{- $override := printf "kubectl label configmap %s -n %s operator.curve.io/uninstall-guard-" $guard .Release.Namespace }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -81,9 +82,25 @@ metadata:
       + ' operator.curve.io/confirm-deletion={{ $cluster }}'
 {{- end }}
 
+{{- if .Values.operator.enabled }}
+{{- /* A binding finds objects in only one namespace, so watchNamespaces={*} guards only that of the release. */}}
+{{- range include "curve.operator.namespaces" . | default .Release.Namespace | splitList "," }}
+{{- $own := and $.Values.cluster.enabled (eq . $.Release.Namespace) | ternary $.Values.cluster.name "" }}
+{{- include "curve.guardPolicy" (dict "root" $ "name" (printf "curve-operator-guard.%s" .) "paramRef" (dict "selector" dict "namespace" .)) }}
+  paramKind: {apiVersion: operator.curve.io/v1, kind: CurveCluster}
+  validations:
+  - expression: >-
+      has(namespaceObject.metadata.deletionTimestamp) || params.metadata.name == '{{ $own }}'
+      || !params.metadata.?annotations[?'operator.curve.io/operator'].orValue('').startsWith('{{ $.Release.Namespace }}/')
+    message: the operator manages a cluster that is not part of this release
+    messageExpression: >-
+      'cannot uninstall {{ $.Release.Name }}: its operator manages CurveCluster {{ . }}/' + params.metadata.name
+      + '. Delete that cluster or transfer it to another operator first, or leave it without one: {{ $override }}'
+{{- end }}
+{{- end }}
+
 {{- if .Values.csi.enabled }}
 {{- $drivers := include "curve.csi.drivers" . | fromYaml | values | sortAlpha | toJson }}
-{{- $override := printf "kubectl label configmap %s -n %s operator.curve.io/uninstall-guard-" $guard .Release.Namespace }}
 {{- include "curve.guardPolicy" (dict "root" . "name" "curve-csi-drivers-guard" "paramRef" (dict "selector" dict)) }}
   paramKind: {apiVersion: v1, kind: PersistentVolume}
   validations:

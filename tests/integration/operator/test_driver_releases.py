@@ -34,6 +34,12 @@ def test_csi_release_keeps_its_data_directory_and_others_cannot_use_it(kubernete
         assert directory("driver-b") == "/var/lib/curve-block.driver-b.example"
         assert install("driver-a") == ""
         assert directory("driver-a") == "/srv/curve"
+        assert install("driver-a", "dataDir=/srv//curve") == ""
+        refusal = install("driver-a", "dataDir=/srv/moved")
+        assert "csi.dataDir cannot change from /srv/curve" in refusal
+        assert kubernetes.kubectl(*refusal.rpartition("kubectl ")[2].splitlines()[0].split()).returncode == 0
+        assert install("driver-a", "dataDir=/srv/moved") == ""
+        assert directory("driver-a") == "/srv/moved"
     finally:
         for namespace in ("driver-a", "driver-b"):
             command = [*helm, "uninstall", "--ignore-not-found", "curve", "-n", namespace]

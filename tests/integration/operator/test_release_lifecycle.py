@@ -182,13 +182,17 @@ def test_one_release_is_installed_upgraded_guarded_and_uninstalled(kubernetes: C
     site.await_guard("curve-uninstall-guard", "shop/orders")
     assert "cannot uninstall curve: PVC shop/orders uses the driver fs.csi.curve.io" in site.helm("uninstall", "curve")
     site.set_status("curvefilesystem/shared", inUse="1 PersistentVolume(s) use the file system")
+    site.kubectl("annotate", "curvecluster/curve", f"{names.ANNOTATION_OPERATOR}=whole/curve-operator")
     for setting, refusal in (
-        ("cluster.filesystem.enabled", "cannot disable the file system shared: 1 PersistentVolume(s)"),
-        ("csi.drivers.fs", "cannot remove the driver fs.csi.curve.io: PVC shop/orders"),
-        ("csi.enabled", "would delete the DaemonSet curve-keeper"),
-        ("cluster.enabled", "would delete the CurveCluster curve"),
+        ("cluster.filesystem.enabled=false", "cannot disable the file system shared: 1 PersistentVolume(s)"),
+        ("csi.drivers.fs=false", "cannot remove the driver fs.csi.curve.io: PVC shop/orders"),
+        ("csi.enabled=false", "would delete the DaemonSet curve-keeper"),
+        ("csi.dataDir=/srv/curve", "csi.dataDir cannot change from /var/lib/curve"),
+        ("cluster.enabled=false", "would delete the CurveCluster curve"),
+        ("cluster.name=other", "cluster.name cannot change from curve"),
+        ("operator.enabled=false", "would leave the CurveCluster whole/curve without its operator"),
     ):
-        assert refusal in site.helm("upgrade", *WHOLE, f"--set={setting}=false")
+        assert refusal in site.helm("upgrade", *WHOLE, f"--set={setting}")
     assert (site.names(everything), site.release_status("curve")) == (before, "deployed")
 
     site.set_status("pv/whole", phase="Released")
@@ -235,10 +239,45 @@ def test_cluster_release_with_volumes_is_uninstalled_only_after_confirmation(
         (tmp_path / "values.json").write_text(f'{{"cluster": {{"spec": {{"storage": {values}}}}}}}')
         assert site.helm(*upgrade[:4], f"--values={tmp_path / 'values.json'}") == site.kubectl(*directories) == ""
 
+    # Disabling the file system removes the metaservers only until their pool exists.
+    without_files = (*upgrade, "--set=cluster.filesystem.enabled=false")
+    metaserver = ("get", "curvecluster/curve", "--output=jsonpath={.spec.metaserver}")
+    assert site.helm(*without_files) == site.kubectl(*metaserver) == ""
+    assert site.helm(*upgrade) == ""
+    site.set_status("curvecluster/curve", metaPoolCreated=True)
+    assert site.helm(*without_files) == ""
+    assert site.kubectl(*metaserver) and not site.names("curvefilesystems")
+
     site.kubectl(*refusal.rpartition("kubectl ")[2].split())
     site.await_guard("cluster-uninstall-guard", "")
     assert site.helm("uninstall", "cluster") == ""
     assert not site.names("storageclasses,curveclusters,configmaps")
+
+
+def test_operator_is_not_removed_while_it_manages_the_cluster_of_another_release(
+    kubernetes: ControlPlane, tmp_path: Path
+) -> None:
+    site, team = (Namespace(kubernetes, name, tmp_path) for name in ("operator", "team"))
+    operator = ("operator", CHART, REGISTRY, only("operator"), "--set=operator.watchNamespaces={team}")
+    assert site.helm("install", *operator) == ""
+    for place in (team, site):
+        cluster = ("upgrade", "--install", "cluster", CHART, only("cluster"))
+        annotate = ("annotate", "--overwrite", "curvecluster/curve")
+        assert place.helm(*cluster) == ""
+        place.kubectl(*annotate, f"{names.ANNOTATION_OPERATOR}=operator/curve-operator")
+        assert place.helm(*cluster) == "", "a release that never had the operator can be upgraded"
+
+        managed = f"CurveCluster {place.name}/curve"
+        site.await_guard("operator-uninstall-guard", managed)
+        assert f"its operator manages {managed}" in site.helm("uninstall", "operator")
+        assert f"would leave the {managed}" in site.helm("upgrade", *operator, "--set=operator.enabled=false")
+
+        place.kubectl(*annotate, f"{names.ANNOTATION_OPERATOR}=operator-two/curve-operator")
+        site.await_guard("operator-uninstall-guard", "")
+        assert site.helm("upgrade", *operator, "--set=operator.enabled=false", "--dry-run=server") == ""
+        assert place.helm("uninstall", "cluster") == ""
+    assert site.helm("uninstall", "operator") == ""
+    assert not site.names("deployments,configmaps,validatingadmissionpolicies")
 
 
 def test_csi_release_with_bound_volume_can_be_rolled_back_but_not_uninstalled(

@@ -69,6 +69,8 @@ def test_platform_values_give_resources_that_the_operator_accepts(path: Path) ->
     [
         ({"image": {}}, "the image curve:.* has no registry"),
         ({"spec": {}}, "spec"),
+        ({"cluster": {"spec": {"storage": {"directories": None}}}}, "storage has no disks"),
+        ({"cluster": {"spec": {"storage": {"directories": None, "nodes": [{"name": "a"}]}}}}, "storage has no disks"),
         ({"cluster": {"spec": {"storage": OWN_CLAIMS}}}, "its own StorageClass curve-block-xfs"),
         ({"cluster": {"spec": {"metaserver": OWN_CLAIMS}}}, "its own StorageClass curve-block-xfs"),
         ({"cluster": ETCD_ON_OWN_DEFAULT_CLASS}, "its own StorageClass curve-block"),
@@ -117,6 +119,11 @@ def test_digest_pins_the_image_of_every_pod() -> None:
 def test_default_directory_is_used_only_if_no_storage_is_named(storage: Any, directories: Any) -> None:
     objects = rendered("curve", "curve", {"cluster": {"spec": {"storage": storage}}})
     assert only(objects, "CurveCluster")["spec"]["storage"].get("directories") == directories
+
+
+def test_cluster_without_block_volumes_needs_no_disks() -> None:
+    objects = rendered("curve", "curve", {"cluster": {"spec": {"storage": None}}})
+    assert "storage" not in only(objects, "CurveCluster")["spec"]
 
 
 def test_notes_state_the_space() -> None:

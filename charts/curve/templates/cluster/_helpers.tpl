@@ -140,7 +140,13 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- /* The spec of the CurveCluster as YAML, with the chart's defaults. */}}
 {{- define "curve.cluster.spec" -}}
 {{- $spec := deepCopy .Values.cluster.spec }}
-{{- if and (include "curve.cluster.filesystem" . | fromYaml).enabled (not (hasKey $spec "metaserver")) }}
+{{- $installed := dict }}
+{{- if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster" }}
+{{- $installed = lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.cluster.name }}
+{{- end }}
+{{- /* Metaservers cannot be removed once their pool exists. */}}
+{{- $metaservers := or (include "curve.cluster.filesystem" . | fromYaml).enabled (dig "status" "metaPoolCreated" false $installed) }}
+{{- if and $metaservers (not (hasKey $spec "metaserver")) }}
 {{- $_ := set $spec "metaserver" dict }}
 {{- end }}
 {{- if and .Values.imagePullSecrets (not $spec.imagePullSecrets) }}
@@ -154,22 +160,17 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- if not (or (hasKey $storage "nodeSelector") (hasKey $storage "nodes") $storage.volumeClaimSets) }}
 {{- $_ := set $storage "nodeSelector" dict }}
 {{- end }}
+{{- $disks := or $storage.directories $storage.devices $storage.volumeClaimSets }}
+{{- range $storage.nodes }}{{ $disks = or $disks .devices .directories }}{{ end }}
 {{- if and (kindIs "slice" $storage.directories) (not $storage.directories) }}
 {{- $_ := unset $storage "directories" }}
-{{- $installed := dict }}
-{{- if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster" }}
-{{- $installed = dig "spec" "storage" dict (lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.cluster.name) }}
-{{- end }}
-{{- $ownDisks := false }}
-{{- range $storage.nodes }}{{ if or .devices .directories }}{{ $ownDisks = true }}{{ end }}{{ end }}
-{{- if not (or $storage.devices $storage.volumeClaimSets $ownDisks) }}
-{{- $_ := set $storage "directories" (list (dict "percentage" 50)) }}
-{{- else }}
+{{- $default := list (dict "percentage" 50) }}
 {{- /* An upgrade keeps a default directory that is in use, unless `directories` is null. */}}
-{{- if eq (toJson $installed.directories) `[{"percentage":50}]` }}
-{{- $_ := set $storage "directories" $installed.directories }}
+{{- if or (not $disks) (eq (dig "spec" "storage" "directories" list $installed | toJson) (toJson $default)) }}
+{{- $_ := set $storage "directories" $default }}
 {{- end }}
-{{- end }}
+{{- else if and (hasKey $spec "storage") (not $disks) }}
+{{- fail "cluster.spec.storage has no disks, because directories is null and nothing replaces the default directory. Set devices, directories or volumeClaimSets (see docs/how-to/choose-disks.md), or remove the null" }}
 {{- end }}
 {{- toYaml $spec }}
 {{- end }}
