@@ -102,7 +102,6 @@ def test_operator_has_minimal_permissions_outside_its_namespace_by_default(kuber
     beyond = rights("curve-operator", "team") - rights("default", "team")
     assert beyond == {
         *((verb, each) for verb in ("get", "list", "watch") for each in ("nodes", "persistentvolumes")),
-        ("get", "csidrivers"),
         *(("list", each) for each in ("curvesnapshotschedules", "persistentvolumeclaims")),
         ("patch", "curvesnapshotschedules/status"),
         ("get", "volumesnapshotclasses"),
