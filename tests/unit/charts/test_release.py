@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import subprocess
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -97,6 +98,7 @@ def test_mirror_and_pull_secrets_reach_every_image(default: Objects) -> None:
 
 def test_installation_guide_lists_every_image(default: Objects) -> None:
     guide = (CHARTS.parent / "docs" / "how-to" / "install.md").read_text()
+    guide = guide.replace("`curve:VERSION`", f"`curve:{metadata.version('curve-storage')}`")
     assert not [each for each in images(default) if f"`{each.removeprefix(REGISTRY + '/')}`" not in guide]
 
 

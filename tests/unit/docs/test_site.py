@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.unit.docs.documents import DOCS, ROOT, blocks
 
 
@@ -25,6 +27,7 @@ def build_site(source: Path, output: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 def test_site_builds_with_navigation_search_and_diagrams(tmp_path: Path) -> None:
     result = build_site(ROOT / "docs", tmp_path)
 

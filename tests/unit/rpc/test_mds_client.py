@@ -36,7 +36,7 @@ from curve_storage.telemetry import logs, metrics
 from tests.support.certificates import Authority
 
 
-class FakeMds(mds_pb2_grpc.NamespaceServicer):
+class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.RelayServicer):
     """A fake namespace service with one volume. The test decides whether its server is the leader."""
 
     def __init__(self) -> None:
@@ -48,6 +48,7 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer):
         self.cancelled: list[str] = []
         self.server = create_server()
         mds_pb2_grpc.add_NamespaceServicer_to_server(self, self.server)
+        mds_pb2_grpc.add_RelayServicer_to_server(self, self.server)
         self.address = ""
 
     async def start(self, tls: TlsFiles | None = None, port: int = 0) -> str:
@@ -68,6 +69,9 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer):
         if request.volume.path == "/bug":
             raise KeyError("surprise")
         return mds_pb2.VolumeReply(volume=mds_pb2.Volume(path=request.volume.path, id=7))
+
+    async def Call(self, request: mds_pb2.RelayRequest, context: Any) -> mds_pb2.RelayReply:
+        raise Unavailable("this standby cannot reach the leader either", where=f"MDS {self.leader}")
 
     async def CreateVolume(self, request: mds_pb2.CreateVolumeRequest, context: Any) -> mds_pb2.VolumeReply:
         raise AlreadyExists("a volume with this name exists", where=request.path, todo="Choose another name")

@@ -27,6 +27,7 @@ def repository(tmp_path: Path) -> Path:
     return directory
 
 
+@pytest.mark.slow
 def test_wheel_is_rebuilt_only_for_changed_sources_and_cache_is_bounded(tmp_path: Path, repository: Path) -> None:
     places = ClusterPaths(tmp_path / "cache")
     first = wheel.ensure(places, repository)
