@@ -79,7 +79,7 @@ KUBERNETES = Stage("kubernetes", ("e2e/tests",), retry_timeouts=True)
 
 TIERS: dict[str, tuple[Stage, ...]] = {
     "unit": _select("not slow", UNIT),
-    "main": _select("main_path", SIMULATION, Stage("main", ("tests/integration",), retry_timeouts=True)),
+    "main": _select("main_path and not slow", SIMULATION, Stage("main", ("tests/integration",), retry_timeouts=True)),
     "integration": _select("not slow and not main_path", SIMULATION, COMPILED, SERVICES, PLAYGROUND, FILES),
     "kubernetes": _select("not slow", KUBERNETES),
 }

@@ -30,7 +30,7 @@ from curve_storage.wire.token import Keyring
 from tests.support.certificates import Authority
 from tests.support.etcd_cluster import find_etcd
 
-pytestmark = [pytest.mark.root, pytest.mark.etcd]
+pytestmark = [pytest.mark.root, pytest.mark.etcd, pytest.mark.slow]
 NETWORKS = {
     # As in a pod of an IPv6-only cluster, 127.0.0.1 remains. Without it, etcd's 0.0.0.0 would not include IPv6.
     "ipv6": ("fd00::", "true"),

@@ -61,6 +61,7 @@ def test_failed_fs_commands_leave_no_directories_behind(files: FsPlayground, mou
     assert files.mount_at(mounted.one) is None
 
 
+@pytest.mark.slow
 def test_file_system_quota_is_enforced_on_all_mounts(files: FsPlayground, mounted: MountedFilesystem) -> None:
     files.curve("fs", "quota", mounted.name, "--size", "2Mi", "--files", "3")
     (mounted.one / "first").write_bytes(bytes(MiB + 1))

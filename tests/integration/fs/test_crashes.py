@@ -268,6 +268,7 @@ def test_write_blocks_and_mount_reports_while_object_store_is_unavailable(
     assert (mounted.other / "file").read_bytes() == bytes(102_400)
 
 
+@pytest.mark.slow
 def test_forced_unmount_succeeds_without_metaserver_quorum(files: FsPlayground, mounted: MountedFilesystem) -> None:
     files.kill("metaserver1", "metaserver2")
     said = until(lambda: files.mount_at(mounted.one).message)
@@ -276,6 +277,7 @@ def test_forced_unmount_succeeds_without_metaserver_quorum(files: FsPlayground, 
     assert files.mount_at(mounted.one) is None
 
 
+@pytest.mark.slow
 def test_file_system_can_be_deleted_without_metaserver_quorum(
     files: FsPlayground, monkeypatch: pytest.MonkeyPatch
 ) -> None:

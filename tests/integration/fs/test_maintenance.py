@@ -20,7 +20,7 @@ from curve_storage.units import KiB, MiB
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until, until_data
 from tests.integration.fs.space import claim
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400), pytest.mark.slow]
 GUIDES = Path(__file__).resolve().parents[3] / "docs" / "how-to"
 
 

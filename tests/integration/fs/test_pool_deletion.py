@@ -6,7 +6,7 @@ import pytest
 
 from tests.integration.fs.cluster import METASERVERS, FsPlayground, until
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
 
 
 def test_pool_deletion_removes_sole_replica_although_it_is_leader(files: FsPlayground) -> None:

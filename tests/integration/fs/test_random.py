@@ -151,6 +151,7 @@ def test_concurrent_readers_and_lock_holders_see_only_correct_data(
 
 
 @pytest.mark.parametrize("what", ["claim", "store"])
+@pytest.mark.slow
 def test_no_write_is_lost_silently_when_space_runs_out(files: FsPlayground, tmp_path: Path, what: str) -> None:
     with claim(files, f"random-{what}", "1Mi" if what == "claim" else "1Gi") as space, programs(tmp_path) as load:
         program = load.start("full", *space.paths, what)

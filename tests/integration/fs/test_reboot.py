@@ -26,7 +26,7 @@ from tests.integration.fs.test_leases import FileCreator, whole_files
 from tests.integration.fs.test_passthrough import Cached, folder_of
 from tests.support.waiting import WaitTimeout
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
 
 DATA = random.Random(1).randbytes(MiB + 12345)
 _SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2
@@ -163,7 +163,6 @@ def test_unsent_writes_of_lost_mount_are_recovered_in_background(
     files.curve("fs", "fsck", mounted.name, "--data")
 
 
-@pytest.mark.slow
 def test_releasing_lost_mount_stops_recovery_of_its_writes(files: FsPlayground, mounted: MountedFilesystem) -> None:
     pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
     with without_its_store(mounted):
@@ -179,7 +178,6 @@ def test_releasing_lost_mount_stops_recovery_of_its_writes(files: FsPlayground, 
     assert any(root_of(files).glob(f"kept/{number}/staged/*"))
 
 
-@pytest.mark.slow
 def test_writes_recovered_after_time_limit_are_kept_for_export_not_applied(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,7 +213,6 @@ def any_free_space(files: FsPlayground) -> Iterator[None]:
         yield
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("any_free_space")
 def test_cache_survives_remount_but_not_recreation_of_file_system(files: FsPlayground) -> None:
     path = files.folder / "again"
@@ -281,7 +278,6 @@ def disk(files: FsPlayground, tmp_path: Path) -> Iterator[Disk]:
         files.heal()
 
 
-@pytest.mark.slow
 def test_journal_staged_writes_and_cache_are_recovered_after_power_loss(
     files: FsPlayground, disk: Disk, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:

@@ -136,7 +136,7 @@ def test_sqlite_rolls_back_a_hot_journal_that_the_other_mount_has_seen_empty(spa
         database.verify(1 - side)
 
 
-@pytest.mark.parametrize("what", ["claim", "store"])
+@pytest.mark.parametrize("what", ["claim", pytest.param("store", marks=pytest.mark.slow)])
 def test_sqlite_loses_no_commit_when_space_runs_out(space: Claim, tmp_path: Path, what: str) -> None:
     database = Database(space, tmp_path)
     for side in (0, 1):

@@ -25,7 +25,7 @@ from tests.integration.fs.test_posix import NOBODY
 from tests.integration.fs.test_reboot import without_its_store
 from tests.unit.docs.documents import ROOT, blocks, commands
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400), pytest.mark.slow]
 
 # The user stays root, because no other user may be able to read the source tree. Without capabilities, root is subject
 # to the same permission checks as any other user.

@@ -19,7 +19,7 @@ from curve_storage.units import GiB
 from tests.support.etcd_cluster import EtcdCluster
 from tests.support.waiting import WaitTimeout
 
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(240), pytest.mark.slow]
 
 QUOTA = 16 << 20
 TTL = 5

@@ -148,6 +148,7 @@ def test_ext4_on_attached_volume_survives_crash_resize_and_reattach(
 
 @needs_root
 @pytest.mark.root
+@pytest.mark.slow
 def test_volume_host_reports_new_path_of_renamed_volume(playground: Playground, curve: Any) -> None:
     curve("volume", "create", "/before", "--size", "1Gi")
     curve("volume", "attach", "/before")
@@ -185,6 +186,7 @@ def test_playground_up_restarts_dead_processes(playground: Playground) -> None:
 
 @needs_root
 @pytest.mark.root
+@pytest.mark.slow
 def test_playground_down_cleans_up_after_crash(playground: Playground, curve: Any, tmp_path: Path) -> None:
     curve("volume", "create", "/crashed", "--size", "1Gi")
     device = curve("volume", "attach", "/crashed").stdout.strip()
@@ -212,6 +214,7 @@ def test_playground_down_cleans_up_after_crash(playground: Playground, curve: An
     curve("volume", "delete", "/crashed", "--force")
 
 
+@pytest.mark.slow
 def test_playground_up_succeeds_after_interrupted_start(playground: Playground) -> None:
     asyncio.run(playground.down())
     layout = playground.layout()

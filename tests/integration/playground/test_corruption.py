@@ -21,7 +21,7 @@ from tests.integration.playground.checker import Checker
 from tests.integration.playground.corruption import CorruptionInjector, Flip
 from tests.support.waiting import WaitTimeout
 
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]
 
 POOL_SIZE = 2 * GiB
 VICTIM = "chunkserver2"

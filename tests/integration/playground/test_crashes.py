@@ -18,13 +18,14 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.integration.playground.checker import Checker
 from tests.support.waiting import WaitTimeout
 
-ROUNDS = int(os.environ.get("CURVE_TEST_CRASH_ROUNDS", "10"))
+ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "10"))
 UP_TIMEOUT = 180.0
 
 
 @pytest.mark.etcd
 @pytest.mark.timeout(1200)
-async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: Playground) -> None:
+@pytest.mark.parametrize("rounds", [3, pytest.param(ROUNDS, marks=pytest.mark.slow)])
+async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: Playground, rounds: int) -> None:
     seed = int(os.environ.get("CURVE_TEST_SEED", str(random.randrange(2**32))))
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -37,7 +38,7 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
     await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/crash", size=2 * GiB), timeout=30)
     volume = await BlockVolume.open(cluster, path="/crash")
     acknowledged = 0
-    for crash in range(ROUNDS):
+    for crash in range(rounds):
         checker.start(volume)
         await checker.progress(20, 60)
         await asyncio.sleep(rng.uniform(0.3, 3.0))
@@ -64,7 +65,7 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
             f"round {crash + 1}: {killed} processes killed, client {'kept' if keep_client else 'killed'}, "
             f"up again in {up:.1f} s, {compared} blocks as they should be"
         )
-    if acknowledged <= 50 * ROUNDS:
+    if acknowledged <= 50 * rounds:
         raise WaitTimeout(f"only {acknowledged} writes were acknowledged in the time of the load")
     await volume.close()
     await cluster.close()

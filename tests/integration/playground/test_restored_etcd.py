@@ -17,7 +17,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.disk.metadata_version import FILE as MARK
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600), pytest.mark.slow]
 
 POOL_SIZE = 3 * GiB
 UP_TIMEOUT = 180.0

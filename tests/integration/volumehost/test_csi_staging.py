@@ -176,6 +176,7 @@ async def test_stage_reports_original_error_when_detach_also_fails(staging: Stag
 
 
 @pytest.mark.parametrize(("kind", "option"), [("ext4", "noload"), ("xfs", "norecovery")])
+@pytest.mark.slow
 async def test_read_only_stage_of_dirty_file_system_requires_explicit_mount_option(
     staging: Staging, kind: str, option: str
 ) -> None:

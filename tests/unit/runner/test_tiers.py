@@ -34,7 +34,7 @@ def test_full_run_includes_every_test() -> None:
 
 
 def test_only_the_slow_marker_keeps_a_test_out_of_ci() -> None:
-    assert ALL_FILES - files(stage for stage in TIER_STAGES if "not slow" in stage.markers) == set()
+    assert ALL_FILES - files(stage for stage in TIER_STAGES if stage.markers.startswith("not slow")) == set()
 
 
 def test_every_stage_path_exists() -> None:
