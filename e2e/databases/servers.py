@@ -54,12 +54,12 @@ class Database(ABC):
 
     def sql(self, server: str, statements: str, *options: str) -> str:
         """Run statements as the administrator in a server's pod."""
-        return self.box.kubectl("exec", "--stdin", server, "--", *self.client, *options, stdin=statements).strip()
+        return self.box.exec_with_input(server, [*self.client, *options], statements).strip()
 
     def application_sql(self, service: str, statements: str) -> str:
         """Run statements as `app` through a Service."""
         command = self.client_command(service)
-        return self.box.kubectl("exec", "--stdin", self.client_pod(), "--", *command, stdin=statements).strip()
+        return self.box.exec_with_input(self.client_pod(), command, statements).strip()
 
     def create_ledger(self) -> None:
         self.box.wait("write Service", lambda: self.application_sql(self.write_service, "SELECT 1"), every=1)

@@ -124,6 +124,14 @@ class KubeCluster:
         """Run kubectl and return its standard output, or raise CommandFailed."""
         return run(self.command("kubectl", *arguments), stdin=stdin, timeout=timeout, env=self.environment())
 
+    def exec_with_input(self, pod: str, command: Sequence[str], text: str) -> str:
+        """Run a command in a pod with `text` as its standard input, and return its output, or raise CommandFailed.
+
+        The text travels as an argument, so it must be shorter than 128 KiB. `kubectl exec --stdin` occasionally
+        delivers no input (kubernetes/kubernetes#112834), after which most programs succeed without doing anything.
+        """
+        return self.kubectl("exec", pod, "--", "sh", "-c", 'printf %s "$0" | "$@"', text, *command)
+
     def get(self, *arguments: Argument) -> Any:
         """Return the parsed result of `kubectl get`, or raise CommandFailed. The items of a list may lack `kind`."""
         state, path = self._file.load(), api_reader.path_for([str(each) for each in arguments])

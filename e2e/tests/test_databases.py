@@ -237,7 +237,7 @@ class TestPostgres:
         def measure(host: str) -> float:
             command = ["pgbench", "--no-vacuum", "--client=12", "--time=8", "--file=-", "-h", host, "-U", "app", "app"]
             query = "SELECT max(md5(payload)) FROM ledger WHERE number = 0"
-            printed = box.kubectl("exec", "--stdin", postgres.client_pod(), "--", *command, stdin=query)
+            printed = box.exec_with_input(postgres.client_pod(), command, query)
             return float(re.findall(r"^tps = ([\d.]+)", printed, re.M)[0])
 
         postgres.application_sql("pg", postgres.insert(3000).format(number=0))
