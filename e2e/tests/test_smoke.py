@@ -145,6 +145,7 @@ def test_mounted_xfs_volume_expands_online(box: KubeCluster, work: Workload) -> 
         work.delete("pod/grow", "pvc/grow")
 
 
+@pytest.mark.slow
 def test_zone_label_added_to_node_becomes_usable_in_volume_topology(
     box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
@@ -289,6 +290,7 @@ def test_curvecluster_with_unknown_fields_is_rejected(box: KubeCluster, installa
         box.kubectl("create", "-f", "-", stdin=json.dumps(cluster))
 
 
+@pytest.mark.slow
 def test_pod_is_scheduled_when_storage_capacity_tracking_is_enabled(
     box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
