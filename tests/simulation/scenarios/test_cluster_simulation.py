@@ -38,6 +38,7 @@ RARE = (*(kind for kind in LASTING if drawn(kind)), "etcd set back", "restores",
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.slow
 def test_simulation_runs_exercise_faults_and_operations() -> None:
     """Every kind of fault and volume operation occurs within a few runs."""
     total: Counter[str] = Counter()

@@ -32,6 +32,7 @@ def test_simulation_is_deterministic_for_a_seed() -> None:
     assert first.truth.entries == second.truth.entries
 
 
+@pytest.mark.slow
 def test_simulation_runs_exercise_faults_and_operations() -> None:
     """Elections, acknowledged commands, reads, snapshots, segment recycling and membership changes all occur."""
     total = {"terms": 0, "acked": 0, "leases": 0, "reads": 0, "snapshots": 0, "epochs": 0, "recycled": 0, "slept": 0}

@@ -34,6 +34,7 @@ TOP = 1
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.slow
 def test_simulation_runs_exercise_faults_and_operations() -> None:
     total: Counter[str] = Counter()
     for seed in range(1, 32):
@@ -55,6 +56,7 @@ def test_simulation_exercises_a_full_quota_and_a_hostile_client() -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.slow
 def test_simulation_exercises_a_store_that_is_short_of_space() -> None:
     kinds = ("early collections", "writes throttled", "uploads refused")
     total: Counter[str] = Counter()

@@ -68,6 +68,7 @@ def test_io_resumes_quickly_during_a_persistent_fault(name: str) -> None:
     assert longest_wait(what, fault) <= LONGEST
 
 
+@pytest.mark.slow
 def test_two_clients_that_reach_different_chunkservers_both_make_progress() -> None:
     """Leadership moves to the chunkserver that both clients reach, and stays there."""
     fault = cut(("program", "cs1"), ("program1", "cs2"))

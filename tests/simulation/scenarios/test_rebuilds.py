@@ -58,6 +58,7 @@ def test_snapshot_transfers_to_a_dead_member_do_not_delay_its_replacement() -> N
         assert script.goes_on()
 
 
+@pytest.mark.slow
 def test_learner_is_not_dropped_while_its_next_snapshot_waits_for_a_transfer_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -84,6 +85,7 @@ def test_learner_is_not_dropped_while_its_next_snapshot_waits_for_a_transfer_slo
         assert script.within(15, lambda: lost not in script.members())
 
 
+@pytest.mark.slow
 def test_rebuild_does_not_keep_choosing_a_target_that_the_leader_cannot_reach() -> None:
     with scripted(5) as script:
         impatient(script)
