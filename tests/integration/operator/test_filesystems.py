@@ -374,8 +374,11 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
     assert volume.attached_node.startswith("objects@")
 
     # The worker reports the store's space. The only disk is too small for the volume to grow.
-    status = await site.until(FILESYSTEM, "shared", lambda status: status["space"]["capacityBytes"] > GiB)
-    assert GiB < status["space"]["freeBytes"] < status["space"]["capacityBytes"] == status["space"]["limitBytes"]
+    # The limit falls to the capacity only after the object server has tried to grow the volume.
+    status = await site.until(
+        FILESYSTEM, "shared", lambda status: GiB < status["space"]["capacityBytes"] == status["space"]["limitBytes"]
+    )
+    assert GiB < status["space"]["freeBytes"] < status["space"]["capacityBytes"]
     assert condition(status, "WorkerActive")["status"] == "True"
     assert condition(status, "SpaceAvailable")["reason"] == "PoolFull"
 

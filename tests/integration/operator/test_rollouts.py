@@ -120,7 +120,7 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
                 status = await cluster.until(lambda status: status["phase"] == "Failed", round_)
                 assert edit.field in status["message"]
             else:
-                await cluster.until(lambda status: settled(status) and not leaving(status), round_, seconds=60)
+                await cluster.until(lambda status: settled(status) and not leaving(status), round_)
             assert not [away for away in cluster.restarts if len(away) > 1], edit.field
             await cluster.forget_gone()
 
