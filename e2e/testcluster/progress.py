@@ -60,12 +60,12 @@ class Progress:
     """A thread-safe progress reporter that prefixes each line with the elapsed time, as in `[  12.3s] text`."""
 
     def __init__(self, out: TextIO | None = None, clock: Clock | None = None) -> None:
-        self._out = out or sys.stderr
+        self._out = out
         self._clock = clock or SystemClock()
         self._start = self._clock.monotonic()
         self._lock = threading.Lock()
-        console = Console(file=self._out)
-        self._terminal = console if self._out.isatty() and not console.is_dumb_terminal else None
+        console = Console(file=out or sys.stderr)
+        self._terminal = console if console.file.isatty() and not console.is_dumb_terminal else None
         self._steps: list[Step] = []
         self._live: Live | None = None
 
@@ -77,7 +77,8 @@ class Progress:
         line = f"[{self.elapsed:6.1f}s] {text}"
         with self._lock:
             if self._terminal is None:
-                print(line, file=self._out, flush=True)
+                # Look up the stream each time, because pytest closes its own before an interrupted run cleans up.
+                print(line, file=self._out or sys.stderr, flush=True)
             else:
                 self._terminal.print(Text(line), soft_wrap=True)
 

@@ -117,3 +117,13 @@ def test_failure_report_has_the_status_and_only_the_unready_pods(
     assert "cannot be read" in report
     assert "ns/bad-3 is Running; main: CrashLoopBackOff, 3 restarts (the disk is full)" in report
     assert "good" not in report
+
+
+def test_progress_follows_a_replaced_standard_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = io.StringIO(), io.StringIO()
+    monkeypatch.setattr("sys.stderr", first)
+    progress = Progress()
+    first.close()
+    monkeypatch.setattr("sys.stderr", second)
+    progress.log("cleaning up")
+    assert "cleaning up" in second.getvalue()
