@@ -32,7 +32,7 @@ BLOCKS = [block for page in PAGES for block in documents.blocks(page)]
 LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
 # Programs of the system that the pages may call.
 SYSTEM = {
-    ".", "base64", "blockdev", "cat", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
+    ".", "base64", "blockdev", "cat", "cp", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
     "git", "head", "install", "mkdir", "mkfs.ext4", "mount", "pre-commit", "printf", "resize2fs", "sha256sum",
     "systemctl", "umount", "useradd", "pipx", "curl", "jq",
 }  # fmt: skip

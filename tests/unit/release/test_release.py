@@ -97,7 +97,7 @@ def test_wheel_is_pure_python_and_has_every_file_of_the_packages(tmp_path: Path)
 def test_publishing_checks_the_tag_first_and_uses_one_lowercase_registry() -> None:
     targets = ["publish-image", "publish-chart", "publish-wheel"]
     variables = [f"TAG=v{VERSION}", "REGISTRY=registry.example.com/Team"]
-    command = ["make", "--dry-run", "--silent", "--old-file=setup", *targets, *variables]
+    command = ["make", "--dry-run", "--silent", "--no-print-directory", "--old-file=setup", *targets, *variables]
     commands = subprocess.check_output(command, cwd=REPOSITORY, text=True)
 
     assert commands.startswith(f'python -m scripts.release check "v{VERSION}"')
