@@ -73,10 +73,12 @@ images: setup ## Build the container images of the test cluster, with the compil
 
 compiled: build/compiled/ready ## Compile the data path with mypyc into build/compiled (for PYTHONPATH)
 
+# The stamp has the time at which the build began, so that an edit during the build causes another.
 build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -type f -not -name '*.pyc')
 	@echo "compiled: C extensions of the hot modules (up to 6 minutes)"
+	@mkdir -p build && touch build/compiled.started
 	@python -m e2e.testcluster.images.wheel build/compiled
-	@touch $@
+	@mv build/compiled.started $@
 
 sim: setup $(if $(filter cluster,$(KIND)),compiled) ## Run SEEDS (default 100) seeds of each simulation, resumably; KIND=consensus selects one
 	python -m tests.simulation.run_seeds --seeds $(or $(SEEDS),100) $(if $(KIND),--kind $(KIND)) $(if $(filter cluster,$(KIND)),--compiled)

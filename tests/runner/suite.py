@@ -120,9 +120,9 @@ def run(stage: Stage, coverage: Path | None = None) -> Outcome:
             outcome.failed += failed
             outcome.skipped += skipped
             outcome.passed += int(suite.get("tests", 0)) - failed - skipped
-    if code != 0 and outcome.failed == 0:
-        # Count the stage itself as a failure: it was aborted or found no tests.
-        outcome.failed = 1
+    if outcome.failed == 0 and (code != 0 or outcome.passed == 0):
+        # Count the stage itself as a failure: it was aborted, found no tests or skipped them all.
+        outcome.code, outcome.failed = code or 1, 1
     if stage.retry_timeouts and code == 1:
         retry_failures(outcome, environment)
     return outcome

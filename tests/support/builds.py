@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "132751cfd551ac599cbd94b0f69d678d635dc87e"
+PREVIOUS_COMMIT = "d54d07fc4d51d3534415c83f2de88b5c96986348"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -204,3 +204,10 @@ def test_another_error_fails_the_stage_without_a_retry(run, tmp_path: Path) -> N
     outcome = run(needed=2, error="AssertionError")
     assert (outcome.code, outcome.failed, outcome.retried) == (1, 2, 0)
     assert len(list((tmp_path / "tests").glob("made*"))) == 1, "nothing ran again"
+
+
+@pytest.mark.usefixtures("run")
+def test_stage_that_skips_every_test_fails(tmp_path: Path) -> None:
+    (tmp_path / "tests/test_skipped.py").write_text("import pytest\ndef test_it(): pytest.skip('needs root')\n")
+    outcome = suite.run(Stage("real", ("tests",), retry_timeouts=True, limit=100))
+    assert (outcome.code, outcome.failed, outcome.skipped) == (1, 1, 1)
