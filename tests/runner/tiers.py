@@ -63,6 +63,8 @@ COMPILED = Stage(
     compiled=True,
     retry_timeouts=True,
 )
+# In CI, the file system's tests and the Kubernetes tests exercise the compiled build. This checks that they get it.
+_IS_COMPILED = Stage("compiled", ("tests/unit/compiled",), compiled=True)
 SIMULATION = Stage("simulation", ("tests/simulation", *_TWO_TESTS))
 SERVICES = Stage(
     "services",
@@ -80,7 +82,7 @@ KUBERNETES = Stage("kubernetes", ("e2e/tests",), retry_timeouts=True)
 TIERS: dict[str, tuple[Stage, ...]] = {
     "unit": _select("not slow", UNIT),
     "main": _select("main_path and not slow", SIMULATION, Stage("main", ("tests/integration",), retry_timeouts=True)),
-    "integration": _select("not slow and not main_path", SIMULATION, COMPILED, SERVICES, PLAYGROUND, FILES),
+    "integration": _select("not slow and not main_path", SIMULATION, _IS_COMPILED, SERVICES, PLAYGROUND, FILES),
     "kubernetes": _select("not slow", KUBERNETES),
 }
 """The stages of each tier. CI runs all tiers."""
