@@ -652,8 +652,7 @@ spec:
                     maxProperties: 100
                   nodes:
                     items:
-                      description: One storage node. If it has no devices or directories of its own, it uses those
-                        of storage.
+                      description: A node that runs chunkservers. Its disks default to storage.devices and storage.directories.
                       properties:
                         name:
                           description: Name of the Kubernetes node

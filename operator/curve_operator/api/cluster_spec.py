@@ -235,7 +235,7 @@ class Directory(ApiModel):
 
 
 class StorageNode(ApiModel):
-    """One storage node. If it has no devices or directories of its own, it uses those of storage."""
+    """A node that runs chunkservers. Its disks default to storage.devices and storage.directories."""
 
     name: NODE_NAME = Field(description="Name of the Kubernetes node")
     zone: ZONE | None = None

@@ -335,7 +335,7 @@ class StorageMachine:
         return max(0, self._log_bytes() - self._log_size - LOG_MARGIN)
 
     def log_is_stuck(self) -> bool:
-        """Return whether the WAL is full."""
+        """Return whether this chunkserver is serving but its WAL has stalled because it is full."""
         return self.serving and self.host.engine.log.stalled
 
     def enlarge(self, files: int) -> None:

@@ -41,8 +41,8 @@ from curve_storage.fs.protocol.requests.slices import LateWrite, Write
 DIRECTORY = stat.S_IFDIR | 0o755
 
 
-def tree(replica: Any, name: bytes, most_bytes: int = 0, most_files: int = 0) -> int:
-    assert not replica.do(CreateQuotaDirectory(name, 0o777, 1, most_bytes, most_files)).errno
+def tree(replica: Any, name: bytes, max_bytes: int = 0, max_files: int = 0) -> int:
+    assert not replica.do(CreateQuotaDirectory(name, 0o777, 1, max_bytes, max_files)).errno
     return int(replica.ask(Lookup(ROOT_INO, name)).inode.ino)
 
 

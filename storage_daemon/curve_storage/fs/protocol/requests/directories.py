@@ -11,7 +11,7 @@ from curve_storage.fs.protocol.model import DirEntry, Inode, Number, Time, Uint3
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, InodeReply, Reply
 
 INODES_PER_LISTING_GROUP: Final = 256
-"""The size of the aligned group of inode numbers that one `GetListings` query examines."""
+"""How many consecutive inode numbers one `GetListings` query examines, starting at a multiple of this number."""
 
 
 class ListedEntry(msgspec.Struct, array_like=True):

@@ -1,4 +1,4 @@
-"""Requests for write leases and their journals."""
+"""Requests to acquire and release write leases, and to apply the changes that a mount journaled under them."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class LeaseGrant(msgspec.Struct, array_like=True):
 
 
 class LeasedEntry(msgspec.Struct, array_like=True):
-    """A leased inode, with its name and position in a directory of the same lease."""
+    """A directory entry whose inode and parent directory are covered by the same write lease."""
 
     directory: int
     name: bytes

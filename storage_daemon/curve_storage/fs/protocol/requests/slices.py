@@ -12,7 +12,7 @@ from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Inod
 MAX_SLICES_PER_COMMAND: Final = 128
 """The maximum number of slices in one command."""
 FILES_PER_GROUP: Final = 32
-"""The size of the aligned group of inode numbers that one `GetSmallFiles` query examines."""
+"""How many consecutive inode numbers one `GetSmallFiles` query examines, starting at a multiple of this number."""
 
 
 class SlicesReply(InodeReply):
