@@ -168,6 +168,10 @@ bench-side-by-side: tools compiled ## Compare the shared file system with an ear
 bench-snapshots: tools compiled ## Measure snapshots, clones and backups; CEPH=1 compares with Ceph RBD
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block.snapshots $(if $(CEPH),--ceph)
 
+.PHONY: bench-scale
+bench-scale: tools compiled ## Measure Curve at the sizes of a large installation; CASE=name selects one case
+	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.scale $(CASE)
+
 bench-stalls: tools ## Measure I/O stalls when a chunkserver, an MDS or a data process dies
 	python -m bench.block.stalls
 

@@ -1,6 +1,6 @@
 """Benchmarks for Curve. Their absolute figures depend on the machine, so compare only ratios from the same run.
 
 `block` and `fs` measure volumes and the shared file system, `kubernetes` measures provisioning, and `peers` compares
-Curve with Ceph and GlusterFS. `scale` measures the MDS with a large simulated cluster, and `micro` measures single
+Curve with Ceph and GlusterFS. `scale` measures Curve at the sizes of a large installation, and `micro` measures single
 components. `harness` holds the shared code.
 """

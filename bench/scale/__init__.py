@@ -1,1 +1,9 @@
-"""Scalability benchmark for the MDS, the etcd records and the block client's segment map."""
+"""Benchmarks at the sizes of a large installation: `make bench-scale`, or `make bench-scale CASE=name` for one case.
+
+A case is a module of this package that defines two functions. The first line of its docstring is its title.
+
+- `add_arguments(parser)` adds the options that set its size. Their defaults are the full size.
+- `run(arguments, report)` measures, and passes each figure to the `report.Report`. It may be a coroutine function.
+
+The other modules hold code that the cases share.
+"""

@@ -1,117 +1,55 @@
-"""Measure the CPU and memory of one MDS in a large simulated cluster: `python -m bench.scale`.
-
-The default cluster has 10,020 chunkservers and 1,002,000 copysets. The sizes of etcd records and the memory of a client
-are reported too. Everything runs Curve's real code, except for the network and etcd.
-"""
+"""Run one case, or all at their full size. The exit status is 1 if a case fails or misses a goal."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import gc
-import json
-import time
-from collections.abc import Callable
+import importlib
+import inspect
+import pkgutil
+import subprocess
+import sys
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from types import ModuleType
 
-from bench.scale.fake_cluster import BigCluster, Cost, Size, cpu, resident
-from bench.scale.record_sizes import client_memory, record_bytes
-from curve_storage.mds import health
-from curve_storage.mds.api import convert
-from curve_storage.mds.state.records import EntryRecord
-from curve_storage.units import MiB, TiB
-
-SIZES = {
-    "small": Size(zones=6, per_zone=50, replicas=30),
-    "medium": Size(zones=60, per_zone=17, replicas=300),
-    "large": Size(zones=60, per_zone=167, replicas=300),
-}
-
-Row = tuple[str, float, str]
+from bench.harness import output
+from bench.scale.report import Report
 
 
-def timed(work: Callable[[], Any]) -> tuple[float, Any]:
-    cost = Cost()
-    with cpu(cost):
-        result = work()
-    return cost.seconds, result
+def find_cases() -> dict[str, ModuleType]:
+    """Return the modules of this package that are cases, by name."""
+    names = [each.name for each in pkgutil.iter_modules([str(Path(__file__).parent)]) if each.name != "__main__"]
+    modules = {name: importlib.import_module(f"bench.scale.{name}") for name in names}
+    return {name: module for name, module in modules.items() if hasattr(module, "add_arguments")}
 
 
-async def measure(size: Size, show: Callable[[Row], None]) -> BigCluster:
-    gc.collect()
-    before = resident()
-    began = time.process_time()
-    cluster = BigCluster(size)
-    await cluster.start()
-    core = cluster.term.context
-    show(("building the tables", time.process_time() - began, "s, with this program's own"))
-    gc.collect()
-    gc.freeze()
-    stored = resident()
-    show(("memory: metadata", (stored - before) / MiB, "MiB"))
-    cost, sent = await cluster.heartbeat_round(full=True)
-    show(("first full reports of all", cost.seconds, f"s CPU, {sent / MiB:.1f} MiB of replies"))
-    gc.collect()
-    show(("memory: what was reported", (resident() - stored) / MiB, "MiB"))
-    await cluster.pass_time(60)
-    for changed in (0, 3):
-        cost, sent = await cluster.heartbeat_round(full=False, changed=changed)
-        show((f"round of heartbeats, {changed} changes each", cost.seconds, f"s CPU, {sent / MiB:.2f} MiB of replies"))
-    some = max(10, size.chunkservers // 60)
-    cost, sent = await cluster.heartbeat_round(full=True, number=some)
-    show((f"full reports of {some} chunkservers", cost.seconds, f"s CPU, {sent / MiB:.1f} MiB of replies"))
-    schedule(cluster, show)
-    show(("status: health and counts", timed(lambda: (health.evaluate(core), health.count_copysets(core)))[0], "s CPU"))
-    show(("status: pools", timed(lambda: convert.pools(core))[0], "s CPU"))
-    seconds, _ = timed(lambda: cluster.term.segments.choose(EntryRecord(id=99, parent=1, name="a", poolset="default")))
-    show(("places of a new segment", seconds * 1000, "ms CPU"))
-    await lose_one(cluster, show)
-    show(("memory: all", resident() / MiB, "MiB"))
-    return cluster
+def title(case: ModuleType) -> str:
+    return (case.__doc__ or "").partition("\n")[0]
 
 
-def schedule(cluster: BigCluster, show: Callable[[Row], None]) -> None:
-    for what in ("first", "next"):
-        seconds, steps = timed(cluster.term.scheduler_loop.run_once)
-        show((f"{what} round of the schedulers, in balance", seconds, f"s CPU, {len(steps)} steps"))
-
-
-async def lose_one(cluster: BigCluster, show: Callable[[Row], None]) -> None:
-    """Measure scheduling after one chunkserver fails permanently and its copysets must be rebuilt elsewhere."""
-    lost = frozenset({7})
-    await cluster.pass_time(700, silent=lost)
-    for what in ("first", "next"):
-        seconds, steps = timed(cluster.term.scheduler_loop.run_once)
-        show((f"{what} round with a chunkserver lost", seconds, f"s CPU, {len(steps)} steps"))
-    cost, _ = await cluster.heartbeat_round(full=False, changed=3, silent=lost)
-    running = len(cluster.term.context.operations.running)
-    show((f"round of heartbeats, {running} steps under way", cost.seconds, "s CPU"))
-
-
-def main() -> None:
+def main() -> int:
+    cases = find_cases()
     parser = argparse.ArgumentParser(prog="python -m bench.scale", description=__doc__)
-    parser.add_argument(
-        "--size", choices=SIZES, default="large", help="cluster size: 300, 1,020 or 10,020 chunkservers"
-    )
-    parser.add_argument("--output", type=Path, help="also write the figures there, as JSON")
+    choices = parser.add_subparsers(dest="case", metavar="CASE")
+    for name, case in cases.items():
+        options = choices.add_parser(name, help=title(case).replace("%", "%%"), description=case.__doc__)
+        options.add_argument("--output", type=Path, help="also write the figures there, as JSON")
+        case.add_arguments(options)
     arguments = parser.parse_args()
-    size = SIZES[arguments.size]
-    print(f"one MDS, {size.chunkservers} chunkservers, {size.copysets} copysets")
-    rows: list[Row] = []
-
-    def show(row: Row) -> None:
-        rows.append(row)
-        print(f"{row[0]:46} {row[1]:10.3f} {row[2]}", flush=True)
-
-    asyncio.run(measure(size, show))
-    for name, count in record_bytes().items():
-        show((f"etcd: {name}", count, "bytes, key and value"))
-    for allocated in (1 * TiB, 10 * TiB if arguments.size == "small" else 100 * TiB):
-        show((f"client: segments of {allocated // TiB} TiB", client_memory(allocated) / MiB, "MiB"))
+    if arguments.case is None:
+        # Each case gets its own process, so that it cannot affect the memory figures of the next.
+        failed = [name for name in cases if subprocess.call([sys.executable, "-m", "bench.scale", name])]
+        print(f"Failed or missed a goal: {', '.join(failed)}" if failed else "All goals were met.")
+        return 1 if failed else 0
+    case, report = cases[arguments.case], Report()
+    print(f"{arguments.case}: {title(case)}", flush=True)
+    if inspect.iscoroutine(result := case.run(arguments, report)):
+        asyncio.run(result)
     if arguments.output is not None:
-        arguments.output.write_text(json.dumps({name: value for name, value, _ in rows}, indent=1))
+        output.write(arguments.output, [asdict(figure) for figure in report.figures])
+    return 1 if report.missed else 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

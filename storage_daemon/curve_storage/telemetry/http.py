@@ -17,6 +17,7 @@ from prometheus_client.exposition import generate_latest
 from curve_storage.errors import Unavailable
 from curve_storage.system.network import join_address, listen_arguments
 from curve_storage.telemetry import logs
+from curve_storage.telemetry.loop_lag import LoopLagMonitor
 
 _MAX_REQUEST_BYTES = 16 * 1024
 _TIMEOUT = 10.0
@@ -40,7 +41,7 @@ class HttpEndpoint:
     """The HTTP server for a daemon's metrics and probes.
 
     The `health` and `ready` callbacks return None on success. Otherwise they return the reason for the failure, which
-    is sent with status 503.
+    is sent with status 503. The lag of the event loop is measured for as long as the endpoint runs.
     """
 
     def __init__(self, host: str, port: int, registry: CollectorRegistry, health: Probe, ready: Probe) -> None:
@@ -48,6 +49,7 @@ class HttpEndpoint:
         self._port = port
         self._registry = registry
         self._server: asyncio.Server | None = None
+        self._loop_lag = LoopLagMonitor()
         self._open_connections = 0
         self._slots: dict[str, float] = {}
         """For rate limiting, when each client address was last given a response, least recently seen first.
@@ -74,9 +76,11 @@ class HttpEndpoint:
                 where=join_address(self._host, self._port),
                 todo="Choose another `http` address",
             ) from error
+        self._loop_lag.start()
         return int(self._server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
+        self._loop_lag.stop()
         if self._server is not None:
             self._server.close()
             await self._server.wait_closed()

@@ -7,8 +7,8 @@ import random
 import msgspec
 import pytest
 
-from bench.scale.__main__ import measure
 from bench.scale.fake_cluster import CAPACITY, BigCluster, Size
+from bench.scale.many_chunkservers import measure
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
 from curve_storage.mds.api import convert
