@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 import structlog
 
+from tests.runner.reaper import reaping
 from tests.support.etcd_cluster import EtcdCluster, EtcdMissing
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Start the reaper before any test module is imported, because some modules copy the environment."""
+    stack = ExitStack()
+    config.add_cleanup(stack.close)
+    stack.enter_context(reaping())
 
 
 @pytest.fixture(scope="session")
