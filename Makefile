@@ -55,6 +55,7 @@ check: setup ## Check formatting, lint, types and import layers
 	lint-imports
 
 unit: setup ## Run the unit tests
+	python -m e2e.testcluster tools actionlint helm
 	$(SUITE) unit
 
 packages: setup ## Install missing Debian packages for the test cluster and the integration tests

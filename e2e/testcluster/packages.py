@@ -51,6 +51,8 @@ FOR_TESTS = {
     "qemu-utils": "qemu-img checks the NBD server",
     "strace": "looks into a stuck process",
     "jq": "reads JSON in scripts of the documentation",
+    "openssl": "creates certificates in an example",
+    "systemd": "systemd-analyze checks the example units",
 }
 FOR_LONG_TESTS = {
     # Unlike mariadb-server, the core packages contain no service and create no database.

@@ -44,7 +44,7 @@ UNTHROTTLED = ("--kube-api-qps=1000", "--kube-api-burst=1000")
 
 
 def program(name: str) -> Path:
-    """Find a program through $CURVE_<NAME>, the `make tools` cache or PATH, and skip the test if it is missing."""
+    """Find a program through $CURVE_<NAME>, the `make tools` cache or PATH, and fail the test if it is missing."""
     cache = Path(os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve")
     for candidate in (os.environ.get(f"CURVE_{name.upper().replace('-', '_')}"), cache / "bin" / name):
         if candidate and Path(candidate).exists():
@@ -52,7 +52,7 @@ def program(name: str) -> Path:
     found = shutil.which(name)
     if found:
         return Path(found)
-    pytest.skip(f"{name} is not installed: run `make tools`")
+    pytest.fail(f"{name} is not installed: run `make tools`", pytrace=False)
 
 
 class ControlPlane:

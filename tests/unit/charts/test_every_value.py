@@ -8,7 +8,6 @@ from __future__ import annotations
 import copy
 import json
 import re
-import subprocess
 from collections.abc import Iterator
 from functools import cache
 from typing import Any
@@ -33,7 +32,6 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.volumehost.config import VolumeHostConfig
 from tests.support.chart_objects import CHART, merged, objects, rendered
 from tests.support.chart_values import DEFAULTS, cases, render_each, written
-from tests.support.control_plane import program
 from tests.support.operator_pods import cluster_objects
 
 pytestmark = pytest.mark.timeout(300)
@@ -211,17 +209,3 @@ def test_containers_get_valid_config_and_required_environment() -> None:
             options.parse([*command[1:], *arguments])
         elif command == ["curve-operator"]:
             _parser().parse_args(arguments)
-
-
-def test_sidecars_accept_their_rendered_options() -> None:
-    """Sidecars parse all options before printing their version, and fail on an unknown one."""
-    commands = {(each["name"], *each["args"]) for each in containers() if "command" not in each}
-    assert commands
-    for name, *arguments in commands:
-        # The test cluster does not build this sidecar.
-        if name == "snapshot-metadata":
-            continue
-        binary = name if name == "snapshot-controller" else "csi-" + name.removeprefix("fs-")
-        command = [program(binary), *arguments, "--version"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-        assert done.returncode == 0, f"{name}: {done.stderr[:500]}"

@@ -130,8 +130,7 @@ def test_invalid_commands_fail_with_remedy(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    if Path("/etc/curve/client.yaml").exists():
-        pytest.skip("this machine has a cluster configured in /etc/curve")
+    monkeypatch.setattr("curve_storage.client.config.SYSTEM_CONFIG", tmp_path / "absent.yaml")
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     monkeypatch.delenv("CURVE_CLIENT_CONFIG", raising=False)
     monkeypatch.delenv("CURVE_VOLUMEHOST", raising=False)

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
-import pytest
 from cryptography import x509
 
 from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, CallerRole, identify
 from tests.unit.docs.documents import ROOT
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 def test_each_certificate_has_its_role_and_only_servers_may_serve(tmp_path: Path) -> None:
     roles = {
         "mds": ADMINISTRATOR,

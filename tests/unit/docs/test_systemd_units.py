@@ -77,8 +77,7 @@ def test_unit_commands_and_options_exist(path: Path) -> None:
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
 def test_units_pass_systemd_analyze_verify(path: Path, tmp_path: Path) -> None:
     analyze = shutil.which("systemd-analyze")
-    if analyze is None:
-        pytest.skip("systemd-analyze is not installed")
+    assert analyze, "systemd-analyze is not installed: run `make tools-packaged`"
     for other in UNITS:  # Point the units at stub programs, which systemd requires to exist.
         text = other.read_text().replace(INSTALLED, f"{tmp_path}/bin/")
         (tmp_path / other.name).write_text(text)

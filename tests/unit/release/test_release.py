@@ -71,7 +71,6 @@ def test_registry_without_a_host_is_rejected(tmp_path: Path, registry: str) -> N
         release.package_chart(HELM, registry, tmp_path)
 
 
-@pytest.mark.skipif(not HELM.exists(), reason="Helm is not installed: run `make tools-packaged`")
 def test_packaged_chart_uses_the_published_image_and_changes_no_other_value(tmp_path: Path) -> None:
     archive = release.package_chart(HELM, "registry.example.com/team", tmp_path)
 

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 import yaml
 
-from e2e.testcluster.paths import REPOSITORY, ClusterPaths
+from e2e.testcluster.paths import REPOSITORY
+from tests.support.control_plane import program
 
 FILES = sorted((REPOSITORY / ".github" / "workflows").iterdir())
 WORKFLOWS = {file.name: yaml.safe_load(file.read_text()) for file in FILES}
@@ -20,11 +21,8 @@ STEPS = [step for job in JOBS.values() for step in job.get("steps", [])]
 
 
 def actionlint(*files: Path) -> subprocess.CompletedProcess[str]:
-    program = ClusterPaths.default().bin / "actionlint"
-    if not program.exists():
-        pytest.skip("actionlint is not installed: run `make tools-packaged`")
     # The result must not depend on which other linters are installed.
-    command = [program, "-shellcheck=", "-pyflakes=", *files]
+    command = [program("actionlint"), "-shellcheck=", "-pyflakes=", *files]
     return subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
 
 

@@ -117,8 +117,7 @@ def test_qemu_img_and_qemu_io_write_zero_and_discard_correctly(serve: Callable[.
 
 
 def test_fio_random_writes_pass_verification(serve: Callable[..., Server]) -> None:
-    if "nbd" not in command("fio", "--enghelp"):
-        pytest.skip("this fio was built without its nbd engine")
+    assert "nbd" in command("fio", "--enghelp"), "this fio was built without its nbd engine"
     server = serve(delay=0.001)
     out = command(
         "fio", "--name=v", "--ioengine=nbd", f"--uri={server.uri}", f"--size={SIZE}", "--rw=randwrite",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -200,7 +199,6 @@ def test_run_summary_reports_pass_or_failure() -> None:
         assert not passed(bad) and "FAILED" in summary(bad, options)[-1]
 
 
-@pytest.mark.skipif(shutil.which("fio") is None, reason="fio is not installed")
 def test_fio_final_verification_detects_one_changed_byte(tmp_path: Path) -> None:
     path = tmp_path / "file"
     job = FioJob([f"--filename={path}", "--ioengine=psync"], tmp_path / "work", 16 * BLOCK_SIZE, 2000)
