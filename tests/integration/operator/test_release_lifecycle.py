@@ -300,6 +300,25 @@ def test_csi_release_with_bound_volume_can_be_rolled_back_but_not_uninstalled(
     assert not site.names("daemonsets,configmaps")
 
 
+def test_rollback_to_another_data_directory_is_refused(kubernetes: ControlPlane, tmp_path: Path) -> None:
+    site = Namespace(kubernetes, "moved", tmp_path)
+    drivers = ("upgrade", "--install", "csi", CHART, only("csi"), REGISTRY, "--set=csi.driverName=moved.example")
+    assert site.helm(*drivers, "--set=csi.dataDir=/srv/old") == ""
+    site.kubectl("delete", "daemonset", "curve-keeper", "curve-volumehost")
+    for level in ("info", "debug"):
+        assert site.helm(*drivers, "--set=csi.dataDir=/srv/new", f"--set=csi.logLevel={level}") == ""
+    probe = ("create", "configmap", "curve-rollback-guard", "--from-literal=dataDir=/srv/old", "--dry-run=server")
+    until("the policy is current", lambda: "csi 3" in kubernetes.kubectl(*probe, "--namespace=moved").stderr)
+
+    refusal = site.helm("rollback", "csi", "1")
+    assert "csi.dataDir would change from /srv/new" in refusal
+    assert "/srv/old" not in site.kubectl("get", "daemonsets,configmaps", "--output=json")
+    assert site.helm(*refusal.split("`")[1].split()[1:]) == ""
+    assert site.release_status("csi") == "deployed"
+    assert site.helm("rollback", "csi", "2") == ""
+    assert site.helm("uninstall", "csi") == ""
+
+
 def test_snapshot_controller_is_installed_once_and_leaves_foreign_crds_alone(
     kubernetes: ControlPlane, tmp_path: Path
 ) -> None:

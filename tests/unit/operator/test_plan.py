@@ -10,6 +10,7 @@ import pytest
 from curve_operator import names
 from curve_operator.model.actions import CreatePool, Delete, SetFinalizers
 from curve_operator.model.observed import NO_MDS, PoolView
+from curve_storage.feature_level import LEVEL
 from tests.unit.operator.plan_view import applied
 
 
@@ -103,6 +104,22 @@ def test_certificates_are_renewed_even_when_cluster_is_paused_or_invalid(world: 
     assert renewed == {f"demo-{role}-tls" for role in ("etcd", "etcd-client", "mds", "chunkserver", "admin")}
     assert world.step().actions == []
     assert ("paused" in world.status().message) == (state == "paused")
+
+
+@pytest.mark.parametrize("reachable", [True, False])
+def test_operator_below_the_feature_level_replaces_no_daemon(world: Any, reachable: bool) -> None:
+    world.settle()
+    world.register(pool=True, level=LEVEL + 1)
+    world.step()
+    world.resource["spec"] = {**world.resource["spec"], "image": "curve:previous"}
+    if not reachable:
+        world.mds = NO_MDS
+    assert world.step().actions == []
+    assert world.status().phase == "Failed" and f"at feature level {LEVEL + 1}" in world.status().message
+
+    world.register(pool=True, level=LEVEL)
+    world.step()
+    assert applied(world.plan())
 
 
 def test_paused_cluster_gets_no_actions(world: Any) -> None:

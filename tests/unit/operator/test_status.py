@@ -197,7 +197,7 @@ def test_disk_with_missed_heartbeats_is_reported_as_failed(world: Any) -> None:
 
 
 def test_feature_level_is_kept_while_mds_is_unreachable(world: Any) -> None:
-    """Kubernetes uses it to reject a rollback, which is most likely to be tried during an outage."""
+    """The operator uses it to refuse a rollback, which is most likely to be tried during an outage."""
     world.settle()
     world.register(pool=True, level=2)
     world.step()

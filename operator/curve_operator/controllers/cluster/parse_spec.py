@@ -15,6 +15,7 @@ from curve_operator.components import chunkserver, dashboard, etcd, mds, metaser
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument
+from curve_storage.feature_level import LEVEL
 
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 
@@ -30,6 +31,12 @@ def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> Cluster
     metadata = resource["metadata"]
     spec = validated(ClusterSpec, resource.get("spec") or {}, names.KIND, metadata)
     reader = _ClusterReader(spec, default_image, f"{metadata['namespace']}_{metadata['name']}")
+    # After a rollback, the operator must not replace running daemons with ones that the cluster would reject.
+    if (level := (resource.get("status") or {}).get("featureLevel", 0)) > LEVEL:
+        reader.problems.append(
+            f"the cluster is at feature level {level}, but this operator supports only up to level {LEVEL}, so it "
+            "leaves the daemons unchanged: upgrade Curve again"
+        )
     reader.problems += pruned_field_problems(ClusterSpec, resource)
     return reader.settings(metadata)
 
