@@ -36,6 +36,13 @@ def test_api_server_rejects_unknown_field(kubernetes: ControlPlane, options: lis
     assert done.returncode != 0 and "spec.hostDataDir" in done.stderr, done.stderr
 
 
+def test_api_server_warns_of_unknown_field_without_strict_validation(kubernetes: ControlPlane) -> None:
+    """A request that does not choose a validation mode, as from a client library, gets a warning."""
+    path = "/apis/operator.curve.io/v1/namespaces/default/curveclusters?dryRun=All"
+    done = kubernetes.kubectl("create", "--raw", path, "-f", "-", text=resource("typo", {**BASE, "hostDataDir": "/a"}))
+    assert 'Warning: unknown field "spec.hostDataDir"' in done.stderr, done.stderr
+
+
 @pytest.mark.parametrize(
     ("spec", "words"),
     [

@@ -45,6 +45,15 @@ def test_fields_that_the_api_server_dropped_are_problems() -> None:
     assert 'unknown field "spec.storage"' in parse_filesystem({"metadata": metadata, "spec": {}}).problems[1]
 
 
+def test_dropped_field_does_not_stop_a_deployed_resource() -> None:
+    annotations = {LAST_APPLIED: json.dumps({"spec": {"logDir": "/a"}})}
+    metadata = {"name": "demo", "namespace": "curve", "uid": "u", "annotations": annotations}
+    deployed = {"metadata": metadata, "status": {"clusterId": "c"}}
+    cluster = parse_cluster({**deployed, "spec": {"nodes": ["a"], "metaserver": {}}}, default_image="curve:test")
+    for settings in (cluster, parse_filesystem(deployed)):
+        assert settings.problems == () and 'unknown field "spec.logDir"' in settings.notes[0]
+
+
 @pytest.mark.parametrize("applied", ["{", "[]", '{"spec": 1}', '{"spec": {"newer": 1}}'])
 def test_unreadable_annotation_or_stored_field_of_a_newer_crd_is_no_problem(applied: str) -> None:
     assert read({"nodes": ["a"], "metaserver": {}, "newer": 1}, {LAST_APPLIED: applied}).problems == ()

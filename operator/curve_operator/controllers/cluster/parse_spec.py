@@ -37,23 +37,27 @@ def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> Cluster
             f"the cluster is at feature level {level}, but this operator supports only up to level {LEVEL}, so it "
             "leaves the daemons unchanged: upgrade Curve again"
         )
-    reader.problems += pruned_field_problems(ClusterSpec, resource)
+    report_pruned_fields(reader, ClusterSpec, resource)
     return reader.settings(metadata)
 
 
-def pruned_field_problems(model: type[BaseModel], resource: Mapping[str, Any]) -> list[str]:
-    """Return a message for each unknown field that the API server dropped from the manifest of a resource.
+def report_pruned_fields(reader: SpecReader, model: type[BaseModel], resource: Mapping[str, Any]) -> None:
+    """Report to `reader` each unknown field that the API server dropped from the manifest of a resource.
 
     The API server rejects unknown fields only in a server-side apply, or if the client asks for strict validation. Any
     other client-side apply succeeds, but leaves the complete manifest in an annotation.
+
+    Such a field is a problem until the resource is deployed, because it may be meant for a setting that cannot change
+    later. From then on it is only a note, because the annotation may be stale and must not stop repairs.
     """
     try:
         applied = json.loads(resource["metadata"]["annotations"][LAST_APPLIED])["spec"]
     except (KeyError, TypeError, ValueError):
-        return []
+        return
     # An unknown field that was stored is from the CRD of a newer version, and must not prevent a rollback.
     pruned = _unknown_fields(model, applied) - _unknown_fields(model, resource.get("spec"))
-    return [
+    messages = reader.notes if (resource.get("status") or {}).get("clusterId") else reader.problems
+    messages += [
         f'unknown field "spec.{field}" in the applied manifest: correct or remove it, and apply the manifest again'
         for field in sorted(pruned)
     ]

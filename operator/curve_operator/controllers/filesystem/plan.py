@@ -27,7 +27,7 @@ _DEFAULT_COPYSETS = 6
 
 
 def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime) -> FilesystemPlan:
-    plan = FilesystemPlan()
+    plan = FilesystemPlan(notes=list(desired.notes))
     started = names.FILESYSTEM_FINALIZER in observed.finalizers
     if observed.deleting:
         if not started:

@@ -10,7 +10,7 @@ from typing import Any
 from curve_operator import names
 from curve_operator.api.cluster_spec import ClusterSpec
 from curve_operator.api.filesystem import S3, FilesystemSpec
-from curve_operator.controllers.cluster.parse_spec import pruned_field_problems, validated
+from curve_operator.controllers.cluster.parse_spec import report_pruned_fields, validated
 from curve_operator.kube.secrets import data
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument, NotFound
@@ -30,6 +30,7 @@ class FilesystemSettings:
         config: Extra keys for the object server's configuration file.
         confirmed: Whether the administrator has confirmed that a deletion may lose data.
         problems: Errors in the spec.
+        notes: Informational messages about the spec.
     """
 
     name: str
@@ -39,6 +40,7 @@ class FilesystemSettings:
     confirmed: bool
     paused: bool
     problems: tuple[str, ...]
+    notes: tuple[str, ...] = ()
 
     @property
     def service(self) -> str:
@@ -123,6 +125,7 @@ def parse_filesystem(resource: Mapping[str, Any]) -> FilesystemSettings:
     annotations = metadata.get("annotations") or {}
     spec = validated(FilesystemSpec, resource.get("spec") or {}, names.FILESYSTEM_KIND, metadata)
     reader = SpecReader(ClusterSpec(), "")
+    report_pruned_fields(reader, FilesystemSpec, resource)
     return FilesystemSettings(
         name=metadata["name"],
         namespace=metadata["namespace"],
@@ -130,5 +133,6 @@ def parse_filesystem(resource: Mapping[str, Any]) -> FilesystemSettings:
         config=reader.config("objectServer", spec.object_server.config),
         confirmed=annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
         paused=names.is_paused(annotations),
-        problems=(*pruned_field_problems(FilesystemSpec, resource), *reader.problems),
+        problems=tuple(reader.problems),
+        notes=tuple(reader.notes),
     )
