@@ -81,7 +81,7 @@ class Driver:
         if options.signer:
             assert options.client is not None
             self._certificate = NodeCertificate(
-                client.KubeApi(credentials.in_cluster(), short_lived=True),
+                client.RestClient(credentials.in_cluster(), short_lived=True),
                 options.node,
                 options.signer,
                 options.client,

@@ -64,7 +64,7 @@ class _KeepAliveTransport(RESTClientObject):
         return aiohttp.TCPConnector(ssl=self.ssl_context, keepalive_timeout=_KEEPALIVE_SECONDS)
 
 
-class KubeApi:
+class RestClient:
     """A client that addresses objects by their paths.
 
     Methods raise the CurveError that corresponds to the HTTP status, such as Aborted for a conflict. They raise

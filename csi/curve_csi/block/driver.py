@@ -20,7 +20,7 @@ from curve_csi.options import Options
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.services import BackgroundTask, Services
 from curve_kube import credentials
-from curve_kube.client import KubeApi
+from curve_kube.client import RestClient
 from curve_storage.client.cluster import Cluster
 
 
@@ -40,7 +40,7 @@ def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tup
     max_volumes = options.max_volumes or volumes_per_node(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
     tasks: list[BackgroundTask] = []
     if options.ownership_port:
-        api = OwnershipApi(host, KubeApi(credentials.in_cluster(), short_lived=True), options.driver)
+        api = OwnershipApi(host, RestClient(credentials.in_cluster(), short_lived=True), options.driver)
         tasks.append(partial(api.serve, options.ownership_port))
     return NodeService(host, nodes, options.node, options.driver, max_volumes=max_volumes), tasks
 

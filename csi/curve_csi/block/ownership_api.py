@@ -16,7 +16,7 @@ from aiohttp import web
 
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
-from curve_kube.client import KubeApi
+from curve_kube.client import RestClient
 from curve_storage.errors import (
     CurveError,
     FailedPrecondition,
@@ -44,7 +44,7 @@ log = logs.get("curve_csi.block.ownership")
 class OwnershipApi:
     """Serves `POST /v1/devices/MAJOR:MINOR/acquire`. Tokens must have been issued for `audience`."""
 
-    def __init__(self, volumes: VolumeHostClient, kube: KubeApi, audience: str) -> None:
+    def __init__(self, volumes: VolumeHostClient, kube: RestClient, audience: str) -> None:
         self._host = volumes
         self._kube = kube
         self._audience = audience

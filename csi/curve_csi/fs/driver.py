@@ -21,7 +21,7 @@ def _controller(
     backend = FilesystemBackend(cluster)
     background_tasks: list[BackgroundTask] = []
     if options.publish and cluster.config.tls is not None:
-        api = client.KubeApi(credentials.in_cluster(), short_lived=True)
+        api = client.RestClient(credentials.in_cluster(), short_lived=True)
         background_tasks.append(MountAccessPublisher(api, cluster.mds, options.driver).run)
     return ControllerService(backend, options.driver), background_tasks
 

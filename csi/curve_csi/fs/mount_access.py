@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
 from curve_csi.fs import volume_id
-from curve_kube.client import KubeApi
+from curve_kube.client import RestClient
 from curve_storage.errors import CurveError, InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
@@ -77,7 +77,7 @@ class _WatchCache(Generic[T]):
         known: The result of `digest` for each relevant object, by UID, or None while the cache is not in sync.
     """
 
-    def __init__(self, api: KubeApi, path: str, digest: Callable[[Any], T | None], changed: asyncio.Event) -> None:
+    def __init__(self, api: RestClient, path: str, digest: Callable[[Any], T | None], changed: asyncio.Event) -> None:
         self._api = api
         self._path = path
         self._digest = digest
@@ -136,7 +136,7 @@ class _WatchCache(Generic[T]):
 class MountAccessPublisher:
     """Keeps the MDS's list of the nodes that may mount each file system in line with the running pods."""
 
-    def __init__(self, api: KubeApi, mds: MdsClient, driver: str) -> None:
+    def __init__(self, api: RestClient, mds: MdsClient, driver: str) -> None:
         self._mds = mds
         self._changed = asyncio.Event()
         self._pods = _WatchCache(api, "/api/v1/pods", claims_of, self._changed)

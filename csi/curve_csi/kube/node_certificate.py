@@ -98,7 +98,7 @@ class NodeCertificate:
 
     def __init__(
         self,
-        api: kubernetes_api.KubeApi,
+        api: kubernetes_api.RestClient,
         node: str,
         signer: str,
         client: Path,

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 from curve_csi.spec import topology
 from curve_kube import credentials
-from curve_kube.client import KubeApi, Manifest
+from curve_kube.client import Manifest, RestClient
 from curve_storage.errors import PermissionDenied, Unauthenticated, Unavailable
 
 _MAX_ATTEMPTS: Final = 4
@@ -49,7 +49,7 @@ class FixedNodes:
 class KubernetesNodes:
     """Reads Node objects from Kubernetes, which requires the permission to get nodes."""
 
-    def __init__(self, api: KubeApi) -> None:
+    def __init__(self, api: RestClient) -> None:
         self._api = api
 
     async def _read(self, node: str) -> Manifest | None:
@@ -83,4 +83,4 @@ def create_node_directory(fixed: dict[str, str]) -> NodeDirectory:
     """
     if fixed or "KUBERNETES_SERVICE_HOST" not in os.environ:
         return FixedNodes(fixed)
-    return KubernetesNodes(KubeApi(credentials.in_cluster()))
+    return KubernetesNodes(RestClient(credentials.in_cluster()))

@@ -14,7 +14,7 @@ from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.lost_nodes import LostNodeRecovery
 from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
 from curve_kube import credentials
-from curve_kube.client import KubeApi
+from curve_kube.client import RestClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
@@ -100,7 +100,7 @@ def create_recovery(options: Options, cluster: Cluster) -> Recovery:
     return Recovery(
         options,
         cluster,
-        KubeObjects(KubeApi(credentials.in_cluster_or_kubeconfig()), options.recover, cluster.clock),
+        KubeObjects(RestClient(credentials.in_cluster_or_kubeconfig()), options.recover, cluster.clock),
         RecoveryTiming(),
     )
 

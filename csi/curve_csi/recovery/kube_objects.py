@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 from curve_csi.recovery import pod_policy
 from curve_csi.recovery.pod_policy import Pod
-from curve_kube.client import KubeApi, Manifest
+from curve_kube.client import Manifest, RestClient
 from curve_storage.clock import Clock
 from curve_storage.errors import AlreadyExists, CurveError
 from curve_storage.telemetry import logs
@@ -45,7 +45,7 @@ class KubeObjects:
     `drivers` maps each driver kind ("block" or "fs") to the driver's name.
     """
 
-    def __init__(self, api: KubeApi, drivers: Mapping[str, str], clock: Clock) -> None:
+    def __init__(self, api: RestClient, drivers: Mapping[str, str], clock: Clock) -> None:
         self._api = api
         self._drivers = drivers
         self._clock = clock

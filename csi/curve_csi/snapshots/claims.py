@@ -9,7 +9,7 @@ from curve_csi.snapshots import handles
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_kube import credentials
-from curve_kube.client import KubeApi, Manifest
+from curve_kube.client import Manifest, RestClient
 from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL
@@ -32,7 +32,7 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
     namespace, name = (parameters.get(f"{RESERVED_PREFIX}volumesnapshot/{key}") for key in ("namespace", "name"))
     if not name:
         return {}
-    api = KubeApi(credentials.in_cluster_or_kubeconfig(), short_lived=True)
+    api = RestClient(credentials.in_cluster_or_kubeconfig(), short_lived=True)
     snapshot = await api.read(f"/apis/{_SNAPSHOT_GROUP}/v1/namespaces/{namespace}/volumesnapshots/{name}")
     # The sidecar keeps retrying for a retained content, even if a VolumeSnapshot of another PVC now has the name.
     content = parameters.get(CONTENT_NAME, "")

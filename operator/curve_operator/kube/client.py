@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from curve_kube import credentials
-from curve_kube.client import KubeApi, Manifest
+from curve_kube.client import Manifest, RestClient
 from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.metrics import API_REQUESTS
@@ -63,10 +63,10 @@ CLUSTER_SCOPED = {
 class KubeClient:
     """A client for the kinds in RESOURCES. Create it with `async with connect() as kube`.
 
-    Methods raise the errors of `KubeApi`.
+    Methods raise the errors of `RestClient`.
     """
 
-    def __init__(self, api: KubeApi) -> None:
+    def __init__(self, api: RestClient) -> None:
         self._api = api
 
     async def get(self, api: str, kind: str, name: str, namespace: str = "") -> Manifest | None:
@@ -192,7 +192,7 @@ async def connect() -> AsyncIterator[KubeClient]:
     Raises:
         ConfigError: There are no usable credentials.
     """
-    api = KubeApi(credentials.in_cluster_or_kubeconfig(), user_agent=names.FIELD_MANAGER)
+    api = RestClient(credentials.in_cluster_or_kubeconfig(), user_agent=names.FIELD_MANAGER)
     try:
         yield KubeClient(api)
     finally:

@@ -26,7 +26,7 @@ from curve_csi.options import parse
 from curve_csi.recovery.controller import Recovery, RecoveryTiming
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
-from curve_kube.client import KubeApi
+from curve_kube.client import RestClient
 from curve_kube.credentials import in_cluster_or_kubeconfig
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
@@ -129,7 +129,7 @@ class NodeLossHarness:
         asked: How often recovery has read each Node, which it does when the node misses heartbeats.
     """
 
-    def __init__(self, plane: ControlPlane, api: KubeApi, cluster: Cluster, stack: AsyncExitStack) -> None:
+    def __init__(self, plane: ControlPlane, api: RestClient, cluster: Cluster, stack: AsyncExitStack) -> None:
         self.plane, self.api, self.cluster, self.stack = plane, api, cluster, stack
         self.running = set(NODES)
         self.asked = Counter[str]()
@@ -230,7 +230,7 @@ async def world(
         cluster = Cluster(load_client_config(layout.client_file))
         stack.push_async_callback(cluster.close)
         monkeypatch.setenv("KUBECONFIG", str(plane.kubeconfig))
-        made = NodeLossHarness(plane, KubeApi(in_cluster_or_kubeconfig()), cluster, stack)
+        made = NodeLossHarness(plane, RestClient(in_cluster_or_kubeconfig()), cluster, stack)
         stack.push_async_callback(made.api.close)
         monkeypatch.setenv("KUBECONFIG", str(own))
 
@@ -261,7 +261,7 @@ async def world(
         )
         replicas = [
             Recovery(
-                options, cluster, Observed(KubeApi(in_cluster_or_kubeconfig()), options.recover, cluster.clock), pace
+                options, cluster, Observed(RestClient(in_cluster_or_kubeconfig()), options.recover, cluster.clock), pace
             )
             for _ in "ab"
         ]

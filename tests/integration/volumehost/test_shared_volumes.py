@@ -26,7 +26,7 @@ from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
-from curve_kube.client import KubeApi
+from curve_kube.client import RestClient
 from curve_kube.credentials import in_cluster_or_kubeconfig
 from curve_storage.cli.connect import connect_mds
 from curve_storage.errors import DeadlineExceeded, FailedPrecondition, InUse, PermissionDenied, Unavailable
@@ -277,7 +277,7 @@ async def test_pod_can_acquire_only_a_device_that_is_published_to_it_for_writing
     async with AsyncExitStack() as cleanup:
         host = VolumeHostClient(str(device.node.root / "host.sock"))
         cleanup.push_async_callback(host.close)
-        api = OwnershipApi(host, KubeApi(in_cluster_or_kubeconfig(), short_lived=True), DRIVER)
+        api = OwnershipApi(host, RestClient(in_cluster_or_kubeconfig(), short_lived=True), DRIVER)
         client = await cleanup.enter_async_context(test_utils.TestClient(test_utils.TestServer(api.application)))
         target = await publish("user", read_only=True)
         assert await ask("user") == 403

@@ -138,7 +138,7 @@ async def test_backup_is_refused_if_its_volume_snapshot_was_replaced_or_already_
         return snapshot if "/volumesnapshots/" in path else {"metadata": {"name": "db", "namespace": "a"}, "spec": {}}
 
     monkeypatch.setattr(claims.credentials, "in_cluster_or_kubeconfig", lambda: None)
-    monkeypatch.setattr(claims, "KubeApi", lambda *_, **__: SimpleNamespace(read=read))
+    monkeypatch.setattr(claims, "RestClient", lambda *_, **__: SimpleNamespace(read=read))
     request = {f"csi.storage.k8s.io/volumesnapshot/{key}": "a" for key in ("namespace", "name")}
     request["csi.storage.k8s.io/volumesnapshotcontent/name"] = "snapcontent-old"
     with pytest.raises(FailedPrecondition, match="a/a was deleted"):

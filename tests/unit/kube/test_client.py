@@ -40,7 +40,7 @@ async def test_watch_uses_short_connect_timeout(tmp_path: Path, monkeypatch: pyt
     (tmp_path / "ca.crt").write_bytes(authority.new_authority("kubernetes", datetime.now(UTC)).bundle())
     (tmp_path / "token").write_text("token")
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        api = client.KubeApi(from_service_account(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path))
+        api = client.RestClient(from_service_account(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path))
         with pytest.raises(Unavailable):
             async with asyncio.timeout(3):
                 await anext(api.watch("/api/v1/pods", {}, 60))
@@ -60,7 +60,7 @@ async def test_connection_is_reused_until_it_stops_responding(tmp_path: Path, mo
     server = test_utils.RawTestServer(answer)
     await server.start_server(ssl=context)
     async with server, asyncio.timeout(30):
-        api = client.KubeApi(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path))
+        api = client.RestClient(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path))
         first = await api.get("/200") or {}
         (tmp_path / "token").write_text("renewed")
         after_a_minute(monkeypatch)
@@ -86,7 +86,7 @@ async def test_rotated_ca_is_loaded_after_a_failed_connection(tmp_path: Path) ->
     current = (tmp_path / "ca.crt").read_bytes()
     (tmp_path / "ca.crt").write_bytes(authority.new_authority("previous", datetime.now(UTC)).bundle())
     async with server, asyncio.timeout(30):
-        api = client.KubeApi(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path))
+        api = client.RestClient(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path))
         with pytest.raises(Unavailable, match="certificate"):
             await api.get("/node")
         (tmp_path / "ca.crt").write_bytes(current)
@@ -95,7 +95,7 @@ async def test_rotated_ca_is_loaded_after_a_failed_connection(tmp_path: Path) ->
 
 
 async def test_missing_token_fails_the_request_as_unavailable(tmp_path: Path) -> None:
-    api = client.KubeApi(from_service_account("https://127.0.0.1:1", tmp_path))
+    api = client.RestClient(from_service_account("https://127.0.0.1:1", tmp_path))
     with pytest.raises(Unavailable, match="token"):
         await api.get("/node")
 
@@ -111,7 +111,7 @@ async def test_most_recently_used_connection_is_reused_first() -> None:
         return web.json_response({"port": request.transport.get_extra_info("peername")[1]})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(without_tls(server.port))
+        api = client.RestClient(without_tls(server.port))
         burst = await asyncio.gather(*(api.get("/burst") for _ in range(4)))
         first, second = await api.get("/one"), await api.get("/one")
         await api.close()
@@ -133,7 +133,7 @@ async def test_job_pod_status_update_is_retried_before_deletion(refusals: int) -
         return web.json_response({})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(without_tls(server.port))
+        api = client.RestClient(without_tls(server.port))
         objects = KubeObjects(api, {"block": "block.example"}, SystemClock())
         deleted = await objects.delete_pod(Pod("default", "batch", "uid", job=True), force=True)
         await objects.close()
@@ -149,7 +149,7 @@ async def test_idle_time_after_large_response_is_not_a_timeout(size: int, monkey
         return response
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(without_tls(server.port))
+        api = client.RestClient(without_tls(server.port))
         loop = asyncio.get_running_loop()
         await api.get("/large")
         now = loop.time
@@ -181,7 +181,7 @@ async def test_reads_creates_and_watches_map_http_status_to_same_error(
         return web.json_response({"message": "refused", "reason": reason}, status=status)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(without_tls(server.port), short_lived=seldom)
+        api = client.RestClient(without_tls(server.port), short_lived=seldom)
         for call in (api.read("/one"), api.create("/some", {}), anext(api.watch("/some", {}, 1))):
             with pytest.raises(kind, match="refused"):
                 await call
@@ -204,7 +204,7 @@ async def test_change_with_unknown_outcome_is_not_repeated(method: str, failure:
         return web.Response(status=503, headers={"Retry-After": "0"})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(without_tls(server.port))
+        api = client.RestClient(without_tls(server.port))
         await api.read("/open")
         with pytest.raises(Unavailable):
             await api.call(method, "/some", {"a": 1}, read_timeout=0.5)
@@ -220,7 +220,7 @@ async def test_event_that_another_replica_has_recorded_is_not_sent_again() -> No
         return web.json_response({"reason": "AlreadyExists"}, status=409)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(without_tls(server.port), short_lived=True)
+        api = client.RestClient(without_tls(server.port), short_lived=True)
         objects = KubeObjects(api, {"block": "block.example"}, SystemClock())
         for _ in range(2):
             await objects.record_event("n0", "Reason", "message")
@@ -234,7 +234,7 @@ async def test_node_read_error_is_not_treated_as_deleted_node() -> None:
         return web.json_response({"metadata": {"labels": {"a": "b"}}}, status=statuses.pop(0) if statuses else 503)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        nodes = KubernetesNodes(client.KubeApi(without_tls(server.port)))
+        nodes = KubernetesNodes(client.RestClient(without_tls(server.port)))
         assert await nodes.labels("n0") == {"a": "b"} and not await nodes.exists("n0")
         for words in ("403.*get on nodes", "401", "503"):
             with pytest.raises(Unavailable, match=words):
@@ -259,7 +259,7 @@ async def test_only_signer_denial_causes_long_backoff(
 
     monkeypatch.setattr(node_certificate, "asyncio", SimpleNamespace(sleep=sleep))
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.KubeApi(without_tls(server.port), short_lived=True)
+        api = client.RestClient(without_tls(server.port), short_lived=True)
         plugin = node_certificate.NodeCertificate(api, "n0", "signer", tmp_path, tmp_path)
         monkeypatch.setattr(
             plugin, "renew_if_needed", lambda: plugin._request_certificate(ec.generate_private_key(ec.SECP256R1()))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from curve_kube.client import KubeApi
+from curve_kube.client import RestClient
 from curve_operator.controllers.snapshot_schedule import plan, reconcile
 from curve_operator.kube.client import KubeClient
 from tests.support.chart_objects import rendered
@@ -50,7 +50,7 @@ async def reconciled(class_name: str, day: int, replies: dict[str, Any]) -> list
         return web.json_response(reply, status=404 if reply is None else 200)
 
     async with test_utils.RawTestServer(answer) as server:
-        api = KubeApi(without_tls(server.port), short_lived=True)
+        api = RestClient(without_tls(server.port), short_lived=True)
         await reconcile.reconcile_all(KubeClient(api), datetime(2027, 1, day, 12, tzinfo=UTC))
     return changes
 
