@@ -6,15 +6,23 @@ Curve can be installed without that extra, which is enough for `kubectl curve` a
 from __future__ import annotations
 
 import importlib
+import importlib.metadata
 import importlib.util
 import os
+import re
 import sys
 from collections.abc import Callable
 
 from curve_storage.errors import CurveError
 
-SERVER_PACKAGES = ("aetcd", "apsw", "cronsim", "cryptography", "kopf", "rocksdict", "tzdata", "uvloop", "zstandard")
-"""The packages of the extra `server` in `pyproject.toml`."""
+
+def server_packages() -> list[str]:
+    """Return the packages of the extra, or nothing if Curve runs from a source tree that is not installed."""
+    try:
+        requirements = importlib.metadata.requires("curve-storage") or []
+    except importlib.metadata.PackageNotFoundError:
+        return []
+    return [re.split(r"\W", each)[0] for each in requirements if each.endswith('extra == "server"')]
 
 
 def missing_package_error(package: str) -> CurveError:
@@ -27,7 +35,7 @@ def missing_package_error(package: str) -> CurveError:
 
 def check_server_extra() -> None:
     """Raise a CurveError unless all packages of the extra are installed. None of them is imported."""
-    for package in SERVER_PACKAGES:
+    for package in server_packages():
         if importlib.util.find_spec(package) is None:
             raise missing_package_error(package)
 

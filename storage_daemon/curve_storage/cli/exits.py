@@ -50,7 +50,7 @@ def run_program(program: Callable[[], object]) -> None:
     except ModuleNotFoundError as error:
         # Commands import the server packages only when they need them.
         package = (error.name or "").partition(".")[0]
-        if package not in programs.SERVER_PACKAGES:
+        if package not in programs.server_packages():
             raise
         report(programs.missing_package_error(package))
         sys.exit(1)

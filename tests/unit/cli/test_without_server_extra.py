@@ -11,7 +11,7 @@ import tomllib
 from pathlib import Path
 
 from curve_kubectl import main as plugin
-from curve_storage.programs import SERVER_PACKAGES
+from curve_storage.programs import server_packages
 from tests.unit.docs.documents import ROOT
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -52,7 +52,7 @@ esac
 
 def run(directory: Path, *lines: str) -> list[tuple[int, str]]:
     """Return the exit status and the output of each command line. Programs in `directory` come first on PATH."""
-    command = [sys.executable, "-c", RUN, json.dumps([SERVER_PACKAGES, SCRIPTS, lines])]
+    command = [sys.executable, "-c", RUN, json.dumps([server_packages(), SCRIPTS, lines])]
     environment = {**os.environ, "PATH": f"{directory}:{os.environ['PATH']}"}
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -65,7 +65,7 @@ def test_server_packages_are_those_of_the_extra_and_of_the_import_contract() -> 
     extra = [re.split(r"[^\w]", line)[0] for line in PYPROJECT["project"]["optional-dependencies"]["server"]]
     contracts = PYPROJECT["tool"]["importlinter"]["contracts"]
     (contract,) = (each for each in contracts if each.get("source_modules") == ["curve_kubectl"])
-    assert sorted(SERVER_PACKAGES) == sorted(extra) == sorted(contract["forbidden_modules"])
+    assert sorted(server_packages()) == sorted(extra) == sorted(contract["forbidden_modules"])
 
 
 def test_plugin_commands_run_until_they_find_the_cluster_unreachable(tmp_path: Path) -> None:
