@@ -17,8 +17,9 @@ from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver import service
 from curve_storage.fs.protocol.model import MAX_INT64, Inode, Slice
 from curve_storage.fs.protocol.requests.base import META_OP, Reply
-from curve_storage.fs.protocol.requests.codec import MaintenanceCommand, decode_command
+from curve_storage.fs.protocol.requests.codec import decode_command
 from curve_storage.fs.protocol.requests.compaction import Compact
+from curve_storage.fs.protocol.requests.privileged import MaintenanceCommand
 from curve_storage.fs.snapshots import capture
 from tests.simulation.mutations.registry import FILES, mutation
 

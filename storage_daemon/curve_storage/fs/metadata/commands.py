@@ -44,7 +44,7 @@ from curve_storage.fs.metadata.partition import (
 from curve_storage.fs.metadata.state import InodeLease, PartitionState
 from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import Reply, RequestHeader, encode
-from curve_storage.fs.protocol.requests.codec import AdminCommand, Command, MaintenanceCommand, SnapshotCommand
+from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.compaction import Compact, ForgetChangedChunks
 from curve_storage.fs.protocol.requests.directories import CreateInode, EntryReply, Link, Remove, Rename
 from curve_storage.fs.protocol.requests.gc import CloseUnlinked, CollectGarbage, OpenUnlinked
@@ -57,6 +57,7 @@ from curve_storage.fs.protocol.requests.leases import (
 )
 from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
 from curve_storage.fs.protocol.requests.partitions import DropPartition, FormatPartition, ImportPage
+from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand, SnapshotCommand
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, SetQuota, UsageReply
 from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, ReleaseReadLease
 from curve_storage.fs.protocol.requests.referrals import AcceptName, AddReferral, RemoveReferral, RevokeName

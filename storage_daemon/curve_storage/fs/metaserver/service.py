@@ -37,14 +37,7 @@ from curve_storage.fs.protocol.requests.base import (
     RequestHeader,
     encode,
 )
-from curve_storage.fs.protocol.requests.codec import (
-    AdminCommand,
-    MaintenanceCommand,
-    Query,
-    SnapshotQuery,
-    decode_command,
-    decode_query,
-)
+from curve_storage.fs.protocol.requests.codec import Query, decode_command, decode_query
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link
 from curve_storage.fs.protocol.requests.gc import CloseUnlinked
 from curve_storage.fs.protocol.requests.leases import (
@@ -57,6 +50,7 @@ from curve_storage.fs.protocol.requests.leases import (
 )
 from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
 from curve_storage.fs.protocol.requests.partitions import ExportPage, FormatPartition, ImportPage
+from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand, SnapshotQuery
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory
 from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, ReleaseReadLease
 from curve_storage.fs.protocol.requests.referrals import AddReferral

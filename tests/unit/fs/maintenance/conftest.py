@@ -15,7 +15,8 @@ from curve_storage.fs.metadata import consistency
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.base import RequestHeader
-from curve_storage.fs.protocol.requests.codec import AdminCommand, Command, Query, decode_reply
+from curve_storage.fs.protocol.requests.codec import Command, Query, decode_reply
+from curve_storage.fs.protocol.requests.privileged import AdminCommand
 from curve_storage.fs.protocol.requests.sessions import RenewMaintenance
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig

@@ -18,10 +18,11 @@ from curve_storage.fs.metaserver.replica_store import MetadataReplicaFactory
 from curve_storage.fs.metaserver.state_machine import ReplicaContext
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.base import Reply, RequestHeader, encode
-from curve_storage.fs.protocol.requests.codec import AdminCommand, Command, Query, decode_reply, reply_type
+from curve_storage.fs.protocol.requests.codec import Command, Query, decode_reply, reply_type
 from curve_storage.fs.protocol.requests.compaction import ForgetChangedChunks, ListChangedChunks
 from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.partitions import FormatPartition
+from curve_storage.fs.protocol.requests.privileged import AdminCommand
 from curve_storage.fs.protocol.requests.sessions import RenewSession
 from curve_storage.units import MiB
 

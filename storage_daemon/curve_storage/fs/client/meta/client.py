@@ -36,9 +36,10 @@ from curve_storage.fs.protocol.requests.base import (
     RequestHeader,
     encode,
 )
-from curve_storage.fs.protocol.requests.codec import AdminCommand, decode_reply
+from curve_storage.fs.protocol.requests.codec import decode_reply
 from curve_storage.fs.protocol.requests.directories import ListDirectory, ListedEntry, ListReply, Lookup
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL, RecallLease
+from curve_storage.fs.protocol.requests.privileged import AdminCommand
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.requests.reservations import RecallReservations
 from curve_storage.fs.protocol.requests.sessions import RenewReply, RenewSession

@@ -1,4 +1,4 @@
-"""Group the requests by who may send them, and decode requests and replies."""
+"""List all commands and queries, and decode requests and replies."""
 
 from __future__ import annotations
 
@@ -18,37 +18,15 @@ from curve_storage.fs.protocol.requests import (
     read_leases,
     referrals,
     reservations,
-    restores,
     sessions,
     slices,
-    snapshots,
     space,
     stores,
     trash,
 )
 from curve_storage.fs.protocol.requests.base import ReplyT, Request
+from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand, SnapshotQuery
 
-SnapshotCommand = (
-    restores.BeginRestore | restores.AddRestoredItems | restores.FinishRestore | restores.AbortRestore
-    | snapshots.BeginSnapshot | snapshots.CommitSnapshot | snapshots.PinSnapshot | snapshots.UnpinSnapshot
-    | snapshots.ForgetSnapshot | snapshots.BeginCapture | snapshots.QuiesceWriters | snapshots.ResumeWriters
-    | snapshots.AddSnapshotPage | snapshots.EndCapture
-)  # fmt: skip
-SnapshotQuery = (
-    restores.ListAbandonedRestores | snapshots.GetSnapshot | snapshots.ListSnapshots | snapshots.GetSnapshotPage
-    | snapshots.ReadView
-)  # fmt: skip
-
-AdminCommand = (
-    partitions.FormatPartition | partitions.DropPartition | partitions.ImportPage | quotas.SetQuota
-    | quotas.CreateQuotaDirectory | quotas.DeleteQuotaDirectory | referrals.AddReferral | referrals.AcceptName
-    | referrals.RevokeName | referrals.RemoveReferral | sessions.EvictSession | snapshots.DeleteSnapshot
-    | space.HoldGarbage | space.ReportPartitions | stores.SetStores | trash.SetTrashRetention | trash.PurgeTrash
-)  # fmt: skip
-MaintenanceCommand = (
-    SnapshotCommand | compaction.Compact | compaction.ForgetChangedChunks | gc.CollectGarbage
-    | sessions.RenewMaintenance | space.ReportStore | space.RecordOrphanScan | trash.RestoreTrash | trash.ExpireTrash
-)  # fmt: skip
 Command = (
     AdminCommand | MaintenanceCommand | attributes.SetAttributes | attributes.SetXattr | directories.CreateInode
     | directories.Link | directories.Remove | directories.Rename | gc.OpenUnlinked | gc.CloseUnlinked

@@ -1,0 +1,39 @@
+"""The groups of requests that mounts may not send: those of administrators and of maintenance workers."""
+
+from __future__ import annotations
+
+from curve_storage.fs.protocol.requests import (
+    compaction,
+    gc,
+    partitions,
+    quotas,
+    referrals,
+    restores,
+    sessions,
+    snapshots,
+    space,
+    stores,
+    trash,
+)
+
+SnapshotCommand = (
+    restores.BeginRestore | restores.AddRestoredItems | restores.FinishRestore | restores.AbortRestore
+    | snapshots.BeginSnapshot | snapshots.CommitSnapshot | snapshots.PinSnapshot | snapshots.UnpinSnapshot
+    | snapshots.ForgetSnapshot | snapshots.BeginCapture | snapshots.QuiesceWriters | snapshots.ResumeWriters
+    | snapshots.AddSnapshotPage | snapshots.EndCapture
+)  # fmt: skip
+SnapshotQuery = (
+    restores.ListAbandonedRestores | snapshots.GetSnapshot | snapshots.ListSnapshots | snapshots.GetSnapshotPage
+    | snapshots.ReadView
+)  # fmt: skip
+
+AdminCommand = (
+    partitions.FormatPartition | partitions.DropPartition | partitions.ImportPage | quotas.SetQuota
+    | quotas.CreateQuotaDirectory | quotas.DeleteQuotaDirectory | referrals.AddReferral | referrals.AcceptName
+    | referrals.RevokeName | referrals.RemoveReferral | sessions.EvictSession | snapshots.DeleteSnapshot
+    | space.HoldGarbage | space.ReportPartitions | stores.SetStores | trash.SetTrashRetention | trash.PurgeTrash
+)  # fmt: skip
+MaintenanceCommand = (
+    SnapshotCommand | compaction.Compact | compaction.ForgetChangedChunks | gc.CollectGarbage
+    | sessions.RenewMaintenance | space.ReportStore | space.RecordOrphanScan | trash.RestoreTrash | trash.ExpireTrash
+)  # fmt: skip
