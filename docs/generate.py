@@ -31,6 +31,8 @@ from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.mds.config import MdsConfig
+from curve_storage.mds.view import cluster_time, failing_disks
+from curve_storage.replica_server.heartbeat import lagging_voters, sender
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.units import format_size
 from curve_storage.volumehost.config import VolumeHostConfig
@@ -580,10 +582,17 @@ def _runbook(name: str, alert: dict[str, str]) -> str:
 def render_health_reasons(alerts: dict[str, dict[str, str]]) -> str:
     """Return the page of health reasons. Every reason raises an alert, so the alerts provide the list."""
     reasons = {code for alert in alerts.values() for code in selected_reasons(alert)}
+    limits = {
+        "hung_minutes": sender.HUNG_WRITE_SECONDS / 60,
+        "failures": failing_disks.MAX_FAILURES,
+        "failure_days": failing_disks.WITHIN_DAYS,
+        "lag_seconds": lagging_voters.LAG_TIMEOUT_SECONDS,
+        "skew_seconds": cluster_time.MAX_SKEW,
+    }
     out = [f"{NOTE}# Health reasons\n", HEALTH_REASONS_INTRODUCTION]
     for code, entry in catalog.entries().items():
         if code in reasons:
-            text = " ".join(filter(None, (entry.summary, entry.detail, entry.remedy)))
+            text = " ".join(filter(None, (entry.summary, entry.detail.format_map(limits), entry.remedy)))
             runbook = f"[{entry.runbook}](../troubleshooting/runbooks.md#{entry.runbook.lower()})"
             out.append(f"`{code}`\n: {text} See also the alert {runbook}.\n")
     return "\n".join(out)

@@ -20,7 +20,7 @@ class Entry(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=Tru
     """A kind of finding.
 
     Attributes:
-        detail: What the documentation adds to the summary.
+        detail: What the documentation adds to the summary. `docs/generate.py` fills in its `{placeholders}`.
         remedy: What to do. It may contain Markdown links, which only the documentation shows.
         thresholds: The limits at which both the diagnosis and the alert rules report it.
         runbook: A page of the documentation, or the name of the alert whose runbook applies.
@@ -53,6 +53,11 @@ def threshold(code: str, name: str) -> int:
     return entries()[code].thresholds[name]
 
 
+def remedy(code: str) -> str:
+    """Return the remedy for a kind of finding, as plain text."""
+    return _LINK.sub(r"\1", entries()[code].remedy)
+
+
 def rank(finding: Finding) -> int:
     """Return the position of a finding's kind in the catalog."""
     return list(entries()).index(finding.code)
@@ -67,7 +72,7 @@ def make_finding(code: str, subject: str, evidence: str, claims: Iterable[str] =
         subject=subject,
         summary=entry.summary,
         evidence=evidence,
-        remedy=_LINK.sub(r"\1", entry.remedy),
+        remedy=remedy(code),
         runbook=entry.runbook if "/" in entry.runbook else f"troubleshooting/runbooks.md#{entry.runbook.lower()}",
         claims=sorted(set(claims)),
     )

@@ -243,8 +243,8 @@ disk_error:
   link: disks
   summary: A disk has failed.
   detail: >-
-    Its chunkserver is down, a write has hung for ten minutes, or the disk has failed three times in seven days. Its
-    replicas are moved away, unless three or more disks reported errors at the same time.
+    Its chunkserver is down, a write has hung for {hung_minutes:g} minutes, or the disk has failed {failures} times in
+    {failure_days} days. Its replicas are moved away, unless several disks reported errors at the same time.
   remedy: >-
     If several disks have failed together, look for a common cause. Otherwise,
     [replace the disk](../how-to/replace-a-disk.md).
@@ -271,8 +271,8 @@ replica_behind:
     runbook: CurveRedundancyReduced
   summary: A running disk lacks the latest writes.
   detail: >-
-    Its replicas have stored no new writes for 15 seconds. The disk is hanging or full, leaders cannot reach it, or it
-    is receiving Raft snapshots after a long outage.
+    Its replicas have stored no new writes for {lag_seconds:g} seconds. The disk is hanging or full, leaders cannot
+    reach it, or it is receiving Raft snapshots after a long outage.
   remedy: >-
     Check the disk and its network, and do not stop any other. Drain it if this persists, or if a clone of it has run
     elsewhere.
@@ -280,7 +280,7 @@ replica_halted:
   <<: *redundancy
   summary: Replicas need a newer version of Curve.
   detail: They have stopped at [data from that version](../development/formats.md#data-from-a-newer-version).
-  remedy: Upgrade their daemon.
+  remedy: Upgrade their daemon. They then resume automatically, without data loss.
   runbook: CurveUpgradeStuck
 replica_lost:
   <<: *redundancy
@@ -333,7 +333,7 @@ drain_stuck:
   runbook: CurveRebuildStuck
 clock_wrong:
   summary: The clock of a node is wrong.
-  detail: It differs from most others by more than a minute. I/O is not affected.
+  detail: It differs from most others by more than {skew_seconds:g} seconds. I/O is not affected.
   remedy: Set up time synchronization on that node.
   runbook: CurveClockSkew
 backup_store_unavailable:

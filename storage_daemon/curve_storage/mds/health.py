@@ -1,7 +1,7 @@
 """Evaluate the health of the cluster from its records and the chunkserver reports.
 
 The result is a list of reasons, each with a stable code and a message that names the affected objects and the remedy.
-This module performs no I/O.
+The remedy is that of the diagnosis catalog, unless it depends on the object or its state. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from curve_storage.diagnosis.catalog import threshold
+from curve_storage.diagnosis.catalog import remedy, threshold
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import copyset_balance, recover, replica_count
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
@@ -112,7 +112,7 @@ def evaluate(context: MdsContext) -> list[HealthReason]:
             HealthReason(
                 "collecting_reports",
                 f"this MDS became leader {now - context.monitor.started:.0f} s ago and is waiting for reports from "
-                f"{missing} of {len(in_use)} chunkservers; no action is required",
+                f"{missing} of {len(in_use)} chunkservers. {remedy('collecting_reports')}",
             )
         ]
     reasons = [
@@ -234,8 +234,7 @@ def _halted_reason(record: ChunkServerRecord, found: list[tuple[str, int]]) -> H
     return HealthReason(
         "replica_halted",
         f"{len(found)} replicas on {describe_server(record)} have halted because they received data from a newer "
-        f"version, the first at {when}: {why}. Upgrade that daemon; the replicas then resume automatically, without "
-        "data loss",
+        f"version, the first at {when}: {why}. {remedy('replica_halted')}",
     )
 
 
@@ -258,11 +257,11 @@ def _check_copysets(context: MdsContext, now: float) -> Iterable[HealthReason]:
         yield HealthReason(
             "copyset_unavailable",
             f"{len(unavailable)} copysets have no leader with a quorum, so I/O to their chunks is blocked: "
-            f"{join_truncated(unavailable)}. Start the chunkservers that are reported as unstable or offline",
+            f"{join_truncated(unavailable)}. {remedy('copyset_unavailable')}",
             critical=True,
         )
     if creating:
-        yield HealthReason("copyset_creating", f"{creating} copysets are being created; no action is required")
+        yield HealthReason("copyset_creating", f"{creating} copysets are being created. {remedy('copyset_creating')}")
     if lost:
         yield HealthReason(
             "replica_lost",
@@ -278,14 +277,13 @@ def _check_copysets(context: MdsContext, now: float) -> Iterable[HealthReason]:
         yield HealthReason(
             "recovery_stuck",
             f"{len(stuck)} copysets have lost a replica that cannot be rebuilt, because no chunkserver in an unused "
-            f"zone is available: {_names(stuck)}. Restart the failed chunkserver, or add one in its zone",
+            f"zone is available: {_names(stuck)}. {remedy('recovery_stuck')}",
         )
     crowded = copyset_balance.find_zone_violations(cluster_view)
     if crowded:
         yield HealthReason(
             "zone_shared",
-            f"{len(crowded)} copysets have two replicas in one zone: {_names(crowded)}. The replicas are moved to "
-            "other zones automatically; add a chunkserver in another zone if there is none",
+            f"{len(crowded)} copysets have two replicas in one zone: {_names(crowded)}. {remedy('zone_shared')}",
         )
     yield from _check_lagging_replicas(context, cluster_view)
     yield from _check_drains(context, cluster_view)
@@ -352,7 +350,7 @@ def _check_space(context: MdsContext) -> Iterable[HealthReason]:
             yield HealthReason(
                 "pool_nearly_full",
                 f"pool {pool.name} is {100 * used / total:.0f} % full ({format_size(total - used)} of "
-                f"{format_size(total)} raw capacity is left). Add chunkservers or delete volumes",
+                f"{format_size(total)} raw capacity is left). {remedy('pool_nearly_full')}",
                 pool_id=pool.id,
             )
 
@@ -363,5 +361,5 @@ def _check_clocks(context: MdsContext) -> Iterable[HealthReason]:
         yield HealthReason(
             "clock_wrong",
             f"the clock of {machine} is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the others. I/O "
-            "is not affected, but each machine validates certificates with its own clock. Set up NTP on that machine",
+            "is not affected, but each machine validates certificates with its own clock. " + remedy("clock_wrong"),
         )

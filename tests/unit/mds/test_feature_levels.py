@@ -165,7 +165,7 @@ async def test_halted_replicas_are_reported_and_not_made_leader(pooled) -> None:
         await each.beat(obey=False)
     (reason,) = [reason for reason in health.evaluate(core) if reason.code == "replica_halted"]
     assert f"6 replicas on chunkserver {disk.id}" in reason.message and "2025-12-17" in reason.message
-    assert why in reason.message and "Upgrade that daemon" in reason.message
+    assert why in reason.message and "Upgrade their daemon" in reason.message
     assert (health.count_copysets(core).healthy, health.count_copysets(core).available) == (0, 6)
     assert not core.monitor.lost(next(iter(core.tables.copysets.values())), core.clock.monotonic()), (
         "nothing is rebuilt"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from curve_storage.diagnosis.catalog import entries, make_finding
+from curve_storage.diagnosis.catalog import entries, make_finding, remedy
 from curve_storage.diagnosis.model import ClusterState, Reason
 from curve_storage.diagnosis.rates import disk_ids
 from curve_storage.diagnosis.report import CRITICAL, Finding
@@ -22,7 +22,8 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
     for reason in (*state.status.reasons, *state.status.notices):
         code = reason.code if reason.code in entries() else "other_reason"
         subject = f"disk/{reason.disk}" if reason.disk else f"pool/{reason.pool}" if reason.pool else "cluster"
-        finding = make_finding(code, subject, reason.message, _find_affected(state, reason))
+        evidence = reason.message.removesuffix(f". {remedy(code)}")
+        finding = make_finding(code, subject, evidence, _find_affected(state, reason))
         if reason.critical:
             finding.severity = CRITICAL
         if code in ("chunkserver_unstable", "chunkserver_offline") and reason.disk in running:

@@ -15,6 +15,8 @@ from curve_storage.clock import Clock
 
 TOLERANCE: Final = 30.0
 """Seconds by which clocks may differ and still agree. This includes the latency of a heartbeat."""
+MAX_SKEW: Final = 2 * TOLERANCE
+"""A clock that differs from the others by more than this many seconds is reported as wrong."""
 _SAMPLE_TTL: Final = 600.0
 """Seconds for which a server's clock sample is used."""
 _LARGE_CLUSTER_SERVERS: Final = 32
@@ -72,7 +74,7 @@ class ClusterClock:
         """Return the servers whose clock is wrong, with the seconds by which it is ahead. "" is the local machine."""
         result = self.offsets()
         result[""] = -self.correction
-        return {server: ahead for server, ahead in result.items() if abs(ahead) > 2 * TOLERANCE}
+        return {server: ahead for server, ahead in result.items() if abs(ahead) > MAX_SKEW}
 
 
 def majority_offset(offsets: list[float], servers: int = 1) -> float:
