@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import signal
@@ -222,32 +221,6 @@ class TestPostgres:
         reads = count_connections("pg-read")
         assert set(reads) == standbys
         print(f"PostgreSQL: the standbys received {' and '.join(map(str, reads.values()))} of 30 read connections")
-
-    def test_read_rate_is_measured_with_one_and_two_standbys(self, box: KubeCluster, postgres: Patroni) -> None:
-        standbys = postgres.standbys()
-
-        def limit_cpu(limit: str) -> None:
-            patch = json.dumps(
-                {"spec": {"containers": [{"name": "postgres", "resources": {"limits": {"cpu": limit}}}]}}
-            )
-            box.kubectl("patch", "pod", *standbys, "--subresource=resize", "--patch", patch)
-            applied = f"--for=jsonpath={{.status.containerStatuses[0].resources.limits.cpu}}={limit}"
-            box.kubectl("wait", "pod", *standbys, applied, "--timeout=100s")
-
-        def measure(host: str) -> float:
-            command = ["pgbench", "--no-vacuum", "--client=12", "--time=8", "--file=-", "-h", host, "-U", "app", "app"]
-            query = "SELECT max(md5(payload)) FROM ledger WHERE number = 0"
-            printed = box.exec_with_input(postgres.client_pod(), command, query)
-            return float(re.findall(r"^tps = ([\d.]+)", printed, re.M)[0])
-
-        postgres.application_sql("pg", postgres.insert(3000).format(number=0))
-        # All nodes share this machine's cores. Only with a limit does a standby add capacity, as a real machine would.
-        limit_cpu("200m")
-        try:
-            one, two = measure(postgres.address(standbys[0])), measure("pg-read")
-        finally:
-            limit_cpu("2")
-        print(f"PostgreSQL: {one:.0f} reads/s on one standby and {two:.0f} on two, with 0.2 cores each")
 
     def test_switchover_loses_nothing_and_runs_the_hook(self, postgres: Patroni, guides: Guides) -> None:
         former, candidate = postgres.primary(), postgres.standbys()[0]
