@@ -206,3 +206,36 @@ def test_metaservers_on_nodes_are_drained_once_those_on_claims_can_take_their_da
         join(world, daemon, number)
         world.change(number, meta=True)
     assert rounds(world) == [(number, "draining") for number in old] != []
+
+
+def with_metaservers(count: int = 3) -> dict[str, Any]:
+    claim_sets = [{**SET, "zones": ZONES, "count": count}]
+    return {"etcd": {"volumeClaim": {}}, "storage": IN_ZONES, "metaserver": {"volumeClaimSets": claim_sets}}
+
+
+def test_metaservers_keep_their_identity_when_all_nodes_are_replaced(make_world: Any) -> None:
+    world = test_metaservers.start(make_world(with_metaservers()))
+    before = world.status().metaservers
+    world.nodes[:] = [replace(node, name=f"new-{node.name}") for node in world.nodes]
+    for number, daemon in enumerate(METASERVERS):
+        move(world, daemon, world.nodes[number].name)
+        world.change(before[number].id, address=f"{world.pods[-1]['status']['podIP']}:6800")
+    assert rounds(world) == [] and world.status().metaservers == before
+
+
+def test_claim_of_a_metaserver_is_deleted_only_after_retirement(make_world: Any) -> None:
+    world = test_metaservers.start(make_world(with_metaservers(4)))
+    leaving = names.claim_metaserver_name("demo", "ssd", "a", 1)
+    (number,) = [each.id for each in world.status().metaservers if each.path == names.data_claim(leaving)]
+    world.resource["spec"] = with_metaservers(3)
+    assert rounds(world) == [(number, "draining")]
+    world.change(number, copysets=0)
+    assert rounds(world) == []
+    world.retire(number)
+    assert (names.data_claim(leaving), "PersistentVolumeClaim") in rounds(world)
+
+
+def test_claim_of_a_metaserver_in_the_cluster_itself_is_refused(make_world: Any) -> None:
+    world = test_metaservers.start(make_world(with_metaservers()))
+    observed = replace(world.observed(), self_hosted_claims=frozenset({names.data_claim(METASERVERS[0])}))
+    assert make_plan(world.settings, observed, world.now)[0].waiting == ["the errors in spec to be corrected"]
