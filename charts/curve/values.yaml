@@ -175,7 +175,7 @@ csi:
   enabled: true
   drivers:
     block: true  # Block volumes. Pods take ownership of shared ones on node.httpPort + 2.
-    fs: true  # The shared file system. Its containers listen on controller.httpPort + 1 and node.httpPort + 1.
+    fs: true  # The shared file system.
   # The name of the block driver. The file system driver's name replaces the prefix "block." with "fs.", or adds "fs."
   # if there is no such prefix.
   driverName: block.csi.curve.io
@@ -205,7 +205,7 @@ csi:
     replicas: 2
     httpPort: 9808
     resources:
-      requests: {cpu: 20m, memory: 64Mi}
+      requests: {cpu: 40m, memory: 80Mi}
     nodeSelector: {}
     # The controller recovers from node failures, so its own pod leaves a failed node after 10 s instead of five
     # minutes.
@@ -280,7 +280,7 @@ csi:
     # MiB of the node's memory, but at least 8 and at most 256.
     maxVolumes: 0
     resources:
-      requests: {cpu: 20m, memory: 64Mi}
+      requests: {cpu: 40m, memory: 80Mi}
     nodeSelector: {}
     tolerations: [{operator: Exists}]
     affinity: {}
@@ -290,11 +290,14 @@ csi:
 
   volumehost:
     httpPort: 9100
+    # The number of attached volumes and mounted file systems for which each node reserves memory. The pod requests 128
+    # MiB plus 64 MiB for each, unless you set resources.requests.memory. This is not a limit.
+    expectedVolumes: 3
     # There is deliberately no memory limit: under memory pressure, the kernel writes dirty pages through these
     # processes. On a busy node, the CPU request is all that volume I/O gets, and determines how long I/O pauses after a
     # crash.
     resources:
-      requests: {cpu: 100m, memory: 256Mi}
+      requests: {cpu: 100m}
     nodeSelector: {}
     tolerations: [{operator: Exists}]
     affinity: {}

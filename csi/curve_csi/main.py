@@ -1,4 +1,4 @@
-"""`curve-csi controller|node|all`: serve the CSI services of one driver on a Unix socket."""
+"""`curve-csi controller|node|all`: serve the CSI services of one driver or both, each on its own Unix socket."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import sys
+from functools import partial
 
 import uvloop
 from grpc import aio
@@ -45,13 +46,15 @@ def socket_of(endpoint: str) -> str:
 
 
 class Driver:
-    """The servers, clients and background tasks of one driver process, which start and stop together."""
+    """The servers, clients and background tasks of a driver process, which start and stop together.
+
+    The two drivers can share a process, which halves their memory use.
+    """
 
     def __init__(self, options: Options) -> None:
         self._options = options
         self._nodes = create_node_directory(options.nodes)
         self._servers: list[aio.Server] = []
-        self._services = DRIVERS[options.kind]
         self._cluster: Cluster | None = None
         self._host: VolumeHostClient | None = None
         self._http: HttpEndpoint | None = None
@@ -61,23 +64,13 @@ class Driver:
 
     async def start(self) -> None:
         options = self._options
-        nodes = self._nodes
-        server = create_server(interceptors=[CsiInterceptor()])
         if options.role in ("controller", "all"):
             assert options.client is not None
             self._cluster = Cluster(load(ClientConfig, options.client))
-            controller, background_tasks = self._services.controller(options, self._cluster, nodes)
-            self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(rounds.create_recovery(options, self._cluster).run()))
-            csi_pb2_grpc.add_ControllerServicer_to_server(controller, server)
-            if self._services.add_snapshot_services:
-                self._services.add_snapshot_services(server, options, self._cluster)
         if options.role in ("node", "all"):
             self._host = VolumeHostClient(options.volumehost)
-            node, background_tasks = self._services.node(options, self._host, nodes)
-            self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
-            csi_pb2_grpc.add_NodeServicer_to_server(node, server)
         if options.signer:
             assert options.client is not None
             self._certificate = NodeCertificate(
@@ -88,24 +81,34 @@ class Driver:
                 options.certificate,
             )
             self._background_tasks.append(asyncio.create_task(self._certificate.run()))
-        snapshots = self._services.add_snapshot_services is not None
-        identity = IdentityService(options.driver, self._ready, topology=self._services.topology, snapshots=snapshots)
-        csi_pb2_grpc.add_IdentityServicer_to_server(identity, server)
-        listen(server, f"unix:{socket_of(options.endpoint)}")
-        await server.start()
-        self._servers.append(server)
-        for directory in options.registration:
-            seen = options.kubelet_endpoint or str(options.kubelet / "plugins" / options.driver / "csi.sock")
-            registration = Registration(directory, options.driver, seen)
-            self._registrations.append(registration)
-            await registration.open()
-            self._background_tasks.append(asyncio.create_task(registration.keep_registered(self._segments)))
-        if self._registrations:
-            self._background_tasks.append(asyncio.create_task(log_until_registered(self._registrations)))
+        for each in options.for_each_driver():
+            await self._serve(each)
+            await self._register(each)
         if options.http:
             host, _, port = options.http.rpartition(":")
             self._http = HttpEndpoint(host, int(port), metrics.registry(), lambda: None, self._readiness_problem)
             await self._http.start()
+
+    async def _serve(self, options: Options) -> None:
+        """Start the gRPC services of one driver, and their background tasks."""
+        services = DRIVERS[options.kind]
+        server = create_server(interceptors=[CsiInterceptor()])
+        if self._cluster is not None:
+            controller, background_tasks = services.controller(options, self._cluster, self._nodes)
+            self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
+            csi_pb2_grpc.add_ControllerServicer_to_server(controller, server)
+            if services.add_snapshot_services:
+                services.add_snapshot_services(server, options, self._cluster)
+        if self._host is not None:
+            node, background_tasks = services.node(options, self._host, self._nodes)
+            self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
+            csi_pb2_grpc.add_NodeServicer_to_server(node, server)
+        snapshots = services.add_snapshot_services is not None
+        identity = IdentityService(options.driver, self._ready, topology=services.topology, snapshots=snapshots)
+        csi_pb2_grpc.add_IdentityServicer_to_server(identity, server)
+        listen(server, f"unix:{socket_of(options.endpoint)}")
+        await server.start()
+        self._servers.append(server)
         log.info(
             "the CSI driver started and is serving requests",
             role=options.role,
@@ -113,14 +116,26 @@ class Driver:
             driver=options.driver,
         )
 
+    async def _register(self, options: Options) -> None:
+        """Offer one driver to the kubelet in each registration directory."""
+        seen = options.kubelet_endpoint or str(options.kubelet / "plugins" / options.driver / "csi.sock")
+        registrations = [Registration(directory, options.driver, seen) for directory in options.registration]
+        self._registrations += registrations
+        for registration in registrations:
+            await registration.open()
+            keep_registered = registration.keep_registered(partial(self._segments, options))
+            self._background_tasks.append(asyncio.create_task(keep_registered))
+        if registrations:
+            self._background_tasks.append(asyncio.create_task(log_until_registered(registrations)))
+
     def _readiness_problem(self) -> str | None:
         """Return why the pod is not ready, or None. Only a missing node certificate makes it unready."""
         return self._certificate.problem if self._certificate is not None else None
 
-    async def _segments(self) -> dict[str, str]:
-        if not self._services.topology:
+    async def _segments(self, options: Options) -> dict[str, str]:
+        if not DRIVERS[options.kind].topology:
             return {}
-        return topology.segments(await self._nodes.labels(self._options.node), self._options.driver)
+        return topology.segments(await self._nodes.labels(options.node), options.driver)
 
     async def _ready(self) -> bool:
         try:
@@ -139,8 +154,7 @@ class Driver:
             await asyncio.wait([background_task])
         for registration in self._registrations:
             await registration.close()
-        for server in self._servers:
-            await server.stop(grace=5)
+        await asyncio.gather(*(server.stop(grace=5) for server in self._servers))
         if self._http is not None:
             await self._http.stop()
         await self._nodes.close()

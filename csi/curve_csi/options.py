@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from curve_storage.errors import ConfigError
@@ -19,6 +19,8 @@ class Options:
     endpoint: str
     kind: str = "block"
     driver: str = "block.csi.curve.io"
+    fs_endpoint: str = ""
+    fs_driver: str = "fs.csi.curve.io"
     client: Path | None = None
     volumehost: str = "/var/lib/curve/volumehost/host.sock"
     mounts: Path = Path("/var/lib/curve/filesystems")
@@ -37,6 +39,12 @@ class Options:
     recover: dict[str, str] = field(default_factory=dict)
     node_loss_after: float = 0.0
 
+    def for_each_driver(self) -> list[Options]:
+        """Return the options of each driver that the process serves, with its own kind, name and endpoint."""
+        if not self.fs_endpoint:
+            return [self]
+        return [self, replace(self, kind="fs", driver=self.fs_driver, endpoint=self.fs_endpoint, kubelet_endpoint="")]
+
 
 def parse(arguments: list[str]) -> Options:
     """Parse and validate the command line. Raises ConfigError for an invalid combination of options."""
@@ -51,6 +59,10 @@ def parse(arguments: list[str]) -> Options:
         "--kind", choices=KINDS, default=Options.kind, help="driver to run: block volumes or the shared file system"
     )
     parser.add_argument("--driver-name", default="", help="default: KIND.csi.curve.io")
+    parser.add_argument(
+        "--fs-endpoint", default="", help="serve the file system driver too, on this socket (with --kind=block)"
+    )
+    parser.add_argument("--fs-driver-name", default=Options.fs_driver, help="name of the driver on --fs-endpoint")
     parser.add_argument("--client", type=Path, help="client configuration of the storage cluster (controller)")
     parser.add_argument("--volumehost", default=Options.volumehost, help="socket of the node's volume host (node)")
     parser.add_argument(
@@ -116,6 +128,8 @@ def parse(arguments: list[str]) -> Options:
         endpoint=found.endpoint,
         kind=found.kind,
         driver=found.driver_name or f"{found.kind}.csi.curve.io",
+        fs_endpoint=found.fs_endpoint,
+        fs_driver=found.fs_driver_name,
         client=found.client,
         volumehost=found.volumehost,
         mounts=found.mounts_dir,
@@ -150,8 +164,13 @@ def parse(arguments: list[str]) -> Options:
         raise ConfigError("the node service needs --node-id", where="curve-csi", todo="Pass the node's name")
     if options.signer and (options.client is None or not options.node):
         raise ConfigError("--certificate-signer needs --client and --node-id", where="curve-csi", todo="Pass both")
-    if not options.endpoint.startswith("unix:"):
+    if options.fs_endpoint and (options.kind == "fs" or options.fs_endpoint == options.endpoint):
         raise ConfigError(
-            f"endpoint {options.endpoint} is not a unix socket", where="--endpoint", todo="Use unix:///PATH"
+            "the two drivers need different kinds and sockets",
+            where="--fs-endpoint",
+            todo="Pass --kind=block, and another socket than that of --endpoint",
         )
+    for option, each in zip(("--endpoint", "--fs-endpoint"), options.for_each_driver(), strict=False):
+        if not each.endpoint.startswith("unix:"):
+            raise ConfigError(f"endpoint {each.endpoint} is not a unix socket", where=option, todo="Use unix:///PATH")
     return options

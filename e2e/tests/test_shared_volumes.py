@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.box,
     pytest.mark.timeout(900),
 ]
-CURVE = ("exec", "deploy/curve-csi-controller", "-c", "fs-driver", "-n", NAMESPACE, "--", "curve")
+CURVE = ("exec", "deploy/curve-csi-controller", "-c", "driver", "-n", NAMESPACE, "--", "curve")
 # This script writes numbered files and verifies those of the other pod, while keeping one file open throughout. After
 # each iteration it prints the number of files written, the number read, and the longest iteration in seconds.
 LOAD = """

@@ -186,7 +186,7 @@ def _select_claims(
 
 def _drivers_of(pod: Object) -> list[str]:
     arguments = (each for container in pod["spec"]["containers"] for each in container.get("args") or [])
-    return [each.partition("=")[2] for each in arguments if each.startswith("--driver-name=")]
+    return [each.partition("=")[2] for each in arguments if each.startswith(("--driver-name=", "--fs-driver-name="))]
 
 
 def _driver(name: str, pods: Sequence[Object] | None, namespace: str) -> kube.Driver:

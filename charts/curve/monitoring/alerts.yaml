@@ -173,6 +173,15 @@ groups:
     annotations:
       summary: Writes to file system {{ $labels.filesystem }} exist only on node {{ $labels.node }}.
       runbook_url: docs/troubleshooting/runbooks.md#curveunsentwritesold
+  - alert: CurveMemoryRequestLow
+    expr: max by (curve_cluster, node) (curve_volumehost_memory_bytes / curve_volumehost_memory_request_bytes)
+      > 1
+    for: 30m
+    labels:
+      severity: warning
+    annotations:
+      summary: The volume host on node {{ $labels.node }} uses more memory than it requests.
+      runbook_url: docs/troubleshooting/runbooks.md#curvememoryrequestlow
   - alert: CurveMaintenanceFailing
     expr: sum by (curve_cluster, filesystem, task) (rate(curve_fs_maintenance_failures_total[15m])) >
       0

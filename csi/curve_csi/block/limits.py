@@ -7,7 +7,7 @@ from curve_storage.units import MiB
 VOLUME_MEMORY = 96 * MiB
 """The memory, in bytes, to budget for each attached volume.
 
-The process that serves a volume's I/O uses 37 MB when idle and 90 MB under load.
+The process that serves a volume's I/O uses about 48 MiB, and up to 32 MiB more for large reads.
 """
 MEMORY_DIVISOR = 4
 """Volumes may use the node's memory divided by this number. The rest is left for pods."""

@@ -27,7 +27,7 @@ class RecoveryTiming:
     """The timing of the loops that recover pods and volumes after node failures, in seconds.
 
     Attributes:
-        lost_node_interval: The interval between checks for lost nodes.
+        lost_node_interval: The shortest interval between checks for lost nodes.
         dead_mount_interval: The interval between checks for dead mounts and obsolete taints.
         orphan_interval: The interval between checks for attached volumes without a VolumeAttachment.
         label_interval: The interval between checks of the labels that name the PVC of each volume.
@@ -63,7 +63,9 @@ class Recovery:
         labeler = ClaimLabeler(cluster, options.recover)
 
         async def check_lost_nodes() -> None:
-            await lost.reconcile(await node_inventory.fetch_inventory(cluster, options.node_loss_after))
+            inventory = await node_inventory.fetch_inventory(cluster, options.node_loss_after)
+            await lost.reconcile(inventory)
+            await asyncio.sleep(max(0.0, lost.seconds_until_suspect(inventory) - timing.lost_node_interval))
 
         async def check_dead_mounts() -> None:
             await dead.reconcile(await node_inventory.fetch_inventory(cluster, node_inventory.ONLY_UNOPENED))

@@ -77,6 +77,13 @@ class LostNodeRecovery:
             if name and inventory.nodes[name].silent_ms >= 1000 * self._after and not waits:
                 self._tasks[name] = asyncio.create_task(self._run_recovery(inventory, inventory.nodes[name]))
 
+    def seconds_until_suspect(self, inventory: NodeInventory) -> float:
+        """Return the seconds for which `reconcile` would do nothing, even if all nodes stopped their heartbeats now."""
+        if self._evicted or self._tasks:
+            return 0.0
+        silent = max((node.silent_ms for node in inventory.nodes.values()), default=0) / 1000
+        return max(0.0, SUSPECT_FRACTION * self._after - silent)
+
     def stop(self) -> None:
         for task in self._tasks.values():
             task.cancel()

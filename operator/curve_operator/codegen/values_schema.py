@@ -195,6 +195,7 @@ def _csi() -> Schema:
                 attribute_timeout=FRACTION,
                 passthrough=_one_of("never", "unwritable", "always"),
             ),
+            expectedVolumes=_integer(0, 1000),
             writeBehind=BOOLEAN,
             config=OBJECT,
         ),

@@ -22,6 +22,7 @@ MIN_PAUSE_SECONDS = 5.0
 MAX_PAUSE_SECONDS = 60.0
 PAUSE_FACTOR = 10
 """Between two listings, the API server is left alone for this many times as long as the first one took."""
+_LISTING_WAIT_SECONDS = 2.0
 _OWN_KINDS = (names.KIND, names.FILESYSTEM_KIND)
 
 
@@ -44,10 +45,13 @@ class StateSource:
         await self._mds.close()
 
     async def collect(self) -> ClusterState:
+        if self._records is not None and not self._tasks and time.monotonic() >= self._next_listing:
+            listing = self._tasks.spawn(self._read_kubernetes())
+            # After a pause of the collections, the objects and the daemons' addresses are too old to be shown.
+            if time.monotonic() >= self._next_listing + MIN_PAUSE_SECONDS:
+                await asyncio.wait([listing], timeout=_LISTING_WAIT_SECONDS)
         if self._records is None:
             await self._read_kubernetes()
-        elif not self._tasks and time.monotonic() >= self._next_listing:
-            self._tasks.spawn(self._read_kubernetes())
         self._state = await collect_state(self._mds, self._tls, self._targets, self._records, previous=self._state)
         for scrape in self._state.scrapes:
             if scrape.target.component == "operator":

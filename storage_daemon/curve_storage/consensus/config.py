@@ -24,6 +24,8 @@ class RaftConfig:
     """
 
     heartbeat: float = 0.12
+    quiet_heartbeat: float = 0.0
+    """A longer heartbeat interval for a group that has nothing to do but does not hibernate yet; 0 disables it."""
     election_timeout: float = 1.0
     election_spread: float = 0.3
     lease: float = 0.6
@@ -47,7 +49,7 @@ class RaftConfig:
     """Seconds without a response from a new member after which adding it fails, so that another can be tried."""
 
     def __post_init__(self) -> None:
-        if not 0 < self.heartbeat * 2 < self.lease <= self.election_timeout:
+        if not 0 < self.heartbeat * 2 < self.lease <= self.election_timeout or self.quiet_heartbeat * 2 >= self.lease:
             raise ConfigError(
                 "the raft timing needs 2 x heartbeat < lease <= election timeout",
                 where="consensus",
@@ -56,7 +58,7 @@ class RaftConfig:
 
 
 def scaled_raft_config(election_timeout: float, former: float = 0.0) -> RaftConfig:
-    """Return the default Raft configuration, scaled to the given election timeout.
+    """Return the Raft configuration of a daemon, scaled to the given election timeout.
 
     Args:
         election_timeout: The election timeout in seconds.
@@ -65,6 +67,7 @@ def scaled_raft_config(election_timeout: float, former: float = 0.0) -> RaftConf
     scale = election_timeout / 1.0
     return RaftConfig(
         heartbeat=0.12 * scale,
+        quiet_heartbeat=0.24 * scale,
         election_timeout=election_timeout,
         lease=0.6 * scale,
         former_lease=0.6 * former,

@@ -6,8 +6,8 @@ import asyncio
 import time
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
-import structlog
 from msgspec.structs import replace
 
 from curve_storage.dashboard.activity import Entry, compare_findings, compare_states
@@ -16,14 +16,20 @@ from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.rates import measure
 from curve_storage.diagnosis.report import Finding, Load, Rates
+from curve_storage.telemetry import logs
 
 INTERVAL_SECONDS = 3.0
+UNWATCHED_INTERVAL_SECONDS = 60.0
+"""Seconds between collections while nobody uses the dashboard. They only feed the charts and the activity log."""
+WATCHED_FOR_SECONDS = 30.0
+"""Seconds after a user's request for which the dashboard counts as watched."""
+RESUME_WAIT_SECONDS = 3.0
 COLLECT_TIMEOUT_SECONDS = 30.0
 MAX_ACTIVITY = 1000
 CHARTED = ("read_iops", "write_iops", "read_bytes", "write_bytes", "p50", "p99")
 """The fields of `Load` whose history is kept."""
 
-_log = structlog.get_logger(__name__)
+_log = logs.get("dashboard")
 
 
 class Monitor:
@@ -37,6 +43,9 @@ class Monitor:
     def __init__(self, collect: Callable[[], Awaitable[ClusterState]]) -> None:
         self._collect = collect
         self._updated = asyncio.Event()
+        self._viewed = asyncio.Event()
+        self._is_paused = False
+        self._viewed_at = time.monotonic()
         self.attempted = asyncio.Event()
         self.before: ClusterState | None = None
         self.state = self.shown = ClusterState(time=0)
@@ -63,6 +72,24 @@ class Monitor:
             await self.refresh()
             # A large cluster is read less often, so that at least half of the time remains for requests.
             await asyncio.sleep(max(started + INTERVAL_SECONDS - time.monotonic(), time.process_time() - cpu_before))
+            if not self._is_watched():
+                self._viewed.clear()
+                self._is_paused = True
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(started + UNWATCHED_INTERVAL_SECONDS - time.monotonic()):
+                        await self._viewed.wait()
+
+    def _is_watched(self) -> bool:
+        return time.monotonic() - self._viewed_at < WATCHED_FOR_SECONDS
+
+    async def note_viewer(self) -> None:
+        """Record a signed-in user's request. If collections were paused, resume them and briefly wait for one."""
+        self._viewed_at = time.monotonic()
+        self._viewed.set()
+        if self._is_paused:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RESUME_WAIT_SECONDS):
+                    await self.wait_for_update()
 
     async def refresh(self) -> None:
         """Collect once. A failure keeps the previous data, and sets `outage`."""
@@ -77,6 +104,7 @@ class Monitor:
         except Exception as error:
             _log.exception("failed to collect the cluster's state; the dashboard shows older data")
             self.outage = f"cannot collect the cluster's state: {str(error) or type(error).__name__}"
+        self._is_paused = False
         self.attempted.set()
         self._updated.set()
         self._updated.clear()

@@ -142,7 +142,9 @@ class _Handlers:
     async def _authorize(self, request: web.Request) -> View:
         """Return the data that the sender of a request may see."""
         await self._monitor.attempted.wait()
-        return create_view(self._monitor, (await self._identify(request)).scope)
+        viewer = await self._identify(request)
+        await self._monitor.note_viewer()
+        return create_view(self._monitor, viewer.scope)
 
     @web.middleware
     async def guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:

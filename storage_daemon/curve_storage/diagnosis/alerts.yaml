@@ -272,6 +272,16 @@ CurveUnsentWritesOld:
   diagnosis: >-
     Look for `CurveObjectStoreUnavailable`, a full store or an exceeded quota, and read the log of the volume host.
 
+CurveMemoryRequestLow:
+  expr: max by (curve_cluster, node) (curve_volumehost_memory_bytes / curve_volumehost_memory_request_bytes) > 1
+  for: 30m
+  severity: warning
+  summary: The volume host on node {{ $labels.node }} uses more memory than it requests.
+  meaning: The data processes of a node's volumes and mounts use more memory than the volume host's pod requests.
+  impact: The scheduler counts that memory as free. If the node runs short, the kubelet evicts other pods.
+  diagnosis: >-
+    `kubectl curve doctor` shows the use and the request of each such node.
+
 CurveMaintenanceFailing:
   expr: sum by (curve_cluster, filesystem, task) (rate(curve_fs_maintenance_failures_total[15m])) > 0
   for: 1h

@@ -336,6 +336,13 @@ clock_wrong:
   detail: It differs from most others by more than {skew_seconds:g} seconds. I/O is not affected.
   remedy: Set up time synchronization on that node.
   runbook: CurveClockSkew
+memory_request_low:
+  summary: A volume host uses more memory than it requests.
+  detail: The scheduler counts that memory as free, so other pods on the node may be evicted.
+  remedy: >-
+    Raise the Helm value `csi.volumehost.expectedVolumes` to
+    [reserve memory for each volume](../reference/resources.md#memory-for-attached-volumes).
+  runbook: CurveMemoryRequestLow
 backup_store_unavailable:
   summary: The backup store cannot be listed.
   remedy: Check that the store is reachable, and that its credentials are valid.

@@ -56,7 +56,8 @@ _write_reply: Final = abi.WRITE_REPLY.pack
 
 _STARVED_SECONDS: Final = 0.25
 """How long reading stays paused for lack of request buffers before one is added."""
-DEFAULT_SLABS: Final = 24
+DEFAULT_SLABS: Final = 8
+"""Enough for 16 writes of 1 MiB in flight, or about 2,000 of 4 KiB. Every data process locks this memory."""
 
 
 def _id_of(request: bytes) -> int:

@@ -9,8 +9,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
-import structlog
-
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import CurveError, FailedPrecondition, Internal, NotLeader
@@ -42,10 +40,11 @@ from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.node_liveness import NodeLiveness
 from curve_storage.mds.volumes.segments import Segments
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.telemetry import logs
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 T = TypeVar("T")
-log = structlog.get_logger(source="mds.term")
+log = logs.get("mds.term")
 
 EXPIRY_INTERVAL = 1.0
 CLEANING_INTERVAL = 2.0

@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import uvloop
@@ -54,11 +55,18 @@ async def _serve(config: MdsConfig, path: Path) -> None:
 
 async def _reload_etcd_endpoints(daemon: MdsDaemon, path: Path) -> None:
     """Reload the configuration periodically and apply `etcd.endpoints`, the only key that needs no restart."""
-    last_error = ""
+    last_error, applied = "", b""
     while True:
         await asyncio.sleep(REREAD_INTERVAL)
+        content = b""
+        # If the file is unreadable, `load` reports why.
+        with suppress(OSError):
+            content = await asyncio.to_thread(path.read_bytes)
+        if content and content == applied:
+            continue
         try:
             daemon.set_etcd_endpoints((await asyncio.to_thread(load, MdsConfig, path)).etcd.endpoints)
+            applied = content
         except CurveError as error:
             if str(error) != last_error:
                 last_error = str(error)

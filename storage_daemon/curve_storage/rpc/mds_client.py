@@ -15,7 +15,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from grpc import ChannelCredentials, aio
-from structlog.contextvars import get_contextvars
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import TaskSet
@@ -40,6 +39,7 @@ from curve_storage.rpc.caller_identity import CALLER_KEY
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.server import REQUEST_ID_KEY
+from curve_storage.telemetry import logs
 from curve_storage.wire.tls import tls_stamp
 
 _MIN_BACKOFF_SECONDS = 0.05
@@ -313,4 +313,4 @@ class _Method:
 
 
 def _request_id() -> str:
-    return str(get_contextvars().get("request_id") or secrets.token_hex(8))
+    return logs.current_request_id() or secrets.token_hex(8)

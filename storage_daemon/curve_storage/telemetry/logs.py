@@ -16,11 +16,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TextIO
 
-import structlog
-from structlog.contextvars import bind_contextvars, reset_contextvars
-from structlog.typing import EventDict, FilteringBoundLogger, WrappedLogger
-
 from curve_storage.errors import InvalidArgument
+from curve_storage.system.imports import hidden_module
+
+# structlog imports rich for its console output, which Curve does not use. That would cost every process 4 MiB.
+with hidden_module("rich"):
+    import structlog
+    from structlog.contextvars import bind_contextvars, get_contextvars, reset_contextvars
+    from structlog.typing import EventDict, FilteringBoundLogger, WrappedLogger
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 _SECRET_WORDS = ("token", "secret", "password", "passphrase", "private_key", "keyring")
@@ -122,6 +125,11 @@ def request_context(request_id: str) -> Iterator[None]:
         yield
     finally:
         reset_contextvars(**tokens)
+
+
+def current_request_id() -> str:
+    """Return the ID of the enclosing `request_context`, or "" outside of one."""
+    return str(get_contextvars().get("request_id") or "")
 
 
 def _hide_secrets(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:

@@ -1,8 +1,8 @@
 """Measure how long the event loop keeps ready work waiting.
 
 A timer fires at a fixed interval, and its delay is the lag. The cause is either a callback that ran for long, or a
-process that got no CPU time. A stall is underestimated by up to one interval, which is long so that an idle daemon
-rarely wakes up.
+process that got no CPU time. A stall is underestimated by up to one interval. While the loop is almost idle, the
+interval is longer and shares the wake-up of the daemon's other periodic work.
 """
 
 from __future__ import annotations
@@ -10,9 +10,13 @@ from __future__ import annotations
 import asyncio
 import time
 
+from curve_storage.clock import seconds_to_next_tick
 from curve_storage.telemetry import metrics
 
 INTERVAL_SECONDS = 0.25
+_IDLE_INTERVALS = 4
+"""An idle loop is checked only once in this many intervals."""
+_IDLE_CPU_FRACTION = 0.02
 
 _lag = metrics.histogram(
     "curve_event_loop_lag_seconds",
@@ -37,18 +41,23 @@ class LoopLagMonitor:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        due = time.monotonic() + self._interval
-        self._timer = asyncio.get_running_loop().call_later(self._interval, self._observe, due)
+        self._schedule(self._interval)
+
+    def _schedule(self, pause: float) -> None:
+        arguments = time.monotonic(), pause, time.thread_time()
+        self._timer = asyncio.get_running_loop().call_later(pause, self._observe, *arguments)
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _observe(self, due: float) -> None:
-        lag = max(0.0, time.monotonic() - due)
+    def _observe(self, began: float, pause: float, cpu_before: float) -> None:
+        now = time.monotonic()
+        lag = max(0.0, now - began - pause)
         _lag.observe(lag)
         if lag > self.longest:
             self.longest = lag
             _longest.set(lag)
-        self.start()
+        is_idle = time.thread_time() - cpu_before < _IDLE_CPU_FRACTION * pause and lag < self._interval
+        self._schedule(seconds_to_next_tick(_IDLE_INTERVALS * self._interval, now) if is_idle else self._interval)

@@ -79,6 +79,12 @@ class VolumeHostConfig(ConfigModel):
         description="Seconds that a stopping volume host waits for its successor to take over the data processes; "
         "needed in containers",
     )
+    memory_request: Size = Field(
+        default=0,
+        ge=0,
+        description="Bytes of memory that are reserved for the volume host and its data processes. It is not a limit: "
+        "using more only causes a warning, unless this is 0",
+    )
     write_behind: bool = Field(
         default=True,
         description="Let mounts apply changes locally under a lease; if false, every change and close waits for the "

@@ -11,7 +11,7 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from curve_storage.clock import Clock
+from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import InUse
 from curve_storage.proto import volumehost_pb2_grpc
 from curve_storage.rpc.server import create_server, listen
@@ -27,6 +27,8 @@ from curve_storage.volumehost.supervisor.process_handle import DataProcess
 _GRPC_GRACE_SECONDS = 5.0
 """Seconds that gRPC calls in progress get to complete when the server stops."""
 _POLL_INTERVAL = 0.25
+_PATIENT_INTERVAL = 1.0
+"""Seconds between checks for a request to hand over. I/O continues while a successor waits."""
 """Seconds between checks of the active-host lock and of the exit condition."""
 _log = logs.get("volumehost")
 
@@ -117,18 +119,23 @@ class VolumeHostDaemon:
         busy = self._host is not None and self._host.busy
         return self._clock.monotonic() >= self._exit_deadline or not (busy or self._children())
 
-    async def _wait_until(self, done: Callable[[], bool], task: asyncio.Task[None] | None = None) -> None:
+    async def _wait_until(
+        self, done: Callable[[], bool], task: asyncio.Task[None] | None = None, *, patient: bool = False
+    ) -> None:
         """Wait until `done` returns true or `task` completes.
 
-        If this volume host is asked to stop meanwhile, tell the standby volume host, so that it takes over.
+        If this volume host is asked to stop meanwhile, tell the standby volume host, so that it takes over. With
+        `patient`, `done` is checked less often until then.
         """
         stop_requested = asyncio.create_task(self._stop_requested.wait())
         try:
             while not (done() or (task is not None and task.done())):
                 if stop_requested.done():
                     self._active_lock.announce_leaving()
+                is_slow = patient and not stop_requested.done()
+                pause = seconds_to_next_tick(_PATIENT_INTERVAL, self._clock.monotonic()) if is_slow else _POLL_INTERVAL
                 if waiting := [each for each in (stop_requested, task) if each is not None and not each.done()]:
-                    await asyncio.wait(waiting, timeout=_POLL_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
+                    await asyncio.wait(waiting, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
                 else:
                     await asyncio.sleep(_POLL_INTERVAL)
         finally:
@@ -168,7 +175,7 @@ class VolumeHostDaemon:
             volumes=len(host.attachments),
         )
         replacing = asyncio.create_task(host.replace_inherited()) if self._config.hand_over else None
-        await self._wait_until(lambda: self._should_exit() or self._active_lock.is_handover_requested())
+        await self._wait_until(lambda: self._should_exit() or self._active_lock.is_handover_requested(), patient=True)
         if replacing is not None:
             replacing.cancel()
         await server.stop(_GRPC_GRACE_SECONDS)

@@ -31,7 +31,6 @@ from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.worker import lifecycle
 from curve_storage.volumehost.worker.lifecycle import Worker
 
-_SLABS = 8
 _log = logs.get("filesystem")
 
 
@@ -91,7 +90,7 @@ class FilesystemProcess(Worker):
                 if not self._arguments.takeover:
                     raise
                 self._lost = error
-        session = self._start_session(self._requests or LostMountOperations(), self._on_connection_closed, _SLABS)
+        session = self._start_session(self._requests or LostMountOperations(), self._on_connection_closed)
         if self._mount is not None and self._requests is not None:
             self._mount.attach_session(session, self._on_fenced)
             self._mount.track_directories(self._requests)

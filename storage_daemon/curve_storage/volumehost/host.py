@@ -6,12 +6,13 @@ Operations on the same volume or mount run one at a time.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar
 
 from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.client.config import load_client_config
-from curve_storage.clock import Clock
+from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import (
     Corruption,
     CurveError,
@@ -112,7 +113,8 @@ class VolumeHost:
                 )
         self.problems += await orphans.remove_orphans(self._context, set(self.attachments) | unreadable)
         self.problems += await self.mounts.start()
-        self._context.spare.start()
+        if self.attachments:
+            self._context.spare.start()
         self._flusher.ensure_polling()
         self._keeper_check = asyncio.get_running_loop().create_task(self._watch_keeper())
 
@@ -126,6 +128,11 @@ class VolumeHost:
     def busy(self) -> bool:
         """Whether an operation is in progress."""
         return bool(self._running)
+
+    def process_ids(self) -> list[int]:
+        """Return the PIDs of this volume host, its running data processes and its warm spares."""
+        running = [each.process.pid for each in self._supervised() if each.process and each.process.alive]
+        return [os.getpid(), *running, *filter(None, (self._context.spare.pid, self.mounts.spare.pid))]
 
     def children(self) -> list[DataProcess]:
         """Return the current data processes that this volume host started."""
@@ -187,7 +194,10 @@ class VolumeHost:
                 await asyncio.sleep(0.2)
 
     async def _watch_keeper(self) -> None:
-        """Periodically check that the keeper process holds every FUSE descriptor, and restore missing ones."""
+        """Periodically check that the keeper process holds every FUSE descriptor, and restore missing ones.
+
+        Spare processes that this node has no use for are ended at the same time.
+        """
         while True:
             try:
                 names = await self._context.keeper.names()
@@ -200,7 +210,10 @@ class VolumeHost:
                 _log.warning(
                     "failed to check the keeper; mounts may not survive the crash of a data process", reason=str(error)
                 )
-            await asyncio.sleep(_KEEPER_CHECK_INTERVAL)
+            now = self._context.clock.monotonic()
+            self._context.spare.note_demand(bool(self.attachments), now)
+            self.mounts.spare.note_demand(bool(self.mounts.by_id), now)
+            await asyncio.sleep(seconds_to_next_tick(_KEEPER_CHECK_INTERVAL, now))
 
     # -- Operations
 

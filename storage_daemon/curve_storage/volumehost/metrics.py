@@ -86,6 +86,12 @@ _OLD_KERNEL = scraped.gauge(
     "curve_volumehost_old_kernel",
     "1 if the kernel is older than Linux 6.9, so that requests in flight fail when a data process crashes",
 )
+_MEMORY = scraped.gauge(
+    "curve_volumehost_memory_bytes", "Memory of the volume host and its data processes, without mapped files"
+)
+_MEMORY_REQUEST = scraped.gauge(
+    "curve_volumehost_memory_request_bytes", "Memory that is reserved for the volume host, if it is known"
+)
 
 
 class VolumeCollector(ScrapeCollector):
@@ -106,6 +112,18 @@ class VolumeCollector(ScrapeCollector):
         for each in kept_writes.find(self._kept):
             yield _KEPT.sample(each.size, each.filesystem, each.mount)
         yield _OLD_KERNEL.sample(not supports_fuse_resend(os.uname().release))
+        yield _MEMORY.sample(sum(map(anonymous_memory, self._host.process_ids())))
+        if requested := self._host.config.memory_request:
+            yield _MEMORY_REQUEST.sample(requested)
+
+
+def anonymous_memory(pid: int) -> int:
+    """Return the resident bytes of a process that no file backs, or 0 if it has exited."""
+    try:
+        _, resident, backed_by_files, *_ = Path(f"/proc/{pid}/statm").read_text().split()
+    except OSError:
+        return 0
+    return (int(resident) - int(backed_by_files)) * os.sysconf("SC_PAGE_SIZE")
 
 
 def _sample_requests(

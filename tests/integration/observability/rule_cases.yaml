@@ -135,6 +135,14 @@ CurveUnsentWritesOld:
   - curve_fs_kept_bytes: 4096
   quiet:
   - {curve_fs_unsent_age_seconds: 30, curve_fs_kept_bytes: 0}
+CurveMemoryRequestLow:
+  firing:
+  - curve_volumehost_memory_bytes: 400
+    curve_volumehost_memory_request_bytes: 320
+  quiet:
+  - curve_volumehost_memory_bytes: 300
+    curve_volumehost_memory_request_bytes: 320
+  - curve_volumehost_memory_bytes: 400
 CurveMaintenanceFailing:
   firing:
   - curve_fs_maintenance_failures_total: 0+1x90

@@ -202,6 +202,7 @@ async def test_node_plugin_with_chart_arguments_becomes_ready_once_it_has_certif
         ("/etc/curve", site.folder),
         ("/var/lib", tmp_path),
         ("/csi/", f"{tmp_path}/"),
+        ("/fs-csi/csi", f"{tmp_path}/fs"),
         ("--registration-dir=/registration", "--node=n1"),
         ("$(NODE_NAME)", "n1"),
         ("0.0.0.0:9808", f"127.0.0.1:{port}"),

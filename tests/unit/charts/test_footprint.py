@@ -6,7 +6,9 @@ import re
 from collections import Counter
 from typing import Any
 
-from bench.pod_memory import requests_of, table
+import pytest
+
+from bench.scale.idle_installation import requests_of, table
 from curve_storage.units import GiB, MiB
 from tests.support.chart_objects import CHARTS, rendered
 from tests.support.operator_pods import NODES, pod_of, role_of, workloads
@@ -42,6 +44,24 @@ def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
     assert rows.pop() == (len(pods), cpu, memory // MiB)
     documented = [(millicores, size * MiB) for number, millicores, size in rows for _ in range(number)]
     assert sorted(documented) == sorted(requests)
+
+
+@pytest.mark.parametrize(
+    ("given", "memory"),
+    [
+        ({"expectedVolumes": 20}, "1408Mi"),
+        ({"expectedVolumes": 20, "resources": {"requests": {"memory": "1Gi"}}}, "1Gi"),
+    ],
+)
+def test_volume_host_requests_memory_for_each_expected_volume(given: dict[str, Any], memory: str) -> None:
+    objects = rendered("curve", "storage", {"csi": {"volumehost": given}})
+    (host,) = [
+        each for each in objects if (each["kind"], each["metadata"]["name"]) == ("DaemonSet", "curve-volumehost")
+    ]
+    (container,) = pod_of(host)["spec"]["containers"]
+    assert container["resources"] == {"requests": {"cpu": "100m", "memory": memory}}
+    request = {"resourceFieldRef": {"resource": "requests.memory", "divisor": "1"}}
+    assert {"name": "CURVE_MEMORY_REQUEST", "valueFrom": request} in container["env"]
 
 
 def test_table_shows_largest_pod_of_each_kind_and_totals() -> None:

@@ -201,11 +201,11 @@ def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None
     sockets = {each["name"]: each["volumeMounts"][0]["name"] for each in spec["containers"]}
     assert sockets == {
         **dict.fromkeys(("driver", "provisioner", "attacher", "snapshotter", "resizer"), "socket"),
-        **dict.fromkeys(("fs-driver", "fs-provisioner", "fs-snapshotter", "fs-resizer"), "fs-socket"),
+        **dict.fromkeys(("fs-provisioner", "fs-snapshotter", "fs-resizer"), "fs-socket"),
     }
     assert set(sockets.values()) <= {each["name"] for each in spec["volumes"]}
     ports = {port["name"]: port["containerPort"] for each in spec["containers"] for port in each.get("ports", ())}
-    assert ports == {"http": 9808, "fs-http": 9809}
+    assert ports == {"http": 9808}
     for container in spec["containers"]:
         assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
         assert "runAsUser" not in container["securityContext"]
@@ -315,9 +315,19 @@ def test_rendered_driver_arguments_are_valid(role: str) -> None:
     from curve_csi.options import parse
 
     spec = dict(pods(render("csi")))[f"curve-csi-{role}"]
-    options = parse([role, *spec["containers"][0]["args"]])
-    assert options.driver == "block.csi.curve.io"
-    assert options.endpoint == "unix:///csi/csi.sock"
+    (container,) = [each for each in spec["containers"] if "command" in each]
+    drivers = parse([role, *container["args"]]).for_each_driver()
+    assert [(each.kind, each.driver) for each in drivers] == [
+        (kind, f"{kind}.csi.curve.io") for kind in ("block", "fs")
+    ]
+    volumes = {each["name"]: each for each in spec["volumes"]}
+    mounted = {f"unix://{each['mountPath']}/csi.sock": volumes[each["name"]] for each in container["volumeMounts"]}
+    directories = [mounted[each.endpoint] for each in drivers]
+    if role == "node":
+        expected = [f"/var/lib/kubelet/plugins/{each.driver}" for each in drivers]
+        assert [each["hostPath"]["path"] for each in directories] == expected
+    else:
+        assert [each["name"] for each in directories] == ["socket", "fs-socket"]
 
 
 def test_cluster_chart_renders_default_storage_class_and_valid_cluster() -> None:
@@ -376,7 +386,11 @@ def test_sidecar_arguments_can_reference_pod_variables() -> None:
     sidecars = [one for _, one in containers(render("csi", NO_SNAPSHOT_CONTROLLER)) if "command" not in one]
     assert len(sidecars) == 7
     for container in sidecars:
-        known = {entry["name"]: entry["valueFrom"]["fieldRef"]["fieldPath"] for entry in container["env"]}
+        known = {
+            entry["name"]: entry["valueFrom"]["fieldRef"]["fieldPath"]
+            for entry in container["env"]
+            if "valueFrom" in entry
+        }
         assert known.items() >= named.items(), container["name"]
 
 

@@ -64,6 +64,10 @@ def test_leadership_moves_from_a_halted_member_to_one_that_can_serve(tmp_path: P
     leader.stop()
     # A halted member wins the election. It cannot serve, and it has nobody to transfer leadership to.
     lab.run(5.0)
+    # After a split vote, halted members wait several seconds before they campaign again.
+    for _ in range(20):
+        if Role.LEADER not in (lab.members[1].status.role, lab.members[2].status.role):
+            lab.run(0.5)
     halted = lab.leader
     assert halted.number != 3
     with pytest.raises(NotLeader):

@@ -204,7 +204,7 @@ def test_leader_lease_starts_at_send_time_not_at_reply_time() -> None:
 
 def test_leader_lease_is_no_longer_than_the_followers_grant() -> None:
     """During a rolling increase of the election timeout, members with the old value start elections sooner."""
-    slow = replace(scaled_raft_config(5.0), hibernate_after=0.0)
+    slow = replace(scaled_raft_config(5.0), hibernate_after=0.0, quiet_heartbeat=0.0)
     lab = Lab(1, 2, 3)
     lab.members[1] = Member(lab, 1, Membership(voters=(1, 2, 3)), slow)
     former = lab.elect(1)
@@ -366,3 +366,21 @@ def test_learner_that_caught_up_is_detected_at_the_next_tick() -> None:
     progress.replicate()
     lab.advance(0.1)
     assert leader.membership.voters == (1, 2, 4), "the joint step was not taken"
+
+
+def test_group_without_work_sends_half_the_heartbeats_and_keeps_its_lease() -> None:
+    lab = Lab(1, 2, 3, config=replace(scaled_raft_config(1.0), hibernate_after=0.0))
+    leader = lab.elect(1)
+
+    def heartbeats_in_six_seconds() -> int:
+        deadlines = set()
+        for _ in range(600):
+            lab.advance(0.01, step=0.01)
+            deadlines.add(leader.deadline)
+            assert leader.lease_valid(lab.now)
+        return len(deadlines)
+
+    assert heartbeats_in_six_seconds() == pytest.approx(25, abs=2)
+    lab.cut = {3}
+    leader.propose([(b"h", b"")], lab.now)
+    assert heartbeats_in_six_seconds() == pytest.approx(50, abs=2), "a member lacks an entry"

@@ -233,3 +233,13 @@ async def test_undeletable_pod_does_not_block_restart_of_other_pods(world: FakeC
     world.hold("n1", volumes=[mds.HeldVolume(id=1, epoch=1)])
     await world.watch(world.dead_mounts, 30)
     assert not world.has_pod and ("protected", "CurveMountDead") in world.reasons
+
+
+@pytest.mark.parametrize(("silent_ms", "pause"), [(0, 12), (9000, 3), (12_000, 0), (60_000, 0)])
+async def test_lost_nodes_are_not_checked_before_one_can_be_suspect(
+    world: FakeCluster, silent_ms: int, pause: float
+) -> None:
+    world.hold("n1")
+    world.hold("n2", silent_ms=silent_ms)
+    inventory = await node_inventory.fetch_inventory(world.cluster, 0)
+    assert world.lost_nodes.seconds_until_suspect(inventory) == pytest.approx(pause)

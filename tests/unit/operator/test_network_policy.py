@@ -117,7 +117,7 @@ def expected(scrapers: set[str], clients: set[str], *, operator_apart: bool = Fa
         # Any application may ask for write ownership. The node plugin checks its token.
         "node:ownership": {EVERYONE},
         **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", "fs-worker", *DAEMONS)},
-        **dict.fromkeys(("node:fs-http", "controller:fs-http", *(f"{role}:http" for role in alone)), scrapers),
+        **dict.fromkeys((f"{role}:http" for role in alone), scrapers),
     }
     scraped = (port for port in found if port.endswith(":http") and not (operator_apart and "operator" in port))
     found |= {port: {"dashboard", *found[port]} for port in scraped}

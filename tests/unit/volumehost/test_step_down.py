@@ -28,6 +28,7 @@ async def acting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     host = AsyncMock(spec=VolumeHost, busy=False, keeper_problem=None, attachments={}, children=list, inherited=list)
     server = Mock(start=AsyncMock(), stop=AsyncMock())
     monkeypatch.setattr(module, "_POLL_INTERVAL", 0.001)
+    monkeypatch.setattr(module, "_PATIENT_INTERVAL", 0.001)
     monkeypatch.setattr(module, "VolumeHost", lambda *_: host)
     monkeypatch.setattr(module, "create_server", lambda: server)
     monkeypatch.setattr(module, "HttpEndpoint", lambda *_: server)

@@ -53,7 +53,7 @@ affinity: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- /* The names of the ports that serve metrics. A sidecar's port has the name of its container. */ -}}
 {{- define "curve.csi.metricsPorts" -}}
-http fs-http
+http
 {{- if .Values.metrics.podMonitor.enabled }} provisioner attacher snapshotter resizer fs-provisioner fs-snapshotter fs-resizer{{ end }}
 {{- end }}
 {{- define "curve.csi.sidecar" -}}
@@ -95,6 +95,8 @@ http fs-http
     valueFrom: {fieldRef: {fieldPath: metadata.name}}
   - name: NAMESPACE
     valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+  # A sidecar mostly waits. With more threads, each of its timers wakes several of them.
+  - {name: GOMAXPROCS, value: "1"}
   resources: {{- toYaml $sidecar.resources | nindent 4 }}
   securityContext:
     allowPrivilegeEscalation: false
@@ -118,11 +120,17 @@ http fs-http
     - {key: tls.crt, path: tls/tls.crt}
     - {key: tls.key, path: tls/tls.key}
 {{- end }}
-{{- /* The arguments for the one container of the node plugin that requests the node's certificate. */ -}}
-{{- define "curve.csi.certificateArgs" -}}
-- --client=/etc/curve/client.yaml
-- --certificate-signer=operator.curve.io/{{ .Release.Namespace }}.{{ .Values.cluster.name }}
-- --certificate-dir={{ include "curve.csi.dataDir" $ }}/certificate
+{{- /* The arguments that give each enabled driver its name and its socket. */ -}}
+{{- define "curve.csi.driverArgs" -}}
+{{- $drivers := include "curve.csi.drivers" . | fromYaml -}}
+- --endpoint=unix:///csi/csi.sock
+- --driver-name={{ $drivers.block | default $drivers.fs }}
+{{- if not $drivers.block }}
+- --kind=fs
+{{- else if $drivers.fs }}
+- --fs-endpoint=unix:///fs-csi/csi.sock
+- --fs-driver-name={{ $drivers.fs }}
+{{- end }}
 {{- end }}
 {{- /* A YAML map from kind to name for each enabled driver. */ -}}
 {{- define "curve.csi.drivers" -}}

@@ -1,5 +1,5 @@
 {{- if .Values.csi.enabled }}
-# The CSI controllers, with one container and one set of sidecars for each driver.
+# The CSI controllers, with one container for both drivers, and one set of sidecars for each.
 {{- $drivers := include "curve.csi.drivers" . | fromYaml }}
 {{- $snapshots := include "curve.csi.snapshots" . | fromYaml }}
 apiVersion: apps/v1
@@ -47,47 +47,39 @@ spec:
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       containers:
-      {{- range $kind, $name := $drivers }}
-      {{- $prefix := and (eq $kind "fs") (hasKey $drivers "block") | ternary "fs-" "" }}
-      {{- $port := add $.Values.csi.controller.httpPort (empty $prefix | ternary 0 1) }}
-      - name: {{ $prefix }}driver
+      - name: driver
         image: {{ include "curve.image" $ }}
         imagePullPolicy: {{ $.Values.image.pullPolicy }}
         command: [curve-csi, controller]
         args:
-        - --endpoint=unix:///csi/csi.sock
-        {{- if eq $kind "fs" }}
-        - --kind=fs
+        {{- include "curve.csi.driverArgs" $ | nindent 8 }}
+        {{- if $drivers.fs }}
         - --publish-to-nodes
         {{- end }}
-        - --driver-name={{ $name }}
         - --client=/etc/curve/client.yaml
-        {{- /* One controller runs the recovery for both drivers, because a pod may have PVCs of both. */}}
-        {{- if or (eq $kind "block") (not $drivers.block) }}
-        {{- range $each, $driver := $drivers }}
-        - --recover={{ $each }}={{ $driver }}
+        {{- range $kind, $name := $drivers }}
+        - --recover={{ $kind }}={{ $name }}
         {{- end }}
         - --mounts-dir={{ include "curve.csi.dataDir" $ }}/filesystems
         - --node-loss-after={{ $.Values.csi.nodeLoss.enabled | ternary (int $.Values.csi.nodeLoss.afterSeconds) 0 }}
-        {{- end }}
-        - --http=0.0.0.0:{{ $port }}
+        - --http=0.0.0.0:{{ $.Values.csi.controller.httpPort }}
         - --log-level={{ $.Values.csi.logLevel }}
         {{- with $.Values.csi.controller.extraEnv }}
         env: {{- toYaml . | nindent 8 }}
         {{- end }}
         ports:
-        - {name: {{ $prefix }}http, containerPort: {{ $port }}}
+        - {name: http, containerPort: {{ $.Values.csi.controller.httpPort }}}
         startupProbe:
-          httpGet: {path: /healthz, port: {{ $prefix }}http}
+          httpGet: {path: /healthz, port: http}
           periodSeconds: 1
           failureThreshold: 300
         livenessProbe:
-          httpGet: {path: /healthz, port: {{ $prefix }}http}
+          httpGet: {path: /healthz, port: http}
           periodSeconds: 10
           timeoutSeconds: 5
           failureThreshold: 6
         readinessProbe:
-          httpGet: {path: /readyz, port: {{ $prefix }}http}
+          httpGet: {path: /readyz, port: http}
           periodSeconds: 5
           timeoutSeconds: 5
         resources: {{- toYaml $.Values.csi.controller.resources | nindent 10 }}
@@ -96,10 +88,15 @@ spec:
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
         volumeMounts:
-        - {name: {{ $prefix }}socket, mountPath: /csi}
+        - {name: socket, mountPath: /csi}
+        {{- if eq (len $drivers) 2 }}
+        - {name: fs-socket, mountPath: /fs-csi}
+        {{- end }}
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
         {{- with $.Values.csi.controller.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- range $kind, $_ := $drivers }}
+      {{- $prefix := and (eq $kind "fs") (hasKey $drivers "block") | ternary "fs-" "" }}
       {{- $provisioner := list "--extra-create-metadata" }}
       {{- if $snapshots }}
       {{- /* After a restore that was abandoned, the VolumeSnapshot cannot be deleted until the next sweep. */}}

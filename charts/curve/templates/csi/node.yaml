@@ -1,5 +1,5 @@
 {{- if .Values.csi.enabled }}
-# The CSI node plugins, with one container for each driver. They are stateless and can restart at any time, because the
+# The CSI node plugins, with one container for both drivers. They are stateless and can restart at any time, because the
 # data processes run in the volume host's pod.
 {{- $drivers := include "curve.csi.drivers" . | fromYaml }}
 apiVersion: apps/v1
@@ -26,32 +26,37 @@ spec:
       serviceAccountName: curve-csi-node
       {{- include "curve.csi.podCommon" (dict "root" . "part" .Values.csi.node) | nindent 6 }}
       containers:
-      {{- if $drivers.block }}
       - name: driver
         image: {{ include "curve.image" . }}
         imagePullPolicy: {{ .Values.image.pullPolicy }}
         command: [curve-csi, node]
         args:
-        - --endpoint=unix:///csi/csi.sock
-        - --driver-name={{ .Values.csi.driverName }}
+        {{- include "curve.csi.driverArgs" . | nindent 8 }}
         - --volumehost={{ include "curve.csi.dataDir" $ }}/volumehost/host.sock
         - --node-id=$(NODE_NAME)
+        - --mounts-dir={{ include "curve.csi.dataDir" $ }}/filesystems
         - --max-volumes={{ .Values.csi.node.maxVolumes | default 0 }}
         - --registration-dir=/registration
         {{- range $index, $_ := .Values.csi.otherKubeletDirs }}
         - --registration-dir=/registration-{{ $index }}
         {{- end }}
         - --kubelet-dir={{ .Values.csi.kubeletDir }}
-        {{- include "curve.csi.certificateArgs" . | nindent 8 }}
+        - --client=/etc/curve/client.yaml
+        - --certificate-signer=operator.curve.io/{{ .Release.Namespace }}.{{ .Values.cluster.name }}
+        - --certificate-dir={{ include "curve.csi.dataDir" $ }}/certificate
         - --http=0.0.0.0:{{ .Values.csi.node.httpPort }}
+        {{- if $drivers.block }}
         - --ownership-port={{ add .Values.csi.node.httpPort 2 }}
+        {{- end }}
         - --log-level={{ .Values.csi.logLevel }}
         env:
         - name: NODE_NAME
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
         ports:
         - {name: http, containerPort: {{ .Values.csi.node.httpPort }}}
+        {{- if $drivers.block }}
         - {name: ownership, containerPort: {{ add .Values.csi.node.httpPort 2 }}}
+        {{- end }}
         startupProbe:
           httpGet: {path: /healthz, port: http}
           periodSeconds: 1
@@ -70,74 +75,22 @@ spec:
           privileged: true
         volumeMounts:
         - {name: plugin, mountPath: /csi}
-        - {name: registration, mountPath: /registration}
-        {{- range $index, $_ := .Values.csi.otherKubeletDirs }}
-        - {name: registration-{{ $index }}, mountPath: "/registration-{{ $index }}"}
+        {{- if eq (len $drivers) 2 }}
+        - {name: fs-plugin, mountPath: /fs-csi}
         {{- end }}
-        {{- include "curve.csi.kubeletMounts" . | nindent 8 }}
-        - {name: data, mountPath: {{ include "curve.csi.dataDir" $ }}, mountPropagation: HostToContainer}
-        - {name: dev, mountPath: /dev}
-        - {name: config, mountPath: /etc/curve, readOnly: true}
-        - {name: tmp, mountPath: /tmp}
-      {{- end }}
-      {{- if $drivers.fs }}
-      - name: fs-driver
-        image: {{ include "curve.image" . }}
-        imagePullPolicy: {{ .Values.image.pullPolicy }}
-        command: [curve-csi, node]
-        args:
-        - --endpoint=unix:///csi/csi.sock
-        - --kind=fs
-        - --driver-name={{ $drivers.fs }}
-        - --volumehost={{ include "curve.csi.dataDir" $ }}/volumehost/host.sock
-        - --node-id=$(NODE_NAME)
-        - --mounts-dir={{ include "curve.csi.dataDir" $ }}/filesystems
-        - --registration-dir=/registration
-        {{- range $index, $_ := .Values.csi.otherKubeletDirs }}
-        - --registration-dir=/registration-{{ $index }}
-        {{- end }}
-        - --kubelet-dir={{ .Values.csi.kubeletDir }}
-        {{- if not $drivers.block }}{{ include "curve.csi.certificateArgs" . | nindent 8 }}{{ end }}
-        - --http=0.0.0.0:{{ add1 .Values.csi.node.httpPort }}
-        - --log-level={{ .Values.csi.logLevel }}
-        env:
-        - name: NODE_NAME
-          valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-        ports:
-        - {name: fs-http, containerPort: {{ add1 .Values.csi.node.httpPort }}}
-        startupProbe:
-          httpGet: {path: /healthz, port: fs-http}
-          periodSeconds: 1
-          failureThreshold: 300
-        livenessProbe:
-          httpGet: {path: /healthz, port: fs-http}
-          periodSeconds: 10
-          timeoutSeconds: 5
-          failureThreshold: 6
-        readinessProbe:
-          httpGet: {path: /readyz, port: fs-http}
-          periodSeconds: 5
-          timeoutSeconds: 5
-        resources: {{- toYaml .Values.csi.node.resources | nindent 10 }}
-        securityContext:
-          privileged: true
-        volumeMounts:
-        - {name: fs-plugin, mountPath: /csi}
         - {name: registration, mountPath: /registration}
         {{- range $index, $_ := .Values.csi.otherKubeletDirs }}
         - {name: registration-{{ $index }}, mountPath: "/registration-{{ $index }}"}
         {{- end }}
         {{- include "curve.csi.kubeletMounts" . | nindent 8 }}
         - {name: data, mountPath: {{ include "curve.csi.dataDir" $ }}, mountPropagation: Bidirectional}
+        - {name: dev, mountPath: /dev}
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
-      {{- end }}
       volumes:
-      {{- if $drivers.block }}
       - name: plugin
-        hostPath: {path: "{{ .Values.csi.kubeletDir }}/plugins/{{ .Values.csi.driverName }}", type: DirectoryOrCreate}
-      {{- end }}
-      {{- if $drivers.fs }}
+        hostPath: {path: "{{ .Values.csi.kubeletDir }}/plugins/{{ $drivers.block | default $drivers.fs }}", type: DirectoryOrCreate}
+      {{- if eq (len $drivers) 2 }}
       - name: fs-plugin
         hostPath: {path: "{{ .Values.csi.kubeletDir }}/plugins/{{ $drivers.fs }}", type: DirectoryOrCreate}
       {{- end }}

@@ -46,6 +46,7 @@ spec:
         {{- range $controller.extraArgs }}
         - {{ . | quote }}
         {{- end }}
+        env: [{name: GOMAXPROCS, value: "1"}]
         resources: {{- toYaml $controller.resources | nindent 10 }}
         securityContext:
           allowPrivilegeEscalation: false

@@ -62,6 +62,8 @@ spec:
         env:
         - name: CURVE_NODE
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+        - name: CURVE_MEMORY_REQUEST
+          valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}
         # The node plugin stores this node's certificate here.
         - name: CURVE_NODE_CERTIFICATE_DIR
           value: {{ include "curve.csi.dataDir" $ }}/certificate
@@ -82,9 +84,11 @@ spec:
           failureThreshold: 6
         readinessProbe:
           httpGet: {path: /readyz, port: http}
-          periodSeconds: 2
+          periodSeconds: 3
           timeoutSeconds: 5
-        resources: {{- toYaml .Values.csi.volumehost.resources | nindent 10 }}
+        {{- $memory := printf "%dMi" (add 128 (mul 64 (int .Values.csi.volumehost.expectedVolumes))) }}
+        {{- $resources := deepCopy (.Values.csi.volumehost.resources | default dict) }}
+        resources: {{- toYaml (merge $resources (dict "requests" (dict "memory" $memory))) | nindent 10 }}
         securityContext:
           privileged: true
         volumeMounts:

@@ -182,7 +182,7 @@ class Raft:
             self._hibernate()
             return
         # Align the deadline to a common grid, so that the heartbeats of all groups are sent in the same frame.
-        interval = self.config.heartbeat
+        interval = leadership.heartbeat_interval
         self.deadline = (self.clock.now // interval + 1) * interval
 
     # --- messages ----------------------------------------------------------------------------------------------------

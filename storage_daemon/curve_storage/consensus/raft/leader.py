@@ -118,10 +118,19 @@ class Leadership:
     def idle(self) -> bool:
         """Whether the group may suspend its heartbeats, having no recent requests and no lagging members."""
         after = self.config.hibernate_after
+        return after > 0 and self._is_quiet(after)
+
+    @property
+    def heartbeat_interval(self) -> float:
+        """Seconds between heartbeats. A group without work needs only enough of them to keep its lease."""
+        config = self.config
+        return config.quiet_heartbeat if config.quiet_heartbeat and self._is_quiet(0.0) else config.heartbeat
+
+    def _is_quiet(self, seconds: float) -> bool:
+        """Return whether all members have the whole log, and no request has arrived within the last `seconds`."""
         last = self.log.last
         return (
-            after > 0
-            and self.clock.now - self.active_at > after
+            self.clock.now - self.active_at > seconds
             and self.log.applied == last
             and not self.transfer.to
             and self.change.state != RUNNING

@@ -11,6 +11,7 @@ from curve_storage.diagnosis.catalog import claim_finding, make_finding, thresho
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.rates import changes, directory_path, measure_disks
 from curve_storage.diagnosis.report import Finding, format_latency
+from curve_storage.units import MiB
 
 _SLOW_SYNC_SECONDS: Final = threshold("disk_slow", "milliseconds") / 1000
 _SLOW_SYNC_FACTOR: Final = threshold("disk_slow", "factor")
@@ -32,6 +33,7 @@ def check_metrics(state: ClusterState, before: ClusterState) -> Iterator[Finding
     yield from _check_stores(state, before)
     yield from _check_quotas(state)
     yield from _check_ages(state)
+    yield from _check_memory(state)
     for scrape, _, blocks in state.select("curve_chunkserver_blocks_unrepairable_total"):
         if blocks:
             evidence = f"{scrape.target.name} has found {blocks:.0f} such blocks since it started"
@@ -135,6 +137,16 @@ def _check_quotas(state: ClusterState) -> Iterator[Finding]:
             quota = series.values.get(f"curve_fs_claim_quota_{unit}")
             if quota and used >= _FULL_QUOTA_FRACTION * quota and (name := names.get(directory_path(series.labels))):
                 yield claim_finding("quota_exceeded", name, f"{used:,.0f} of {quota:,.0f} {unit} are used")
+
+
+def _check_memory(state: ClusterState) -> Iterator[Finding]:
+    for scrape, series, used in state.select("curve_volumehost_memory_bytes"):
+        if 0 < (requested := series.values.get("curve_volumehost_memory_request_bytes", 0)) < used:
+            node = scrape.target.node
+            evidence = (
+                f"the volume host on node {node} uses {used / MiB:.0f} MiB, and requests {requested / MiB:.0f} MiB"
+            )
+            yield make_finding("memory_request_low", f"node/{node}", evidence)
 
 
 def _check_ages(state: ClusterState) -> Iterator[Finding]:

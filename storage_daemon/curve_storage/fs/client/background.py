@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.admission import RENEW_INTERVAL
 from curve_storage.fs.client.filesystem import Filesystem
@@ -78,7 +79,7 @@ class BackgroundTasks:
             except (CurveError, OSError) as error:
                 if last_error != (last_error := str(error)):
                     _log.warning("a background task of the mount failed; it will be retried", reason=last_error)
-            await asyncio.sleep(interval)
+            await asyncio.sleep(seconds_to_next_tick(interval, self._filesystem.clock.monotonic()))
 
     async def _flush_old(self) -> None:
         filesystem = self._filesystem

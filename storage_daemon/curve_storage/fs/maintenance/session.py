@@ -16,6 +16,7 @@ from typing import Final
 
 from curve_storage.aio.tasks import TaskSet, gather_all
 from curve_storage.client.cluster import Cluster
+from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
@@ -72,7 +73,7 @@ async def open_session(cluster: Cluster, name: str) -> AsyncIterator[Maintenance
 
 async def _keep_alive(session: MaintenanceSession, partition_ino: int) -> None:
     while True:
-        await asyncio.sleep(RENEW_INTERVAL)
+        await asyncio.sleep(seconds_to_next_tick(RENEW_INTERVAL, session.metadata.clock.monotonic()))
         # The session's other requests fail in the same way, and their callers report it.
         with suppress(CurveError):
             await session.renew(partition_ino)

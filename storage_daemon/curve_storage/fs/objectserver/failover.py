@@ -49,6 +49,8 @@ HANDOVER_TIMEOUT = 15.0
 """Seconds that a stopping holder keeps trying to hand the volume over."""
 PROBE_TIMEOUT = 3.0
 POLL_INTERVAL = 1.0
+_SETTLED_POLL_INTERVAL: Final = 5.0
+"""Seconds between polls of the MDS while the holder that it last named is known to work."""
 _MDS_TIMEOUT: Final = 5.0
 _MDS_RETRY_TIMEOUT: Final = 0.5
 """Seconds that a request waits for an MDS that did not answer the last poll. Another server may reach that MDS."""
@@ -122,6 +124,7 @@ class FailoverBackend:
         self._mds_failing_since: float | None = None
         self._holder_stalled_since: float | None = None
         self._attachment = pb.Volume()
+        self._polled_at = float("-inf")
         """The volume as the last poll of the MDS returned it."""
         self._working_holder = ""
         """The name of another server that answered the last probe as the active one, or an empty string."""
@@ -235,7 +238,20 @@ class FailoverBackend:
             self._end_term()
         return protocol.encode(self._unreachable)
 
+    def _is_settled(self) -> bool:
+        """Return whether the holder that the MDS last named works, so that a poll is unlikely to bring news."""
+        holder = self._attachment.attached_node
+        if not holder or self._mds_failing_since is not None:
+            return False
+        if (term := self._current_term()) is not None:
+            return holder == self.name and not term.watched.stalled_offsets()
+        return holder == self._working_holder and self._holder_stalled_since is None
+
     async def _poll_mds(self) -> None:
+        now = self._cluster.clock.monotonic()
+        if now - self._polled_at < _SETTLED_POLL_INTERVAL and self._is_settled():
+            return
+        self._polled_at = now
         try:
             self._attachment = await self._get_volume(_MDS_POLL_TIMEOUT)
         except NotFound:

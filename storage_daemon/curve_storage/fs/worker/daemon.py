@@ -8,6 +8,7 @@ from typing import Final
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
+from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import OBJECT_SIZE
@@ -17,7 +18,7 @@ from curve_storage.fs.worker.maintainer import maintain
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
 
-_LIST_INTERVAL: Final = 2.0
+_LIST_INTERVAL: Final = 3.0
 """Seconds between requests for the list of file systems. A maintainer that has failed is restarted then."""
 
 _log = logs.get("fs-worker")
@@ -48,7 +49,7 @@ class Worker:
                 except CurveError as error:
                     self._problem = f"cannot list the file systems: {error}"
                     _log.warning("failed to list the file systems; it will be retried", reason=str(error))
-                await asyncio.sleep(_LIST_INTERVAL)
+                await asyncio.sleep(seconds_to_next_tick(_LIST_INTERVAL, self._cluster.clock.monotonic()))
         finally:
             await self._tasks.cancel_and_wait()
 

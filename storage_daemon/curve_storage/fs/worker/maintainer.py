@@ -10,6 +10,7 @@ from typing import Final
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
+from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
 from curve_storage.fs.admin import quotas, referrals
 from curve_storage.fs.admin.space import combine, read_partition
@@ -31,9 +32,11 @@ from curve_storage.fs.worker.store_tasks import StoreTasks
 from curve_storage.telemetry import logs
 
 _POLL_INTERVAL: Final = 1.0
+_IDLE_AFTER: Final = 30.0
+"""Seconds without a change of a partition's space usage after which it is polled only once per `RENEW_INTERVAL`."""
 _URGENT_INTERVAL: Final = 0.2
 """Seconds between attempts to free space in a quota directory whose writes are about to wait for it."""
-_USAGE_INTERVAL: Final = 5.0
+_USAGE_INTERVAL: Final = 2 * RENEW_INTERVAL
 _RETRY_SECONDS: Final = 2.0
 _TOTALS_TTL: Final = 3 * RENEW_INTERVAL
 """Seconds after which the totals of a partition that does not answer are no longer passed on."""
@@ -90,6 +93,7 @@ class Maintainer:
         self._scanner = ChunkScanner(session, compactor, config, partition_ino)
         self._stores = StoreTasks(cluster, session, compactor)
         self._space = SpaceReply()
+        self._changed_at = cluster.clock.monotonic()
         self._urgent_scans: dict[int, asyncio.Task[None]] = {}
         self._tasks = TaskSet()
         self._next_orphan_attempt = float("-inf")
@@ -128,7 +132,9 @@ class Maintainer:
     async def _repeat(self, task: str, interval: float, step: Callable[[], Awaitable[None]]) -> None:
         while (ended := self._session.metadata.calls.fatal_error) is None:
             await self._attempt(task, step())
-            await asyncio.sleep(interval)
+            now = self._cluster.clock.monotonic()
+            is_idle = now - self._changed_at > _IDLE_AFTER and not (self._space.nearly_full or self._scanner.urgent)
+            await asyncio.sleep(seconds_to_next_tick(max(interval, RENEW_INTERVAL) if is_idle else interval, now))
         raise ended
 
     async def _attempt(self, task: str, step: Awaitable[None]) -> None:
@@ -172,7 +178,9 @@ class Maintainer:
 
     async def _refresh_space(self) -> None:
         """Read the space usage, and start a separate scan for each quota directory that urgently needs space."""
-        self._space = await read_partition(self._session.metadata, self._partition_ino)
+        previous, self._space = self._space, await read_partition(self._session.metadata, self._partition_ino)
+        if self._space.usage != previous.usage:
+            self._changed_at = self._cluster.clock.monotonic()
         self._scanner.update_space(self._space)
         self._readings.space[self._number] = self._space
         metrics.record_space(self._name, combine(list(self._readings.space.values())))

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from curve_storage.clock import Clock
+from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.fs.client.cache import retained
 from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX
 from curve_storage.volumehost.config import FileCacheConfig
@@ -38,7 +38,7 @@ class RetainedCacheCollector:
             if retained.list_caches(self._directory):
                 with suppress(OSError):
                     await asyncio.to_thread(self.trim, clock.wall())
-            await asyncio.sleep(_POLL_INTERVAL)
+            await asyncio.sleep(seconds_to_next_tick(_POLL_INTERVAL, clock.monotonic()))
 
     def trim(self, wall: float) -> None:
         """Delete files until the limits are met, starting with the oldest files of the oldest cache. Raises OSError."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from curve_storage.clock import Clock
+from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.system import syscalls
 from curve_storage.telemetry import logs
@@ -251,7 +251,7 @@ class DataProcess:
                     return
                 interval_now = _POLL_INTERVAL * 5
             else:
-                interval_now = interval
+                interval_now = seconds_to_next_tick(interval, self._clock.monotonic())
             await asyncio.wait([self.exited], timeout=interval_now)
 
     def signal(self, number: signal.Signals) -> None:

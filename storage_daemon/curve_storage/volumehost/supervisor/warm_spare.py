@@ -21,6 +21,8 @@ _log = logs.get("spare")
 # Seconds before a used spare is replaced, so that the process that is taking over gets the CPU first.
 _REFILL_DELAY = 2.0
 _POSTPONE_INTERVAL = 0.5
+_UNUSED_SECONDS = 60.0
+"""Seconds for which a spare is kept on a node without such data processes, in case a pod is only being replaced."""
 _MAX_POSTPONEMENTS = 120
 _HOST_PID_VARIABLE = "CURVE_HOST_PID"
 """The environment variable that holds the PID of the volume host."""
@@ -55,6 +57,31 @@ class WarmSpare:
         self._socket: socket.socket | None = None
         self._refill: asyncio.TimerHandle | None = None
         self._closed = False
+        self._unused_since: float | None = None
+
+    @property
+    def pid(self) -> int | None:
+        """The PID of the idle spare process, if there is one."""
+        return self._child.pid if self._child is not None else None
+
+    def note_demand(self, is_needed: bool, now: float) -> None:
+        """Record whether a data process exists that the spare could replace, and end a spare that stays unneeded.
+
+        `now` is the monotonic time. The next call of `take` schedules a new spare.
+        """
+        if is_needed or self._child is None:
+            self._unused_since = None
+        elif self._unused_since is None:
+            self._unused_since = now
+        elif now - self._unused_since >= _UNUSED_SECONDS:
+            self._discard()
+
+    def _discard(self) -> None:
+        if self._child is not None and self._socket is not None:
+            self._socket.close()
+            self._child.kill()
+            self._child.wait()
+            self._child = self._socket = None
 
     def start(self, postponements_left: int = _MAX_POSTPONEMENTS) -> None:
         """Start the idle spare process unless it exists, postponing that while other data processes are starting."""
@@ -107,11 +134,7 @@ class WarmSpare:
 
     def renew(self) -> None:
         """Kill the idle spare process and schedule a new one, which will run the currently installed code."""
-        if self._child is not None and self._socket is not None:
-            self._socket.close()
-            self._child.kill()
-            self._child.wait()
-            self._child = self._socket = None
+        self._discard()
         if self._refill is None and not self._closed:
             self._refill = asyncio.get_running_loop().call_later(_REFILL_DELAY, self.start)
 

@@ -31,7 +31,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError, FailedPrecondition, Unimplemented
 from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.fuse.ops import Operations
-from curve_storage.fuse.session import DEFAULT_SLABS, FuseSession
+from curve_storage.fuse.session import FuseSession
 from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.client import encode_error
@@ -175,11 +175,11 @@ class Worker(ABC):
         self._stall_reason = str(error)
         await asyncio.sleep(_RETRY_INTERVAL)
 
-    def _start_session(self, ops: Operations, on_end: Callable[[], None], slabs: int = DEFAULT_SLABS) -> FuseSession:
+    def _start_session(self, ops: Operations, on_end: Callable[[], None]) -> FuseSession:
         self._session = session = FuseSession(
             self._arguments.descriptor, ops, clock=self._clock, parameters=self._facts,
             on_negotiated=self._on_negotiated,
-            on_end=on_end, on_long_running=self._save_long_running, slabs=slabs,
+            on_end=on_end, on_long_running=self._save_long_running,
         )  # fmt: skip
         # A new connection also takes the saved requests, so that those of an earlier one are discarded.
         session.start(

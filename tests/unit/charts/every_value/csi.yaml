@@ -56,7 +56,7 @@ volumehost:
   extraVolumes: [{name: identity, secret: {secretName: identity}}]
   extraVolumeMounts: [{name: identity, mountPath: /identity}]
   serviceAccountName: existing
-  resources: {requests: {cpu: 101m, memory: 257Mi}}
+  resources: {requests: {cpu: 101m}}
   nodeSelector: {volumehost-selector: "yes"}
   tolerations: [{key: volumehost-taint, operator: Exists}]
   affinity:
@@ -68,6 +68,7 @@ volumehost:
   updateStrategy: {type: OnDelete, rollingUpdate: {maxUnavailable: 42%}}
   fileCache: {size: 37Gi, free: 0.25, keep: 77, passthrough: always, entry_timeout: 0.375, attribute_timeout: 0.625}
   writeBehind: false
+  expectedVolumes: 9
   config: {watchdog: 7}
 keeper:
   resources: {requests: {cpu: 61m, memory: 17Mi}}

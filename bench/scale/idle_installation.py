@@ -1,8 +1,8 @@
-"""Compare the resource requests of Curve's pods with the memory that they use on the test cluster (`make up`).
+"""Measure the CPU and memory that an idle three-node installation uses, on the cluster from `make up`.
 
-Memory is the proportional set size of a pod's processes, which excludes the page cache. To measure it under load, start
-a workload and pass `--watch`: the table then shows the peak, including that of pods that have been replaced. Ctrl-C
-or `make down` ends the measurement early. Requires root.
+A table compares each kind of pod with its requests. Memory is the proportional set size of a pod's processes, which
+excludes the page cache, at its peak during the measurement. The table is also useful while a workload runs. Ctrl-C or
+`make down` ends the measurement early. Requires root.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import argparse
 import re
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 from rich.table import Table
 
 from bench.harness import output, proc_stats
+from bench.scale.report import Report
 from curve_operator import names
 from curve_storage.errors import CurveError
-from curve_storage.units import MiB, parse_size
+from curve_storage.units import GiB, MiB, parse_size
 from e2e.smoke.install import NAMESPACE
 from e2e.testcluster.cluster import KubeCluster
 
@@ -54,15 +55,37 @@ def requests_of(pod_spec: Mapping[str, Any]) -> Requests:
     return Requests(max(each.millicores for each in stages), max(each.memory for each in stages))
 
 
-def memory_by_pod() -> Counter[str]:
-    """Return the bytes that the processes of each pod on this machine use, by the pod's UID."""
-    found: Counter[str] = Counter()
+def processes_of_pods() -> dict[int, str]:
+    """Return the UID of the pod of each process on this machine that belongs to one, by PID."""
+    found = {}
     for process in Path("/proc").glob("[0-9]*"):
         # The process may exit at any time.
         with suppress(OSError):
             if uid := _POD_UID.search((process / "cgroup").read_text()):
-                found[uid[1].replace("_", "-")] += proc_stats.memory(int(process.name))["pss"]
+                found[int(process.name)] = uid[1].replace("_", "-")
     return found
+
+
+class Meter:
+    """Accumulates the peak memory in bytes and the CPU seconds of each pod on this machine, by the pod's UID."""
+
+    def __init__(self) -> None:
+        self.memory: Counter[str] = Counter()
+        self.cpu_seconds: defaultdict[str, float] = defaultdict(float)
+        self.seconds = 0.0
+        self._began = time.monotonic()
+        self._last_cpu: dict[int, float] | None = None
+
+    def sample(self) -> None:
+        memory, cpu = Counter[str](), {}
+        for pid, uid in processes_of_pods().items():
+            with suppress(OSError):
+                cpu[pid] = proc_stats.read_process(pid).cpu
+                if self._last_cpu is not None:
+                    self.cpu_seconds[uid] += cpu[pid] - self._last_cpu.get(pid, 0.0)
+                memory[uid] += proc_stats.memory(pid)["pss"]
+        self.memory |= memory
+        self._last_cpu, self.seconds = cpu, time.monotonic() - self._began
 
 
 def kind_of(pod: Mapping[str, Any]) -> str:
@@ -93,37 +116,43 @@ def table(pods: Sequence[Mapping[str, Any]], used: Mapping[str, int], seen: Iter
     return out
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.pod_memory", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--watch", type=float, default=0.0, help="seconds over which to find each pod's peak")
-    end = time.monotonic() + parser.parse_args().watch
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--settle", type=float, default=90.0, help="seconds to wait for earlier work to end")
+    parser.add_argument("--seconds", type=float, default=120.0, help="duration of the measurement")
+
+
+def run(arguments: argparse.Namespace, report: Report) -> None:
     cluster = KubeCluster()
     if not cluster.running():
-        sys.exit("bench: the test cluster is not running; start it with `make up`")
+        sys.exit("bench: the test cluster is not running; start it with `make up COMPILED=1`")
 
     def list_pods() -> list[Any]:
         return list(cluster.get("pods", "-n", NAMESPACE)["items"])
 
-    peak, pods = memory_by_pod(), list_pods()
-    seen: dict[str, Any] = {}
-    looked_up: set[str] = set()
+    time.sleep(arguments.settle)
+    pods, meter = list_pods(), Meter()
+    seen = {pod["metadata"]["uid"]: pod for pod in pods}
+    meter.sample()
+    looked_up = set(meter.memory)
     with suppress(KeyboardInterrupt):
-        while time.monotonic() < end and cluster.running():
-            if peak.keys() - looked_up:
+        while meter.seconds < arguments.seconds and cluster.running():
+            time.sleep(min(SAMPLE_SECONDS, arguments.seconds))
+            meter.sample()
+            if meter.memory.keys() - looked_up:
                 with suppress(CurveError):
                     pods = list_pods()
                     seen |= {pod["metadata"]["uid"]: pod for pod in pods}
-                    looked_up.update(peak)
-            time.sleep(SAMPLE_SECONDS)
-            peak |= memory_by_pod()
-    if not peak:
-        sys.exit("bench: cannot read the memory of the pods' processes; run the command as root")
-    # The measurement must survive the end of the cluster.
-    with suppress(CurveError):
-        pods = list_pods()
-    pods = [pod for pod in pods if pod["metadata"]["uid"] in peak and pod["status"]["phase"] in ("Pending", "Running")]
-    output.console(120).print(table(pods, peak, seen.values()))
-
-
-if __name__ == "__main__":
-    main()
+                    looked_up.update(meter.memory)
+    pods = [pod for pod in pods if pod["metadata"]["uid"] in meter.memory]
+    if not pods:
+        sys.exit("bench: found no process of Curve's pods; run the command as root, after `make up` has finished")
+    output.console(120).print(table(pods, meter.memory, seen.values()))
+    cores: defaultdict[str, float] = defaultdict(float)
+    for uid, pod in seen.items():
+        cores[kind_of(pod)] += meter.cpu_seconds[uid] / meter.seconds
+    for kind, used in sorted(cores.items()):
+        report.figure(f"CPU of all {kind} pods", used, "cores")
+    report.figure("Containers", sum(len(pod["spec"]["containers"]) for pod in pods))
+    report.figure("CPU of all pods", sum(cores.values()), "cores", at_most=0.15)
+    memory = sum(meter.memory[pod["metadata"]["uid"]] for pod in pods)
+    report.figure("Memory of all pods", memory / GiB, "GiB", at_most=2)
