@@ -37,6 +37,8 @@ CONNECT_TIMEOUT: Final = 5.0
 """The connect timeout in seconds. For a while, the Service still routes to the API server of a failed node."""
 READ_TIMEOUT: Final = 5.0
 """The read timeout, in seconds, on a reused connection. It is short because that API server may have failed."""
+PAGE_SIZE: Final = 250
+"""The number of objects in one page of a list."""
 _MAX_CONNECTIONS: Final = 32
 _KEEPALIVE_SECONDS: Final = 300.0
 _READ_BUFFER_BYTES: Final = 1 << 30
@@ -114,8 +116,16 @@ class RestClient:
             return None
 
     async def items(self, path: str, *, only_metadata: bool = False, **query: str) -> list[Manifest]:
+        """Return the objects of a list. They are read in pages, because decoding a response blocks the event loop."""
         headers = {"Accept": _METADATA} if only_metadata else {}
-        return (await self.call("GET", path, query=query, headers=headers))["items"] or []
+        found: list[Manifest] = []
+        query["limit"] = str(PAGE_SIZE)
+        while True:
+            page = await self.call("GET", path, query=query, headers=headers)
+            found += page["items"] or []
+            if not (token := page.get("metadata", {}).get("continue")):
+                return found
+            query["continue"] = token
 
     async def create(self, path: str, manifest: Manifest) -> Manifest:
         return await self.call("POST", path, manifest)

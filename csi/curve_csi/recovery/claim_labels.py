@@ -5,6 +5,7 @@ CreateVolume sets the same labels. This covers volumes that are older, were prov
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Mapping
 from contextlib import suppress
@@ -61,7 +62,7 @@ class ClaimLabeler:
 
     async def reconcile(self, volumes: list[Manifest]) -> None:
         """Correct the labels that differ from these PersistentVolumes. Raises CurveError."""
-        current = choose_labels(volumes, self._drivers, await self._filesystems.cluster_id())
+        current = await asyncio.to_thread(choose_labels, volumes, self._drivers, await self._filesystems.cluster_id())
         # Clear only what has lost its PersistentVolume, because a new volume does not have one yet.
         wanted = self._previous = {key: claims.labels_for("", "", "") for key in self._previous} | current
         await self._label_volumes(wanted)

@@ -63,8 +63,8 @@ class KubeObjects:
         return await self._api.items(_LEASES)
 
     async def persistent_volumes(self) -> list[Manifest]:
-        """Return all PersistentVolumes from the API server's cache, which may lag slightly."""
-        return await self._api.items("/api/v1/persistentvolumes", resourceVersion="0")
+        # With the resourceVersion 0, the API server would ignore the page size.
+        return await self._api.items("/api/v1/persistentvolumes")
 
     async def pods_on(self, node: str, cluster: str, *, only_used: bool = False) -> list[Pod]:
         """Return the pods on a node that use Curve volumes.
@@ -138,7 +138,7 @@ class KubeObjects:
 
     async def handles(self) -> set[str]:
         """Return the volume handles of all PersistentVolumes of the block driver."""
-        sources = (each["spec"].get("csi") or {} for each in await self._api.items("/api/v1/persistentvolumes"))
+        sources = (each["spec"].get("csi") or {} for each in await self.persistent_volumes())
         return {each["volumeHandle"] for each in sources if each.get("driver") == self._drivers.get("block")}
 
     async def delete_attachment(self, attachment: Manifest) -> None:

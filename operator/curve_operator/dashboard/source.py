@@ -83,7 +83,7 @@ class StateSource:
         await asyncio.gather(*(list_kind(each.api_version, each.kind) for each in inventory.RESOURCES))
         pause = min(max(PAUSE_FACTOR * (time.monotonic() - started), MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
         self._next_listing = time.monotonic() + pause
-        records = inventory.convert(objects, self._namespace, failures)
+        records = await asyncio.to_thread(inventory.convert, objects, self._namespace, failures)
         if "Pod" in failures:
             # The daemons most likely still run at their last addresses.
             records.unknown["databases"] = failures["Pod"]

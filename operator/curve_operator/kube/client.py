@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from curve_kube import credentials
-from curve_kube.client import Manifest, RestClient
+from curve_kube.client import PAGE_SIZE, Manifest, RestClient
 from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.metrics import API_REQUESTS
@@ -19,8 +19,6 @@ SLOW_TIMEOUT = 20.0
 
 A busy API server queues large lists, and waits 10 s for an admission webhook that is down.
 """
-PAGE_SIZE = 250
-"""The number of objects in one page of a list."""
 
 RESOURCES: dict[tuple[str, str], str] = {
     ("v1", "ConfigMap"): "configmaps",

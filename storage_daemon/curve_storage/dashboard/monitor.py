@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from curve_storage.aio.tasks import cooperatively
 from curve_storage.dashboard.activity import Entry, compare_findings, compare_states
 from curve_storage.dashboard.history import History
 from curve_storage.diagnosis.findings import derive_findings
@@ -99,6 +100,7 @@ class Monitor:
             before = self.state if self.state.time else None
             rates = await asyncio.to_thread(measure, before, state) if before else Rates()
             findings = await asyncio.to_thread(derive_findings, state, before)
+            await self._record_claims(state, rates)
             self._record(state, rates, findings)
             self.before, self.state, self.rates, self.findings = before, state, rates, findings
         except Exception as error:
@@ -122,10 +124,13 @@ class Monitor:
             self.used_history.add(start, state.time, [state.status.used])
         if rates.seconds:
             self.total_history.add(start, state.time, _charted_values(rates.total))
+
+    async def _record_claims(self, state: ClusterState, rates: Rates) -> None:
+        start = state.time - rates.seconds
         if state.status and "volumes" not in state.unknown:
             for name in self.claim_histories.keys() - {volume.name for volume in state.volumes}:
                 del self.claim_histories[name]
-        for name in self.claim_histories.keys() | rates.claims.keys():
+        async for name in cooperatively(self.claim_histories.keys() | rates.claims.keys()):
             self.claim_histories[name].add(start, state.time, _charted_values(rates.claims.get(name)))
 
 

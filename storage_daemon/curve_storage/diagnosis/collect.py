@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 import aiohttp
 
+from curve_storage.aio.tasks import cooperatively
 from curve_storage.client.backups import BackupClient
 from curve_storage.config import TlsFiles
 from curve_storage.diagnosis import convert
@@ -50,7 +51,7 @@ async def collect_state(
     async with aiohttp.ClientSession(timeout=timeout) as session:
         scraping = asyncio.gather(*(_scrape(session, target) for target in targets))
         state, scrapes = await asyncio.gather(_read_mds(mds, tls, previous), scraping)
-    return assemble(state, scrapes, kubernetes)
+    return await asyncio.to_thread(assemble, state, scrapes, kubernetes)
 
 
 async def _scrape(session: aiohttp.ClientSession, target: Target) -> Scrape:
@@ -105,13 +106,17 @@ async def _read_volumes(mds: MdsClient, state: ClusterState) -> None:
         _ask(state, "filesystems", mds.filesystems.List(filesystems_pb2.ListRequest()), filesystems_pb2.ListReply()),
         _ask(state, "snapshots", mds.snapshots.List(snapshots_pb2.ListRequest()), snapshots_pb2.SnapshotList()),
     )
-    state.replica_sets = [convert.replica_set(each) for each in placement.replica_sets]
-    state.volumes = [convert.volume(e, placement) for e in listed.entries if not e.directory and not e.deleted_ms]
+    state.replica_sets = [convert.replica_set(each) async for each in cooperatively(placement.replica_sets)]
+    state.volumes = [
+        convert.volume(e, placement)
+        async for e in cooperatively(listed.entries)
+        if not e.directory and not e.deleted_ms
+    ]
     state.recycle_bin = [
         convert.volume(e, placement) for e in recycled.entries if e.status != pb.VOLUME_STATUS_DELETING
     ]
     state.filesystems = [convert.filesystem(each, placement) for each in filesystems.filesystems]
-    state.snapshots = [convert.snapshot(each) for each in snapshots.snapshots]
+    state.snapshots = [convert.snapshot(each) async for each in cooperatively(snapshots.snapshots)]
 
 
 async def _list_entries(mds: MdsClient) -> pb.ListDirectoryReply:
@@ -135,6 +140,6 @@ async def _read_backups(
     located = await _ask(state, "backups", mds.backup_locator.Locate(pb.Empty()), backups_pb2.LocateReply())
     if located.addresses:
         backups = await _ask(state, "backups", BackupClient(mds, tls).list_backups(), list[backups_pb2.Backup]())
-        state.backups = [convert.backup(each) for each in backups]
+        state.backups = [convert.backup(each) async for each in cooperatively(backups)]
     else:
         state.unknown.setdefault("backups", NO_BACKUP_SERVICE)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from curve_storage.aio.tasks import cooperatively
 from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion, NoSpace, NotFound
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone import format
@@ -41,27 +42,32 @@ class SourceChunk(NamedTuple):
 
 
 class Uploader:
-    """Collects the chunks of a new backup in `stored`, by position, and uploads those that the store lacks.
+    """Collects the chunks of a new backup in `stored`, by position, and uploads those that the store lacks."""
 
-    Args:
-        objects: The sizes of the objects of the backup's series, by name.
-        parent: The chunks of the backup with which to share objects.
-    """
-
-    def __init__(self, run: TaskRun, objects: Mapping[str, int], parent: Sequence[StoredChunk]) -> None:
+    def __init__(self, run: TaskRun) -> None:
         self._run = run
         self._own = format.uploader_of(run.task.id)
-        self._shared = {
-            _identity(chunk.index, chunk): chunk for chunk in parent if _is_usable(run.task.id, chunk, objects)
-        }
-        self._uploaded = _find_uploaded(run, objects)
+        self._shared: dict[tuple[int, ...], StoredChunk] = {}
+        self._uploaded: dict[int, StoredChunk] = {}
         self.stored: dict[int, StoredChunk] = {}
+
+    async def find_existing(self, objects: Mapping[str, int], parent: Sequence[StoredChunk]) -> None:
+        """Determine which chunks need no upload. Call this before `add`.
+
+        Args:
+            objects: The sizes of the objects of the backup's series, by name.
+            parent: The chunks of the backup with which to share objects.
+        """
+        async for chunk in cooperatively(parent):
+            if _is_usable(self._run.task.id, chunk, objects):
+                self._shared[_identity(chunk.index, chunk)] = chunk
+        self._uploaded = await _find_uploaded(self._run, objects)
 
     async def add(self, chunks: Sequence[SourceChunk], *, earlier_bytes: int = 0, later_bytes: int = 0) -> None:
         """Add chunks that follow all earlier ones. The other arguments are for the progress across several calls."""
         missing: dict[int, SourceChunk] = {}
         total = earlier_bytes + later_bytes
-        for chunk in chunks:
+        async for chunk in cooperatively(chunks):
             if shared := self._shared.get(_identity(chunk.position, chunk)):
                 self.stored[chunk.position] = shared
                 continue
@@ -70,7 +76,7 @@ class Uploader:
                 self.stored[chunk.position] = self._describe(chunk, uploaded.length, uploaded.digest)
             else:
                 missing[chunk.position] = chunk
-        remaining = {position: chunk.data_bytes for position, chunk in missing.items()}
+        remaining = {position: chunk.data_bytes async for position, chunk in cooperatively(missing.items())}
         await self._run.transfer(remaining, total, lambda position: self._upload(missing[position]), later_bytes)
 
     async def _upload(self, chunk: SourceChunk) -> None:
@@ -99,12 +105,14 @@ async def upload(source: ChunkSource, run: TaskRun) -> None:
 
 async def _upload(source: ChunkSource, run: TaskRun) -> None:
     repository, own = run.context.repository, format.uploader_of(run.task.id)
-    uploader = Uploader(run, await repository.list_objects(run.task.id), await _read_parent(run))
+    uploader = Uploader(run)
+    await uploader.find_existing(await repository.list_objects(run.task.id), await _read_parent(run))
     await source(run, uploader)
-    chunks = [uploader.stored[position] for position in sorted(uploader.stored)]
+    chunks = [uploader.stored[position] async for position in cooperatively(sorted(uploader.stored))]
+    distinct = {chunk async for chunk in cooperatively(chunks)}
     header = replace(
         run.task.source,
-        stored_bytes=sum(chunk.length for chunk in set(chunks)),
+        stored_bytes=sum(chunk.length for chunk in distinct),
         uploaded_bytes=sum(chunk.length for chunk in chunks if chunk.uploader == own),
     )
     await run.save()  # A deposed instance stops here.
@@ -132,11 +140,11 @@ def _is_usable(backup_id: str, chunk: StoredChunk, objects: Mapping[str, int]) -
     return objects.get(name) == chunk.length and name + DAMAGED_SUFFIX not in objects
 
 
-def _find_uploaded(run: TaskRun, objects: Mapping[str, int]) -> dict[int, StoredChunk]:
+async def _find_uploaded(run: TaskRun, objects: Mapping[str, int]) -> dict[int, StoredChunk]:
     """Return what the object names tell about the chunks that earlier attempts have certainly uploaded in full."""
     task, own = run.task, format.uploader_of(run.task.id)
     found: dict[int, list[StoredChunk]] = {}
-    for name, length in objects.items():
+    async for name, length in cooperatively(objects.items()):
         if parsed := format.parse_object_name(name):
             index, uploader, digest = parsed
             if uploader == own and index < task.cursor:
@@ -145,7 +153,7 @@ def _find_uploaded(run: TaskRun, objects: Mapping[str, int]) -> dict[int, Stored
                 if name == format.object_name(task.id, chunk):
                     found.setdefault(index, []).append(chunk)
     # Another release may have compressed a chunk differently, and then one of its objects may be incomplete.
-    return {index: chunks[0] for index, chunks in found.items() if len(chunks) == 1}
+    return {index: chunks[0] async for index, chunks in cooperatively(found.items()) if len(chunks) == 1}
 
 
 async def _list_siblings(run: TaskRun) -> set[str]:
@@ -153,9 +161,8 @@ async def _list_siblings(run: TaskRun) -> set[str]:
     repository, series = run.context.repository, format.series_of(run.task.id)
     discarded = {task.id for task in run.context.table.tasks.values() if task.kind == "delete" or task.error}
     discarded |= await repository.list_deleting()
-    return (
-        {each for each in await repository.list_ids() if format.series_of(each) == series} - discarded - {run.task.id}
-    )
+    siblings = {each async for each in cooperatively(await repository.list_ids()) if format.series_of(each) == series}
+    return siblings - discarded - {run.task.id}
 
 
 def _list_unfinished(run: TaskRun) -> set[str]:
@@ -188,11 +195,16 @@ async def is_complete(run: TaskRun) -> bool:
     except (NotFound, Corruption):
         return False
     if any(format.series_of(each) == format.series_of(backup_id) for each in await repository.list_deleting()):
-        protected, own = set(await _read_parent(run)), format.uploader_of(backup_id)
-        if any(chunk.uploader != own and chunk not in protected for chunk in chunks):
-            return False
+        protected = {chunk async for chunk in cooperatively(await _read_parent(run))}
+        own = format.uploader_of(backup_id)
+        async for chunk in cooperatively(chunks):
+            if chunk.uploader != own and chunk not in protected:
+                return False
     objects = await repository.list_objects(backup_id)
-    return all(objects.get(format.object_name(backup_id, chunk)) == chunk.length for chunk in chunks)
+    async for chunk in cooperatively(chunks):
+        if objects.get(format.object_name(backup_id, chunk)) != chunk.length:
+            return False
+    return True
 
 
 async def clean_up(run: TaskRun) -> None:
@@ -223,7 +235,7 @@ async def _find_garbage(run: TaskRun) -> set[str]:
     objects, unfinished = await repository.list_objects(backup_id), _list_unfinished(run)
     uploaders = {
         name: parsed[1]
-        for name in (each.removesuffix(DAMAGED_SUFFIX) for each in objects)
+        async for name in cooperatively(each.removesuffix(DAMAGED_SUFFIX) for each in objects)
         if (parsed := format.parse_object_name(name))
     }
     if await _is_of_this_cluster(run):
@@ -233,18 +245,19 @@ async def _find_garbage(run: TaskRun) -> set[str]:
         collectable = {format.uploader_of(backup_id)}
         with suppress(NotFound, Corruption, NewerVersion):
             collectable |= {chunk.uploader for chunk in await repository.read_chunks(backup_id)}
-    garbage = {name for name, uploader in uploaders.items() if uploader in collectable}
+    garbage = {name async for name, uploader in cooperatively(uploaders.items()) if uploader in collectable}
     for sibling in await _list_siblings(run):
         if not garbage:
             break
         try:
-            garbage -= {format.object_name(sibling, chunk) for chunk in await repository.read_chunks(sibling)}
+            async for chunk in cooperatively(await repository.read_chunks(sibling)):
+                garbage.discard(format.object_name(sibling, chunk))
         except NotFound:
             continue
         except (Corruption, NewerVersion) as error:
             log.warning("keeping a deleted backup's data, which an unreadable backup may use", error=str(error))
             return set()
-    return {name for name in objects if name.removesuffix(DAMAGED_SUFFIX) in garbage}
+    return {name async for name in cooperatively(objects) if name.removesuffix(DAMAGED_SUFFIX) in garbage}
 
 
 async def _is_of_this_cluster(run: TaskRun) -> bool:

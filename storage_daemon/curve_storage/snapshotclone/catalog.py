@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec.structs import asdict
 
-from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.aio.tasks import cooperatively, gather_or_cancel
 from curve_storage.errors import Corruption, InvalidArgument, NewerVersion, NotFound
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone import format
@@ -95,11 +95,13 @@ class Catalog:
     async def _read_stored(self, matches: Callable[[str], bool]) -> dict[str, pb.Backup]:
         repository = self._context.repository
         deleting = await repository.list_deleting()
-        unread = filter(matches, await repository.list_ids() - self._list_changing())
+        ids = await repository.list_ids() - self._list_changing()
+        unread = iter([key async for key in cooperatively(ids) if matches(key)])
         found: dict[str, pb.Backup] = {}
 
         async def read() -> None:
-            for key in unread:
+            # Reading a cached header does not let other tasks run.
+            async for key in cooperatively(unread):
                 try:
                     state = pb.STATE_DELETING if key in deleting else pb.STATE_DONE
                     found[key] = pb.Backup(**asdict(await repository.read_header(key)), state=state, percent=100)

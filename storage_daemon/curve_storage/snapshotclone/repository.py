@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TypeVar
 
+from curve_storage.aio.tasks import cooperatively
 from curve_storage.errors import Corruption, NewerVersion, NotFound, Unavailable
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.snapshotclone import format
@@ -105,7 +106,8 @@ class Repository:
         return header, data
 
     async def _list_ids(self, prefix: str) -> set[str]:
-        return set(filter(format.is_id, (name.removeprefix(prefix) for name in await self._list(prefix))))
+        names = (name.removeprefix(prefix) for name in await self._list(prefix))
+        return {name async for name in cooperatively(names) if format.is_id(name)}
 
     async def _list(self, prefix: str) -> dict[str, int]:
         await self._prepare()

@@ -140,6 +140,23 @@ async def test_job_pod_status_update_is_retried_before_deletion(refusals: int) -
     assert deleted and told == (["conditions", "phase"] if refusals == 1 else [])
 
 
+async def test_list_is_read_in_pages() -> None:
+    objects, sizes = list(range(2 * client.PAGE_SIZE + 1)), []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        assert request.query["labelSelector"] == "a"
+        start = int(request.query.get("continue", 0))
+        end = start + int(request.query.get("limit", len(objects)))
+        sizes.append(len(objects[start:end]))
+        metadata = {"continue": str(end)} if end < len(objects) else {}
+        return web.json_response({"items": objects[start:end], "metadata": metadata})
+
+    async with test_utils.RawTestServer(answer) as server:
+        api = client.RestClient(without_tls(server.port), short_lived=True)
+        assert await api.items("/api/v1/persistentvolumes", labelSelector="a") == objects
+    assert max(sizes) == client.PAGE_SIZE
+
+
 @pytest.mark.parametrize("size", [600_000, 5_000_000])
 async def test_idle_time_after_large_response_is_not_a_timeout(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def answer(request: web.BaseRequest) -> web.Response:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from datetime import datetime
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from curve_operator.api.snapshot_schedule import LabelSelector
-from curve_operator.controllers.snapshot_schedule import plan
+from curve_operator.controllers.snapshot_schedule import plan, reconcile
 from curve_operator.controllers.snapshot_schedule.plan import ScheduledSnapshot, SchedulePlan
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
+from curve_storage.aio.tasks import ITEMS_PER_STEP
 from curve_storage.errors import InvalidArgument
+from tests.support.loop_steps import count_per_step
 
 at = datetime.fromisoformat
 
@@ -123,3 +126,21 @@ def test_long_upload_that_once_had_an_error_is_kept_until_a_later_backup_is_read
     first, second, third = map(uploading, (3, 4, 5))
     assert planned(5, 5, taken(2), first, second, third).delete == [second.name]
     assert planned(4, 4, taken(2), first, taken(4)).delete == [first.name]
+
+
+async def test_many_snapshots_are_examined_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    items = [{"metadata": {"name": str(number)}, "spec": {"source": {}}} for number in range(4 * ITEMS_PER_STEP)]
+    kube = AsyncMock()
+    kube.get.return_value = {"metadata": {}, "driver": "block"}
+    kube.list.side_effect = lambda _api, kind, *_: items if kind == "VolumeSnapshot" else []
+    resource = {
+        "metadata": {"name": "nightly", "namespace": "shop", "creationTimestamp": night(1)},
+        "spec": {"schedule": "0 3 * * *", "keep": 1, "volumeSnapshotClassName": "backup"},
+    }
+    with (
+        count_per_step(monkeypatch, plan, "parse_snapshot") as parsed,
+        count_per_step(monkeypatch, plan, "plan_schedule") as planned_on_the_loop,
+    ):
+        status = await reconcile._reconcile(kube, resource, {}, datetime.fromisoformat(night(2)))
+    assert status.next_schedule_time and sum(parsed) == len(items)
+    assert max(parsed) <= ITEMS_PER_STEP and not any(planned_on_the_loop)

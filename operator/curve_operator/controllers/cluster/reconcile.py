@@ -94,7 +94,7 @@ class ClusterReconciler:
         if not self.is_leader():
             return REQUEUE_WAITING
         errors, changed = await apply_plan(self.kube, mds, settings, observed, plan, now)
-        status = build_status(settings, observed, plan, layout, now, errors)
+        status = await asyncio.to_thread(build_status, settings, observed, plan, layout, now, errors)
         metrics.record(settings, observed, status.phase)
         await self._publisher.publish(resource, status)
         if errors:

@@ -17,6 +17,7 @@ from curve_operator.api.snapshot_schedule import ScheduleSpec, ScheduleStatus
 from curve_operator.controllers.snapshot_schedule import plan
 from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
+from curve_storage.aio.tasks import cooperatively
 from curve_storage.clock import Clock
 from curve_storage.errors import AlreadyExists, CurveError, NotFound
 from curve_storage.telemetry import logs
@@ -83,9 +84,10 @@ async def _reconcile(kube: KubeClient, resource: Manifest, drivers: dict[str, st
             and (driver := drivers.get(claim["spec"].get("volumeName"))) in by_driver
         }
         items = await kube.list(names.SNAPSHOT_API, "VolumeSnapshot", namespace, f"{plan.LABEL_SCHEDULE}={name}")
-        snapshots = list(filter(None, map(plan.parse_snapshot, items)))
-        planned = plan.plan_schedule(resource, list(by_driver.values()), claims, snapshots, now)
-        expired = [item for item in items if item["metadata"]["name"] in planned.delete]
+        snapshots = [each async for item in cooperatively(items) if (each := plan.parse_snapshot(item))]
+        planned = await asyncio.to_thread(plan.plan_schedule, resource, [*by_driver.values()], claims, snapshots, now)
+        to_delete = set(planned.delete)
+        expired = [item async for item in cooperatively(items) if item["metadata"]["name"] in to_delete]
         await _apply(kube, classes, expired, planned.create)
     except CurveError as error:
         # The time of the last run does not advance, so the next round tries again.

@@ -1,0 +1,40 @@
+"""Test that a backup of a large volume leaves the event loop time to renew the service's lease."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from curve_storage.aio.tasks import ITEMS_PER_STEP
+from curve_storage.snapshotclone import backup_steps, format
+from curve_storage.snapshotclone.format import BackupHeader, StoredChunk
+from curve_storage.snapshotclone.tasks import Task
+from tests.support.loop_steps import count_per_step
+
+BACKUP, SIBLING = (format.make_id(bytes([number]) * 8, "cluster", 1, 1) for number in (1, 2))
+
+
+@pytest.mark.parametrize("function", ["object_name", "parse_object_name"])
+async def test_chunks_and_objects_are_compared_in_steps(monkeypatch: pytest.MonkeyPatch, function: str) -> None:
+    uploader = format.uploader_of(SIBLING)
+    chunks = [StoredChunk(index, (index, 1), 1, 1, uploader, bytes(32)) for index in range(6 * ITEMS_PER_STEP)]
+    objects = {format.object_name(SIBLING, chunk): chunk.length for chunk in chunks}
+    repository = SimpleNamespace(
+        read_chunks=AsyncMock(return_value=chunks),
+        list_objects=AsyncMock(return_value=objects),
+        list_ids=AsyncMock(return_value={BACKUP, SIBLING}),
+        list_deleting=AsyncMock(return_value=set()),
+    )
+    context = SimpleNamespace(
+        repository=repository, table=SimpleNamespace(tasks={}), get_cluster_id=AsyncMock(return_value="cluster")
+    )
+    task = Task(id=BACKUP, kind="backup", source=BackupHeader(id=BACKUP, cluster_id="cluster"))
+    run: Any = SimpleNamespace(task=task, context=context)
+    with count_per_step(monkeypatch, format, function) as calls:
+        await backup_steps.Uploader(run).find_existing(objects, chunks)
+        assert await backup_steps.is_complete(run)
+        assert not await backup_steps._find_garbage(run)
+    assert sum(calls) >= len(chunks) and max(calls) <= 2 * ITEMS_PER_STEP
