@@ -116,6 +116,9 @@ class SnapshotSource(Protocol):
 
     The pieces may include effects of later commands. This is safe because the receiver replays the log from `index + 1`
     and commands are idempotent.
+
+    A source that includes later commands exactly may instead advance `index` until it yields its last piece. The
+    receiver then needs no entries from the time of the transfer.
     """
 
     index: int

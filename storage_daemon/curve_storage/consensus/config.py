@@ -11,6 +11,7 @@ from curve_storage.units import GiB, KiB, MiB
 MAX_SEGMENT_SIZE: Final = 4 * GiB
 """Upper limit for a WAL segment in bytes, because an entry's offset is stored in 32 bits."""
 MIN_SEGMENTS: Final = 3
+MAX_APPLY_ENTRIES: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +42,8 @@ class RaftConfig:
     max_inflight_bytes: int = 8 * MiB
     max_inflight_messages: int = 256
     max_apply_bytes: int = 4 * MiB
+    max_apply_entries: int = MAX_APPLY_ENTRIES
+    """The most entries in one batch to apply. A group applies up to two batches before other work gets a turn."""
     window_bytes: int = MiB
     """Bytes of entries per group that are kept in memory for lagging followers. Older entries are read from the WAL."""
     learner_lag: int = 256
@@ -57,12 +60,15 @@ class RaftConfig:
             )
 
 
-def scaled_raft_config(election_timeout: float, former: float = 0.0) -> RaftConfig:
+def scaled_raft_config(
+    election_timeout: float, former: float = 0.0, max_apply_entries: int = MAX_APPLY_ENTRIES
+) -> RaftConfig:
     """Return the Raft configuration of a daemon, scaled to the given election timeout.
 
     Args:
         election_timeout: The election timeout in seconds.
         former: The election timeout before this process restarted, or 0 if there was none.
+        max_apply_entries: See `RaftConfig`.
     """
     scale = election_timeout / 1.0
     return RaftConfig(
@@ -72,6 +78,7 @@ def scaled_raft_config(election_timeout: float, former: float = 0.0) -> RaftConf
         lease=0.6 * scale,
         former_lease=0.6 * former,
         pause=0.5 * scale,
+        max_apply_entries=max_apply_entries,
     )
 
 

@@ -19,7 +19,7 @@ from prometheus_client.registry import Collector
 
 from curve_storage.clock import Clock, ClusterClock, SystemClock
 from curve_storage.consensus.api import Role
-from curve_storage.consensus.config import ConsensusConfig, LogConfig, scaled_raft_config
+from curve_storage.consensus.config import MAX_APPLY_ENTRIES, ConsensusConfig, LogConfig, scaled_raft_config
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.feature_level import FeatureLevel
@@ -164,7 +164,9 @@ class ReplicaDaemon:
         else:
             self.start(self._register_again())
 
-    def create_host(self, on_fatal: Callable[[CurveError], None]) -> RaftHost:
+    def create_host(
+        self, on_fatal: Callable[[CurveError], None], *, max_apply_entries: int = MAX_APPLY_ENTRIES
+    ) -> RaftHost:
         """Create the component that runs this server's Raft groups. `on_fatal` is called if it fails irrecoverably.
 
         Do not await between this call and `serve`, so that requests find either no handlers or all of them.
@@ -182,7 +184,7 @@ class ReplicaDaemon:
             clock=self.clock,
             rng=random.Random(),
             config=ConsensusConfig(
-                raft=scaled_raft_config(config.election_timeout_ms / 1000, former_ms / 1000),
+                raft=scaled_raft_config(config.election_timeout_ms / 1000, former_ms / 1000, max_apply_entries),
                 log=LogConfig(segment_size=config.log.segment_size, max_size=config.log.max_size),
             ),
             on_fatal=on_fatal,

@@ -12,6 +12,7 @@ import pytest
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import dump, fsck
 from curve_storage.fs.maintenance import orphans, policy, tiering
+from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
@@ -71,10 +72,15 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
     patch.setattr(
         fsck.FilesystemCheck, "_add_problem", lambda _, problem: world.fail(f"the file system check finds {problem}")
     )
+    patch.setattr(orphans._Scan, "_add_problem", lambda _, what: world.fail(f"the orphan scan finds that {what}"))
     write_budget, collect = space.write_budget, orphans.collect
 
-    async def count_orphans(*arguments: Any) -> orphans.OrphanReport:
-        report = await collect(*arguments)
+    async def count_orphans(session: MaintenanceSession) -> orphans.OrphanReport:
+        # The full check finds inconsistencies that the scan does not look for.
+        async with fsck.open_check(session.metadata, session.stores) as check:
+            await session.stores.check_all()
+            await check.run()
+        report = await collect(session)
         world.counts["orphans deleted"] += report.objects
         return report
 

@@ -118,6 +118,7 @@ class RaftHost:
         self._on_fatal = on_fatal
         self._running = False
         self._flush_due = False
+        self._flush_queued = False
         self.syncing = False
         self._loop: asyncio.AbstractEventLoop
         self._peers: Peers
@@ -224,21 +225,36 @@ class RaftHost:
             self._flush_due = True
             # While the server is dispatching frames, it triggers the flush itself after the last one.
             if not self._server.receiving:
-                self._loop.call_soon(self._flush_if_due)
+                self._queue_flush()
+
+    def _queue_flush(self) -> None:
+        """Flush in the next iteration of the event loop.
+
+        Only that flush continues a backlog, so that each iteration applies a bounded number of entries however many
+        connections, timers and syncs cause a flush in it.
+        """
+        if not self._flush_queued:
+            self._flush_queued = True
+            self._loop.call_soon(self._run_queued_flush)
+
+    def _run_queued_flush(self) -> None:
+        self._flush_queued = False
+        if self._flush_due or self.engine.backlog:
+            self._flush(with_backlog=True)
 
     def _flush_if_due(self) -> None:
         if self._flush_due:
             self._flush()
 
-    def _flush(self) -> None:
+    def _flush(self, with_backlog: bool = False) -> None:
         self._flush_due = False
         if not self._running:
             return
         engine = self.engine
         now = self.clock.monotonic()
         try:
-            if not engine.flush(now, self._dispatch):
-                self.schedule()
+            if not engine.flush(now, self._dispatch, with_backlog):
+                self._queue_flush()
             self._dispatch()
             ticker = self._ticker
             if now + self.config.tick < ticker.next_tick_at and (

@@ -165,6 +165,8 @@ class SnapshotReceiver:
                     f"cannot commit the snapshot: only {incoming.next - 1} of {commit.pieces} pieces have arrived",
                     where=f"group {commit.group}",
                 )
+            if commit.advanced is not None:
+                incoming.begin, incoming.membership = commit.advanced, unpack_membership(commit.advanced.membership)
             incoming.committing = True
             try:
                 index = await self._install(incoming)

@@ -24,7 +24,7 @@ from curve_storage.consensus.entry import pack_membership
 from curve_storage.consensus.host.context import RaftHostContext
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.consensus.raft.replication import Replication
-from curve_storage.errors import Aborted, CurveError, Unavailable
+from curve_storage.errors import Aborted, CurveError, Overloaded, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType
 
@@ -76,11 +76,15 @@ class PieceHeader(msgspec.Struct, frozen=True):
 
 
 class SnapshotCommit(msgspec.Struct, frozen=True):
-    """The request to install a snapshot after all of its `pieces` have been sent."""
+    """The request to install a snapshot after all of its `pieces` have been sent.
+
+    If the snapshot has advanced during the transfer, `advanced` has its final index, term and membership.
+    """
 
     group: int
     id: int
     pieces: int
+    advanced: SnapshotBegin | None = None
 
 
 class CommitReply(msgspec.Struct, frozen=True):
@@ -189,25 +193,8 @@ class SnapshotSender:
             raise Aborted("cannot send a snapshot while this replica is installing one", where=f"group {group.id}")
         source = await group.machine.snapshot()
         try:
-            raft = group.raft
-            term = raft.log.term(source.index) if raft is not None else None
-            if raft is None or term is None:
-                raise Aborted(
-                    "the log has been compacted past the snapshot's index",
-                    where=f"group {group.id}",
-                    todo="The transfer is retried automatically",
-                )
-            membership = raft.membership_at(source.index)
+            begin = self._describe(group, member_id, random.getrandbits(62), source.index)
             self._pin(group, member_id, source.index)
-            begin = SnapshotBegin(
-                group.id,
-                host.member_id,
-                member_id,
-                random.getrandbits(62),
-                source.index,
-                term,
-                pack_membership(membership),
-            )
             log.info("sending a snapshot", group=group.id, member=member_id, index=source.index)
             if (multiplier := self._rate_multiplier(group.id, member_id)) > 1:
                 log.warning(
@@ -224,20 +211,41 @@ class SnapshotSender:
                 source.exclude_existing(reply.held)
             number = 0
             async for piece in source.pieces():
+                if source.index != begin.index:
+                    self._pin(group, member_id, source.index)
                 for part in _split_piece(piece, host.config.snapshot_piece):
                     number += 1
                     await self._piece(group, begin, reply.held, member_id, number, part)
-            commit = SnapshotCommit(group.id, begin.id, number)
+            final = begin if source.index == begin.index else self._describe(group, member_id, begin.id, source.index)
+            commit = SnapshotCommit(group.id, begin.id, number, None if final is begin else final)
             done = await self._call(
                 begin, member_id, MessageType.SNAPSHOT_COMMIT, msgspec.msgpack.encode(commit), timeout=_COMMIT_TIMEOUT
             )
             log.info("snapshot sent", group=group.id, member=member_id, index=source.index, pieces=number)
-            self._consecutive_snapshots[group.id, member_id] = (
-                self._consecutive_snapshots.get((group.id, member_id), 0) + 1
-            )
+            self._count_snapshot(group.id, member_id)
             return msgspec.msgpack.decode(done.meta, type=CommitReply).index
+        # The source could not keep up with the writes, perhaps because of the rate limit.
+        except Overloaded:
+            self._count_snapshot(group.id, member_id)
+            raise
         finally:
             source.close()
+
+    def _count_snapshot(self, group: int, member_id: int) -> None:
+        self._consecutive_snapshots[group, member_id] = self._consecutive_snapshots.get((group, member_id), 0) + 1
+
+    def _describe(self, group: Group, member_id: int, transfer_id: int, index: int) -> SnapshotBegin:
+        """Describe the snapshot at a log index. Raises Aborted if the log does not have that entry."""
+        raft = group.raft
+        term = raft.log.term(index) if raft is not None else None
+        if raft is None or term is None:
+            raise Aborted(
+                "the log has been compacted past the snapshot's index",
+                where=f"group {group.id}",
+                todo="The transfer is retried automatically",
+            )
+        membership = pack_membership(raft.membership_at(index))
+        return SnapshotBegin(group.id, self._host.member_id, member_id, transfer_id, index, term, membership)
 
     async def _begin(self, begin: SnapshotBegin, member_id: int) -> BeginReply:
         reply = await self._call(None, member_id, MessageType.SNAPSHOT_BEGIN, msgspec.msgpack.encode(begin))

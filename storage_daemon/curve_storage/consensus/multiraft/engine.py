@@ -50,6 +50,8 @@ class MultiRaftEngine:
         self._rng = rng
         self._listener = listener
         self._dirty: list[Group] = []
+        self.backlog: dict[int, Group] = {}
+        """The groups whose remaining committed entries were left for a later `flush`, by ID."""
         self._ticked = _NEVER_TICKED
         self._stall = DiskStall(config)
         self.due = 0.0
@@ -287,18 +289,22 @@ class MultiRaftEngine:
 
     # --- output ----------------------------------------------------------------------------------------------------
 
-    def flush(self, now: float, dispatch: Callable[[], None] | None = None) -> bool:
+    def flush(self, now: float, dispatch: Callable[[], None] | None = None, with_backlog: bool = True) -> bool:
         """Process all Raft groups with pending work until further progress depends on the disk or the network.
 
         Args:
             now: The monotonic time in seconds.
             dispatch: Called when messages and WAL records are ready, before any entry is applied. The other members are
                 waiting for those, whereas only clients wait for the results of applying.
+            with_backlog: Whether to continue with the groups in `backlog`, even if nothing else has happened to them.
 
         Returns:
             False if committed entries remain to be applied, in which case the caller must flush again soon.
         """
-        later: list[Group] = []
+        if with_backlog and self.backlog:
+            for group in self.backlog.values():
+                self.mark_dirty(group)
+            self.backlog.clear()
         rounds = 0
         while self._dirty:
             rounds += 1
@@ -339,12 +345,10 @@ class MultiRaftEngine:
                     continue
                 if rounds >= 2 and raft.log.applicable:
                     # Defer the rest, so that other groups and other work on the event loop are not starved.
-                    later.append(group)
+                    self.backlog[group.id] = group
                 else:
                     self.mark_dirty(group)
-        for group in later:
-            self.mark_dirty(group)
-        return not later
+        return not self.backlog
 
     def _collect(self, group: Group, raft: Raft, now: float) -> list[LogEntry]:
         """Move a Raft core's output to the outgoing messages and the WAL, and return its newly committed entries.

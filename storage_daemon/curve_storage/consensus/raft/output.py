@@ -60,7 +60,7 @@ class ReadyBuilder:
         if out.messages:
             result.messages, out.messages = out.messages, []
         if apply:
-            result.committed = log.take_committed(self.config.max_apply_bytes, 1024)
+            result.committed = log.take_committed(self.config.max_apply_bytes, self.config.max_apply_entries)
         if reads.done:
             result.reads, reads.done = reads.done, []
         if reads.failed:

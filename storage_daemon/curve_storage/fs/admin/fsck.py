@@ -28,7 +28,6 @@ from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore
 from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, OBJECT_SIZE, PIECE_SIZE, ROOT_INO, Slice
-from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
 from curve_storage.fs.protocol.requests.partitions import ExportPage
 from curve_storage.fs.protocol.requests.slices import GetSlices
 from curve_storage.fs.protocol.requests.snapshots import ReadView
@@ -163,13 +162,10 @@ class FilesystemCheck:
             await self._list_objects(store_id)
         for partition in self.partitions.values():
             report.files += other_partitions.own_usage(partition).files
-            if partition.number:
-                await self._check_referrals(partition.number << INO_BITS | ROOT_INO)
-            for problem in consistency.check_in_steps(partition):
-                if problem is None:
-                    await asyncio.sleep(0)
-                else:
-                    self._add_problem(problem)
+            for problem in await find_missing_referrals(self._metadata, partition.number << INO_BITS | ROOT_INO):
+                self._add_problem(problem)
+            for problem in consistency.find_problems(partition):
+                self._add_problem(problem)
             slices = consistency.iter_needed_slices(partition)
             await gather_or_cancel(self._check_slices(slices) for _ in range(_MAX_CONCURRENT_READS))
             for ino, _, file_slice in consistency.iter_slices(partition, keys.GARBAGE):
@@ -186,14 +182,6 @@ class FilesystemCheck:
             self._kv_store.write({_key(store_id, name): size.to_bytes(8) for name, size in sizes.items()})
             self._report.unnamed += len(sizes)
             self._report.unnamed_bytes += sum(sizes.values())
-
-    def unreferenced_objects(self) -> Iterator[tuple[int, dict[str, int]]]:
-        """Yield pages of the objects that no slice refers to, as a store ID and sizes by name. Call `run` first."""
-        for store_id in self._table.active:
-            start = prefix = _key(store_id, "")
-            while page := self._kv_store.scan(start, keys.prefix_end(prefix), MAX_PAGE_ITEMS):
-                yield store_id, {os.fsdecode(key.removeprefix(prefix)): int.from_bytes(size) for key, size in page}
-                start = page[-1][0] + b"\0"
 
     async def has_matching_data(self, store_id: int) -> bool:
         """Return whether the object store holds this file system's data, judging by a sample of its objects.
@@ -217,18 +205,6 @@ class FilesystemCheck:
                     return False
         return not slices
 
-    async def _check_referrals(self, partition_ino: int) -> None:
-        """Check that the root directory leads to each quota directory of a partition.
-
-        The exported partitions are from different instants, so this reads the live ones, and ignores the quota
-        directories that come or go meanwhile.
-        """
-        before = {(each.ino, each.restores) for each in await quotas.list_partition(self._metadata, partition_ino)}
-        referred = await referrals.list_names(self._metadata, partition_ino)
-        for each in await quotas.list_partition(self._metadata, partition_ino):
-            if (each.ino, each.restores) in before and each.name not in referred:
-                self._add_problem((each.ino, "the root directory has no referral to the quota directory"))
-
     def _add_problem(self, problem: consistency.Problem) -> None:
         self._report.problems += 1
         if self._report.problems <= MAX_FINDINGS:
@@ -250,7 +226,6 @@ class FilesystemCheck:
 
     async def _check_slices(self, slices: Iterator[tuple[int, int, Slice]]) -> None:
         for ino, seq, file_slice in slices:
-            await asyncio.sleep(0)  # The worker must go on renewing its sessions during a long check.
             assert file_slice.objects is not None
             if sharing.is_shared(self.partitions[ino >> INO_BITS], ino, file_slice):
                 visited = _VISITED_PREFIX + sharing.key_of(ino, file_slice.objects)
@@ -288,19 +263,40 @@ class FilesystemCheck:
         return "" if expected.startswith(encode_checksums(data)) else "is corrupt"
 
     async def _slice_exists(self, ino: int, seq: int, file_slice: Slice) -> bool:
-        """Return whether a slice from the exported metadata is still part of the live file or of a snapshot.
+        async with self._view_lock:
+            return await slice_exists(self._metadata, ino, seq, file_slice)
 
-        If not, its objects were legitimately deleted during the check.
-        """
-        if not seq:
-            assert file_slice.objects is not None
-            key, view = sharing.key_of(ino, file_slice.objects), secrets.randbits(63)
-            async with self._view_lock:
-                found = await self._metadata.query(ino, ReadView(view, [(key, key + b"\0")], create=True))
-                await self._metadata.query(ino, ExportPage(view, None))
-            return bool(found.pairs)
-        query = GetSlices(ino, file_slice.offset // CHUNK_SIZE, max(0, seq - 1))
-        return (seq, file_slice) in (await self._metadata.query(ino, query, expected=(errno.ESTALE,))).slices
+
+async def find_missing_referrals(metadata: RemoteMetadataClient, partition_ino: int) -> list[consistency.Problem]:
+    """Return a problem for each quota directory of a partition to which the root directory does not lead.
+
+    Views of two partitions are from different instants, so this reads the live ones, and ignores the quota directories
+    that come or go meanwhile.
+    """
+    if not partition_ino >> INO_BITS:
+        return []
+    before = {(each.ino, each.restores) for each in await quotas.list_partition(metadata, partition_ino)}
+    referred = await referrals.list_names(metadata, partition_ino)
+    return [
+        (each.ino, "the root directory has no referral to the quota directory")
+        for each in await quotas.list_partition(metadata, partition_ino)
+        if (each.ino, each.restores) in before and each.name not in referred
+    ]
+
+
+async def slice_exists(metadata: RemoteMetadataClient, ino: int, seq: int, file_slice: Slice) -> bool:
+    """Return whether a slice that was read earlier is still part of its file or, if `seq` is 0, of a snapshot.
+
+    If not, its objects may have been deleted legitimately.
+    """
+    if not seq:
+        assert file_slice.objects is not None
+        key, view = sharing.key_of(ino, file_slice.objects), secrets.randbits(63)
+        found = await metadata.query(ino, ReadView(view, [(key, key + b"\0")], create=True))
+        await metadata.query(ino, ExportPage(view, None))
+        return bool(found.pairs)
+    query = GetSlices(ino, file_slice.offset // CHUNK_SIZE, max(0, seq - 1))
+    return (seq, file_slice) in (await metadata.query(ino, query, expected=(errno.ESTALE,))).slices
 
 
 def _key(store_id: int, name: str) -> bytes:

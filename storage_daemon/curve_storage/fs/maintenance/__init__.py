@@ -3,9 +3,10 @@
 Every step is a conditional metadata command, so several callers at once, or a crash at any point, do no harm.
 
 - `session`: the connection to a file system that all of this work uses.
+- `view`: reads a partition as of one point in time.
 - `policy`: decides which slices of a chunk to rewrite, without I/O. `compactor` rewrites them.
 - `garbage`: deletes unlinked files and the objects of removed slices.
 - `trash`: lists, restores and purges deleted files and quota directories.
-- `orphans`: deletes objects that were uploaded but never committed.
+- `orphans`: deletes objects that were uploaded but never committed. `bloom_filter` bounds its memory.
 - `drain`, `tiering`: move the objects of a draining store, and unchanged files, to another store.
 """

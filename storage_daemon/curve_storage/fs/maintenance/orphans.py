@@ -1,30 +1,59 @@
 """Delete orphaned objects, which were uploaded by a process that died before it committed them.
 
 The age of an object proves nothing, because a node that was away may still commit its journal. An object is deleted
-only if one point-in-time view of the metadata shows that no slice refers to it, and that its session can no longer
-commit it. The objects of a session whose journal was rejected stay for as long as a node keeps that journal by default.
+only if its session can no longer commit it, and a later point-in-time view of the metadata shows that no slice refers
+to it. The objects of a session whose journal was rejected stay for as long as a node keeps that journal by default.
+
+A scan needs no disk space, and its memory is limited regardless of the number of files:
+
+1. The slices are read, and the names of their objects go into a Bloom filter.
+2. The stores are listed. An object that is not in the filter, and cannot be committed, becomes a candidate. An orphan
+   that the filter wrongly contains is left for a later scan, which uses another salt.
+3. The slices are read again. A candidate to which none of them refers is an orphan.
 """
 
 from __future__ import annotations
 
 import re
+import secrets
+import struct
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
+
+import msgspec
 
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Corruption
+from curve_storage.errors import Corruption, CurveError, NotFound
 from curve_storage.fs.admin import fsck
+from curve_storage.fs.maintenance.bloom_filter import BloomFilter
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.metadata import sessions
-from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol.model import INO_BITS
+from curve_storage.fs.maintenance.view import View
+from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata.ops import sharing
+from curve_storage.fs.metadata.ops.slices import decode_slice
+from curve_storage.fs.metadata.partition import decode_space
+from curve_storage.fs.metadata.sessions import MountSession
+from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, ROOT_INO, Slice
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
+from curve_storage.fs.protocol.requests.partitions import DescribePartition
 from curve_storage.fs.protocol.requests.sessions import EvictSession, ListSessions
 from curve_storage.fs.protocol.requests.space import RecordOrphanScan
+from curve_storage.fs.protocol.requests.stores import GetStores
+from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, list_pages
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.units import KiB, MiB
 
 _OBJECT_NAME: Final = re.compile(r"(?P<session>[0-9a-f]{16})/(?P<ino>[0-9]+)_(?P<number>[0-9]+)_[0-9]+_[0-9]+")
 """The format of `SliceObjects.name`. Objects with other names are never deleted."""
 MAX_LISTED_NAMES: Final = 1000
+MAX_CANDIDATES: Final = 200_000
+"""The most objects that one scan deletes. The next scan finds the others."""
+_MIN_FILTER_BYTES: Final = MiB
+_MAX_FILTER_BYTES: Final = 64 * MiB
+_DATA_BYTES_PER_FILTER_BYTE: Final = 64 * KiB
+_FILTER_BYTES_PER_FILE: Final = 4
 
 
 @dataclass
@@ -34,7 +63,8 @@ class OrphanReport:
     Attributes:
         names: The first MAX_LISTED_NAMES orphaned objects.
         objects, bytes: The number and size of all orphaned objects.
-        kept_objects, kept_bytes: The same for objects that may still be needed, or that Curve did not write.
+        kept_objects, kept_bytes: The same for objects that may still be needed, that Curve did not write, or that
+            exceed MAX_CANDIDATES.
     """
 
     names: list[str]
@@ -61,41 +91,187 @@ async def end_abandoned_sessions(cluster: Cluster, session: MaintenanceSession, 
 
 
 async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> OrphanReport:
-    """Check the file system, and then delete its orphaned objects unless `dry_run` is set.
+    """Find the orphaned objects of a file system, and delete them unless `dry_run` is set.
 
-    Deletion begins only after all metadata has been read and all stores have been listed.
+    Deletion begins only after all slices have been read and all stores have been listed.
 
     Raises:
-        Corruption: The check has found a problem. An unreferenced object may then be the only copy of a file's data.
+        Corruption: Slices or objects are missing. An unreferenced object may then be the only copy of a file's data.
         CurveError: The metaservers or one of the object stores are unavailable.
     """
-    report, name = OrphanReport([]), session.filesystem.name
-    async with fsck.open_check(session.metadata, session.stores) as check:
-        await session.stores.check_all()
-        if problems := (await check.run()).problems:
-            raise Corruption(
-                f"orphaned objects were not deleted, because the file system check found {problems} problems",
-                where=name,
-                todo=f"Run `curve fs fsck {name}`, restore or delete the files that it lists, then retry",
-            )
-        for store_id, page in check.unreferenced_objects():
-            orphans = {each: size for each, size in page.items() if _is_orphaned(check.partitions, each)}
-            if orphans and not dry_run:
-                await session.stores.client(store_id).delete(list(orphans))
-            report.names = [*report.names, *orphans][:MAX_LISTED_NAMES]
-            report.objects += len(orphans)
-            report.bytes += sum(orphans.values())
-            report.kept_objects += len(page) - len(orphans)
-            report.kept_bytes += sum(page.values()) - sum(orphans.values())
-    for partition_ino in () if dry_run else session.metadata.partition_inos:
+    partition_inos, size = list(session.metadata.partition_inos), 0
+    for partition_ino in partition_inos:
+        totals = (await session.metadata.query(partition_ino, DescribePartition())).totals
+        size += totals.files * _FILTER_BYTES_PER_FILE + totals.stored // _DATA_BYTES_PER_FILTER_BYTE
+    scan = _Scan(session, partition_inos, min(max(size, _MIN_FILTER_BYTES), _MAX_FILTER_BYTES))
+    report = await scan.run()
+    for store_id, orphans in scan.candidates.items():
+        names = list(orphans)
+        for first in () if dry_run else range(0, len(names), MAX_PAGE_ITEMS):
+            await session.stores.client(store_id).delete(names[first : first + MAX_PAGE_ITEMS])
+        report.names = [*report.names, *names][:MAX_LISTED_NAMES]
+        report.objects += len(names)
+        report.bytes += sum(orphans.values())
+    for partition_ino in () if dry_run else partition_inos:
         await session.metadata.execute(partition_ino, RecordOrphanScan())
     return report
 
 
-def _is_orphaned(partitions: dict[int, Partition], name: str) -> bool:
+class _Reference(NamedTuple):
+    """A slice of the file `ino`. `seq` is 0 if only snapshots keep it, and None if it is garbage."""
+
+    ino: int
+    seq: int | None
+    file_slice: Slice
+
+
+class _Scan:
+    """One search for the orphans of a file system.
+
+    Attributes:
+        candidates: For each store ID, the sizes of the objects by name. After `run`, all of them are orphans.
+    """
+
+    def __init__(self, session: MaintenanceSession, partition_inos: list[int], filter_bytes: int) -> None:
+        self.candidates: dict[int, dict[str, int]] = {}
+        self._metadata = session.metadata
+        self._stores = session.stores
+        self._name = session.filesystem.name
+        self._partitions = [ino >> INO_BITS for ino in partition_inos]
+        self._referenced = BloomFilter(filter_bytes, secrets.randbits(63))
+        self._listed = BloomFilter(filter_bytes, secrets.randbits(63))
+        self._sessions: dict[tuple[int, int], tuple[MountSession, int]] = {}
+        """For each (partition number, session ID) that has been looked up, the session and the partition's clock."""
+        self._report = OrphanReport([])
+        self._problems = 0
+        self._first_problem = ""
+
+    async def run(self) -> OrphanReport:
+        """Fill `candidates`, and return a report of the objects that are kept. Raises as `collect`."""
+        for number in self._partitions:
+            for _, what in await fsck.find_missing_referrals(self._metadata, number << INO_BITS | ROOT_INO):
+                self._add_problem(what)
+            async with aclosing(self._read_references(number)) as references:
+                async for ino, _, file_slice in references:
+                    for name in file_slice.objects.names(ino, file_slice.length) if file_slice.objects else ():
+                        self._referenced.add(name)
+        self._raise_for_problems()
+        self._stores.update((await self._metadata.query(ROOT_INO, GetStores())).stores)
+        await self._stores.check_all()
+        for store_id in self._stores.table.active:
+            await self._find_candidates(store_id)
+        for number in self._partitions:
+            async with aclosing(self._read_references(number)) as references:
+                async for reference in references:
+                    await self._confirm(reference)
+        self._raise_for_problems()
+        return self._report
+
+    def _add_problem(self, what: str) -> None:
+        self._first_problem = self._first_problem or what
+        self._problems += 1
+
+    def _raise_for_problems(self) -> None:
+        if self._problems:
+            raise Corruption(
+                f"orphaned objects were not deleted, because the scan found {self._problems} problems, such as: "
+                f"{self._first_problem}",
+                where=self._name,
+                todo=f"Run `curve fs fsck {self._name}`, restore or delete the files that it lists, then retry",
+            )
+
+    @asynccontextmanager
+    async def _open_view(self, number: int) -> AsyncIterator[View]:
+        view = View(self._metadata, number, secrets.randbits(63))
+        try:
+            yield view
+        except (CurveError, GeneratorExit):
+            # The metaserver allows only a few views, and would keep this one for a minute.
+            with suppress(CurveError):
+                await view.close()
+            raise
+        await view.close()
+
+    async def _read_references(self, number: int) -> AsyncGenerator[_Reference, None]:
+        """Yield the slices of a partition as of one instant, and check that they add up to its space usage."""
+        recorded = found = 0
+        kinds = sorted((keys.SHARED, keys.GARBAGE, keys.SLICE))
+        ranges = [*((kind, keys.prefix_end(kind)) for kind in kinds), (keys.SPACE, keys.SPACE + b"\0")]
+        async with self._open_view(number) as view:
+            async for pairs in view.read(ranges):
+                for key, value in pairs:
+                    try:
+                        if key == keys.SPACE:
+                            usage = decode_space(value)
+                            recorded = usage.total + usage.duplicate
+                        elif (reference := _decode_reference(key, value)) and not reference.file_slice.is_hole:
+                            found += reference.file_slice.length
+                            yield reference
+                    except (struct.error, msgspec.DecodeError):
+                        self._add_problem(f"the key {key.hex()} of partition {number} is unreadable")
+        if found != recorded:
+            self._add_problem(f"partition {number} records {recorded} bytes in slices, but has {found}")
+
+    async def _find_candidates(self, store_id: int) -> None:
+        room = MAX_CANDIDATES - sum(map(len, self.candidates.values()))
+        candidates = self.candidates[store_id] = {}
+        async for page in list_pages(self._stores.client(store_id)):
+            for name, size in page:
+                self._listed.add(f"{store_id} {size} {name}")
+                if name in self._referenced or name == MARKER_NAME or name.endswith(RELEASED_SUFFIX):
+                    continue
+                if len(candidates) < room and await self._is_abandoned(name):
+                    candidates[name] = size
+                else:
+                    self._report.kept_objects += 1
+                    self._report.kept_bytes += size
+
+    async def _is_abandoned(self, name: str) -> bool:
+        """Return whether Curve wrote this object, and it is of no further use unless a slice refers to it already."""
+        parts = _OBJECT_NAME.fullmatch(name)
+        if parts is None or (number := int(parts["ino"]) >> INO_BITS) not in self._partitions:
+            return False
+        session_id = int(parts["session"], 16)
+        if (number, session_id) not in self._sessions:
+            key = keys.key(keys.SESSION, session_id)
+            async with self._open_view(number) as view:
+                clock = (await view.open()).clock
+                found = [value async for pairs in view.read([(key, key + b"\0")]) for _, value in pairs]
+            self._sessions[number, session_id] = sessions.decode(found[0]) if found else MountSession(), clock
+        return _is_orphaned(*self._sessions[number, session_id], int(parts["number"]))
+
+    async def _confirm(self, reference: _Reference) -> None:
+        """Remove a slice's objects from the candidates, and check that they exist if they should have been listed."""
+        ino, seq, file_slice = reference
+        if (objects := file_slice.objects) is None:
+            return
+        for block, name in enumerate(objects.names(ino, file_slice.length)):
+            # The name is needed in all stores, because a drain may have copied the object.
+            for candidates in self.candidates.values():
+                candidates.pop(name, None)
+            if seq is None or name not in self._referenced:
+                continue
+            size = min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE)
+            if f"{self._stores.table.resolve(objects.store)} {size} {name}" in self._listed:
+                continue
+            with suppress(NotFound):
+                if await self._stores.get(objects.store, name, size - 1, 1):
+                    continue
+            if await fsck.slice_exists(self._metadata, ino, seq, file_slice):
+                self._add_problem(f"the object {name} is missing or too short")
+
+
+def _decode_reference(key: bytes, value: bytes) -> _Reference | None:
+    """Decode a SLICE, GARBAGE or SHARED key. Return None for a shared slice that a file has as well."""
+    numbers = keys.unpack(key, 3)
+    if key.startswith(keys.SLICE):
+        return _Reference(numbers[0], numbers[2], decode_slice(value))
+    if key.startswith(keys.GARBAGE):
+        return _Reference(numbers[1], None, decode_slice(value))
+    record = sharing.decode(value)
+    return None if record.files else _Reference(numbers[0], 0, record.file_slice)
+
+
+def _is_orphaned(session: MountSession, clock: int, number: int) -> bool:
     """Return whether an unreferenced object is of no further use. An unknown session may have just started."""
-    parts = _OBJECT_NAME.fullmatch(name)
-    if parts is None or (partition := partitions.get(int(parts["ino"]) >> INO_BITS)) is None:
-        return False
-    session = sessions.load(partition, int(parts["session"], 16))
-    return not session.may_commit(int(parts["number"])) and partition.state.clock >= session.keep_objects_until
+    return not session.may_commit(number) and clock >= session.keep_objects_until

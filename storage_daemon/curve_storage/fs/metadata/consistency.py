@@ -31,7 +31,6 @@ from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inod
 
 _SCAN_BATCH_SIZE: Final = 1000
 _MAX_PATH_DEPTH: Final = 100
-_KEYS_PER_STEP: Final = 200
 
 Problem = tuple[int, str]
 """The number of the affected inode, and a description of the inconsistency."""
@@ -101,11 +100,6 @@ def find_paths(partition: Partition, inos: set[int]) -> dict[int, bytes]:
 
 def find_problems(partition: Partition) -> Iterator[Problem]:
     """Yield every inconsistency in the partition. Errors of the underlying store are propagated."""
-    return filter(None, check_in_steps(partition))
-
-
-def check_in_steps(partition: Partition) -> Iterator[Problem | None]:
-    """Yield what `find_problems` does, and None at short intervals, so that the caller can let other tasks run."""
     return _ConsistencyCheck(partition).run()
 
 
@@ -135,7 +129,7 @@ class _ConsistencyCheck:
         self._file_references: Counter[bytes] = Counter()
         self._snapshot_references: Counter[bytes] = Counter()
 
-    def run(self) -> Iterator[Problem | None]:
+    def run(self) -> Iterator[Problem]:
         steps: tuple[tuple[bytes, Callable[[bytes, bytes], Iterator[Problem]]], ...] = (
             (keys.ENTRY, self._check_entry), (keys.POSITION, self._check_position),
             (keys.UNLINKED, self._check_unlinked),
@@ -150,9 +144,7 @@ class _ConsistencyCheck:
         if self._index_of(ROOT_INO) is None and not self._partition.number:
             yield ROOT_INO, "the root directory is missing"
         for kind, step in steps:
-            for count, (key, value) in enumerate(iter_pairs(self._partition, kind)):
-                if not count % _KEYS_PER_STEP or kind == keys.SNAPSHOT_PAGE:
-                    yield None
+            for key, value in iter_pairs(self._partition, kind):
                 try:
                     yield from step(key, value)
                 except (struct.error, msgspec.DecodeError) as error:

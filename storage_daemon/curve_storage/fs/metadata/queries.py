@@ -198,7 +198,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case GetWriteBudget():
             return space.write_budget(partition, query.quota_dir)
         case GetSpace():
-            return space.describe(partition, query, trash_due=bool(trash.find_due(partition)[0]))
+            return space.describe(partition, query, trash_due=not query.first and bool(trash.find_due(partition)[0]))
         case ListChangedChunks():
             return compaction.list_changed(partition, query)
         case PeekInode():

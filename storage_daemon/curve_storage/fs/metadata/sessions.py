@@ -146,7 +146,7 @@ class OpenSession(msgspec.Struct, array_like=True):
 
 
 _decode_open: Final = msgspec.msgpack.Decoder(OpenSession).decode
-_decode: Final = msgspec.msgpack.Decoder(MountSession).decode
+decode: Final = msgspec.msgpack.Decoder(MountSession).decode
 
 
 def _cache_key(header: RequestHeader) -> int:
@@ -156,7 +156,7 @@ def _cache_key(header: RequestHeader) -> int:
 def load(partition: Partition, session: int) -> MountSession:
     """Return the stored session, or a new one if the mount is unknown."""
     found = partition.get(keys.key(keys.SESSION, session))
-    return MountSession() if found is None else _decode(found)
+    return MountSession() if found is None else decode(found)
 
 
 def store(partition: Partition, session_id: int, session: MountSession) -> None:

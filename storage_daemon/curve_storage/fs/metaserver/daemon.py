@@ -12,7 +12,7 @@ from curve_storage.fs.metaserver.kv_store import shared_cache
 from curve_storage.fs.metaserver.metrics import DeletionBacklogCollector, ServerCollector
 from curve_storage.fs.metaserver.replica_store import MetadataReplicaFactory, MetaStore
 from curve_storage.fs.metaserver.service import MetaService
-from curve_storage.fs.metaserver.state_machine import ReplicaContext
+from curve_storage.fs.metaserver.state_machine import MAX_APPLY_ENTRIES, ReplicaContext
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.copysets import Copysets
 from curve_storage.replica_server.daemon import ReplicaDaemon
@@ -56,7 +56,7 @@ class MetaServer:
         store = MetaStore(config.data, self.copysets, disk, config.reserve, daemon.clock)
         await daemon.connect()
         await daemon.join(lambda: store.capacity)
-        host = daemon.create_host(disk.failed)
+        host = daemon.create_host(disk.failed, max_apply_entries=MAX_APPLY_ENTRIES)
         service = MetaService(host, self.copysets.by_group, store, daemon.cluster_clock)
         service.register(daemon.server)
         InventoryService(daemon, self.copysets.by_group, inventory.take_inventory).register()

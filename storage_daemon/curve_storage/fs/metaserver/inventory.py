@@ -5,7 +5,8 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
-from curve_storage.fs.metadata import keys, sessions
+from curve_storage.aio.tasks import cooperatively
+from curve_storage.fs.metadata import consistency, keys, sessions
 from curve_storage.fs.metadata.partition import KeyReader, Partition
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
 from curve_storage.wire.inventory import Inventory, InventoryRequest, PartitionInventory
@@ -19,22 +20,22 @@ async def take_inventory(machine: MetadataStateMachine, request: InventoryReques
     Raises StoreReadOnly, DiskFailed or Corruption.
     """
     machine.write_deferred()
-    return Inventory(partitions=list_partitions(machine.kv_store))
+    return Inventory(partitions=[await describe_partition(each) for each in iter_partitions(machine.kv_store)])
 
 
-def list_partitions(stored: KeyReader) -> list[PartitionInventory]:
-    """Return every partition in a database, with its live and its ended sessions."""
-    found = []
-    for partition in iter_partitions(stored):
-        every = [keys.unpack(key, 1)[0] for key, _ in partition.scan_prefix(keys.SESSION)]
-        every = [number for number in every if not sessions.load(partition, number).is_maintenance]
-        mounts = [number for number in every if sessions.is_alive(partition, number)]
-        ended = [number for number in every if sessions.load(partition, number).ended]
-        stores = partition.get(keys.STORE_TABLE) or b""
-        found.append(
-            PartitionInventory(partition.filesystem, partition.number, partition.state.dropped, mounts, ended, stores)
-        )
-    return found
+async def describe_partition(partition: Partition) -> PartitionInventory:
+    """Return a partition with its live and its ended mounts. It has a record of every session that it ever had."""
+    mounts, ended = [], []
+    async for key, _ in cooperatively(consistency.iter_pairs(partition, keys.SESSION)):
+        (number,) = keys.unpack(key, 1)
+        if (session := sessions.load(partition, number)).is_maintenance:
+            continue
+        if session.ended:
+            ended.append(number)
+        elif sessions.is_alive(partition, number):
+            mounts.append(number)
+    stores = partition.get(keys.STORE_TABLE) or b""
+    return PartitionInventory(partition.filesystem, partition.number, partition.state.dropped, mounts, ended, stores)
 
 
 def iter_partitions(stored: KeyReader) -> Iterator[Partition]:

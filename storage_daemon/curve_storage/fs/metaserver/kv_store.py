@@ -208,9 +208,14 @@ class FrozenView:
         """Return about `size` bytes of the first pairs in the ranges, and whether there are more. Raises Aborted."""
         cursor = self._require_open()
         found: list[Pair] = []
+        passed: bytes | None = None
         with _translate_errors(self._path):
             for start, end in ranges:
-                cursor.seek(start)
+                # The cursor is at the first key after the previous range. Seeking to the same key again would step
+                # over the same tombstones for every range.
+                if passed is None or start < passed or (cursor.valid() and cursor.key() < start):
+                    cursor.seek(start)
+                passed = max(start, end)
                 while cursor.valid() and (key := cursor.key()) < end:
                     if size <= 0:
                         return found, True
@@ -247,6 +252,9 @@ def _options(cache: Cache, create: bool) -> Options:
     options.set_compression_type(DBCompressionType.lz4())
     options.set_write_buffer_size(16 * MiB)
     options.set_max_write_buffer_number(4)
+    # A scan has to step over every tombstone in its range, and a queue is always read from its deleted end. Compact a
+    # table file as soon as half of any 8,192 consecutive keys in it are tombstones.
+    options.add_compact_on_deletion_collector_factory(8192, 4096, 0.0)
     options.set_manifest_preallocation_size(64 * KiB)
     options.set_max_log_file_size(MiB)
     options.set_keep_log_file_num(2)

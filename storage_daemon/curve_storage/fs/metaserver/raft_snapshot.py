@@ -1,7 +1,11 @@
-"""Send and receive Raft snapshots of a replica, each as one `CURVEFS` dump of a point-in-time view.
+"""Send and receive Raft snapshots of a replica, as a stream of write batches.
 
-The sender keeps applying commands meanwhile. The receiver fills a new database for each attempt, and renames only a
-complete one to `<group>.ready`. See `replica_server.snapshot_install`.
+Sending a large replica can take longer than the Raft log keeps its entries, so a point-in-time copy would be outdated
+on arrival. The sender therefore reads the live database page by page, and also forwards the later changes to the keys
+that it has sent. The receiver ends up with the state at the end of the transfer.
+
+The receiver fills a new database for each attempt, and renames only a complete one to `<group>.ready`. See
+`replica_server.snapshot_install`.
 """
 
 from __future__ import annotations
@@ -9,27 +13,48 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import Executor
+from functools import partial
+from itertools import count
 from pathlib import Path
+from struct import Struct
 from typing import Final
 
+import msgspec
+from crc32c import crc32c
 from rocksdict import Cache
 
 from curve_storage.consensus.api import SnapshotPiece
-from curve_storage.errors import Aborted, Corruption, FailedPrecondition
+from curve_storage.errors import Aborted, Corruption, FailedPrecondition, Overloaded
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metaserver.kv_store import FrozenView, KvStore
-from curve_storage.fs.protocol import dump_format
+from curve_storage.fs.metadata.keys import KeyRange
+from curve_storage.fs.metaserver.kv_store import Changes, KvStore
+from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.replica_server.snapshot_install import INCOMING, OLD, READY
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import KiB
 
 DATABASE: Final = "db"
-_NAME: Final = "curvefs.dump"
-_BATCH_BYTES: Final = 128 * KiB
+_NAME: Final = "batches"
+_FRAME: Final = Struct("<II")
+"""The length and the CRC32C of the encoded batch that follows."""
+_PAGE_BYTES: Final = 128 * KiB
 """The bytes of keys and values to read in one iteration of the event loop, which takes a few milliseconds."""
+_CHANGE_BYTES_PER_BATCH: Final = 768 * KiB
+_MAX_UNSENT_CHANGES: Final = 500_000
+"""The number of changed keys that may wait in memory for the receiver."""
+
+
+class _Batch(msgspec.Struct, array_like=True):
+    """The arguments of one `KvStore.write`."""
+
+    changes: dict[bytes, bytes | None]
+    ranges: list[KeyRange]
+
+
+_decode_batch: Final = msgspec.msgpack.Decoder(_Batch).decode
 
 
 def discard(path: Path) -> None:
@@ -50,49 +75,79 @@ def aborted_error(path: Path) -> Aborted:
     return Aborted("the Raft snapshot is no longer needed", where=str(path))
 
 
-class DumpSnapshotSource:
-    """Reads a Raft snapshot. Implements `consensus.api.SnapshotSource` and reports corruption to `on_corruption`."""
+class ReplicaSource:
+    """Reads a Raft snapshot. Implements `consensus.api.SnapshotSource`.
 
-    def __init__(self, frozen: FrozenView, index: int, on_corruption: Callable[[Corruption], None]) -> None:
+    Args:
+        index: The log index that the replica has applied.
+        read_page: Returns about the given number of bytes of the replica's current pairs, from the given key on.
+        followers: The replica calls `record` of each source in this list for every command that it applies.
+    """
+
+    def __init__(
+        self, index: int, read_page: Callable[[bytes, int], list[Pair]], followers: list[ReplicaSource]
+    ) -> None:
         self.index = index
-        self._frozen = frozen
-        self._on_corruption = on_corruption
-        self._count = 0
+        self._read_page = read_page
+        self._followers = followers
+        self._unread = b""
+        """The key at which the next page begins."""
+        self._changes: dict[bytes, bytes | None] = {}
+        self._ranges: list[KeyRange] = []
+        self._overflowed = False
+        followers.append(self)
 
-    async def count(self) -> None:
-        """Count the snapshot's key-value pairs for the dump's header. Call this before `pieces`."""
-        try:
-            while pairs := self._take():
-                self._count += len(pairs)
-                await asyncio.sleep(0)
-        except BaseException:
-            self.close()
-            raise
+    def record(self, index: int, changes: Changes, ranges: Sequence[KeyRange]) -> None:
+        """Remember what the command at `index` has changed among the keys that have been read."""
+        self.index = index
+        for start, end in ranges:
+            self._changes = {key: value for key, value in self._changes.items() if not start <= key < end}
+        self._ranges += ranges
+        self._changes.update((key, value) for key, value in changes.items() if key < self._unread)
+        if len(self._changes) > _MAX_UNSENT_CHANGES:
+            self._overflowed = True
+            self._changes.clear()
 
     def exclude_existing(self, held: bytes) -> None:
-        """Ignore what the receiver already has, because the whole dump is always sent."""
+        """Ignore what the receiver already has, because the whole database is always sent."""
 
     async def pieces(self) -> AsyncIterator[SnapshotPiece]:
-        writer, offset = dump_format.DumpWriter(), 0
-        data = writer.begin(self._count)
-        while pairs := self._take():
-            data += writer.pairs(pairs)
-            yield SnapshotPiece(_NAME, offset, data)
-            offset, data = offset + len(data), b""
-        yield SnapshotPiece(_NAME, offset, data + writer.end())
+        """Yield one batch at a time. Raises Overloaded if the receiver is too slow, or an error of the database."""
+        offset, is_last = 0, False
+        while not is_last:
+            batch, is_last = self._next_batch()
+            encoded = msgspec.msgpack.encode(batch)
+            yield SnapshotPiece(_NAME, offset, _FRAME.pack(len(encoded), crc32c(encoded)) + encoded)
+            offset += _FRAME.size + len(encoded)
 
-    def _take(self) -> list[dump_format.Pair]:
-        try:
-            return self._frozen.next_batch(_BATCH_BYTES)
-        except Corruption as error:
-            self._on_corruption(error)
-            raise
+    def _next_batch(self) -> tuple[_Batch, bool]:
+        """Return the next changes and the next page, and whether they complete the snapshot."""
+        if self._overflowed:
+            raise Overloaded(
+                "cannot finish the Raft snapshot: the metadata changes faster than it can be sent",
+                todo="If this recurs, check the receiver's disk, CPU and network",
+            )
+        page = self._read_page(self._unread, _PAGE_BYTES)
+        batch, self._ranges, size = _Batch(dict(page), self._ranges), [], 0
+        while self._changes and size < _CHANGE_BYTES_PER_BATCH:
+            key, value = self._changes.popitem()
+            batch.changes[key] = value
+            size += len(key) + len(value or b"")
+        if page:
+            self._unread = page[-1][0] + b"\0"
+        # Only the last batch has the index, which thus shows that nothing is missing.
+        batch.changes.pop(keys.APPLIED, None)
+        if is_last := not (page or self._changes):
+            batch.changes[keys.APPLIED] = self.index.to_bytes(8)
+            self.close()
+        return batch, is_last
 
     def close(self) -> None:
-        self._frozen.close()
+        if self in self._followers:
+            self._followers.remove(self)
 
 
-class DumpSnapshotSink:
+class ReplicaSink:
     """Receives a Raft snapshot. Implements `consensus.api.SnapshotSink`.
 
     `install` is called with the directory of the complete snapshot.
@@ -104,7 +159,7 @@ class DumpSnapshotSink:
         self._path = target.with_name(target.name + INCOMING)
         self._io = io
         self._install = install
-        self._reader = dump_format.DumpReader(str(self._path))
+        self._received = bytearray()
         self._offset = 0
         self._aborted = False
         try:
@@ -124,13 +179,26 @@ class DumpSnapshotSink:
                 f"Raft snapshot piece {piece.name} at offset {piece.offset} is out of order", where=str(self._path)
             )
         self._offset = -1
-        self._kv_store.write(dict(self._reader.feed(bytes(piece.data))))
+        self._received += piece.data
+        while (batch := self._take_batch()) is not None:
+            self._kv_store.write(batch.changes, batch.ranges)
         self._offset = piece.offset + len(piece.data)
+
+    def _take_batch(self) -> _Batch | None:
+        """Remove the next batch from the received bytes, or return None if it is incomplete. Raises Corruption."""
+        if len(self._received) < _FRAME.size:
+            return None
+        length, checksum = _FRAME.unpack_from(self._received)
+        if len(encoded := self._received[_FRAME.size : _FRAME.size + length]) < length:
+            return None
+        if crc32c(encoded) != checksum:
+            raise Corruption("the received Raft snapshot does not match its checksum", where=str(self._path))
+        del self._received[: _FRAME.size + length]
+        return _decode_batch(encoded)
 
     async def commit(self, index: int) -> None:
         if self._aborted or self._offset < 0:
             raise aborted_error(self._path)
-        self._reader.finish()
         if self._kv_store.get(keys.APPLIED) != index.to_bytes(8):
             raise Corruption(
                 f"the received Raft snapshot does not have the expected index {index}", where=str(self._path)
@@ -143,4 +211,18 @@ class DumpSnapshotSink:
         if not self._aborted:
             self._aborted = True
             self._kv_store.close()
+            self._remove_in_background()
+
+    def _remove_in_background(self) -> None:
+        """Free the directory's name for the next attempt, and delete its files in a thread, because they may be large.
+
+        The new name keeps the suffix, so that whatever a crash leaves is deleted at the next start.
+        """
+        try:
+            names = (self._path.with_name(f"{self._path.stem}-{number}{INCOMING}") for number in count())
+            unused = next(each for each in names if not each.exists())
+            os.rename(self._path, unused)
+            asyncio.get_running_loop().run_in_executor(self._io, partial(shutil.rmtree, unused, ignore_errors=True))
+        # Even a rename can fail on a full disk, and no thread starts during a shutdown.
+        except (OSError, RuntimeError):
             shutil.rmtree(self._path, ignore_errors=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 from collections.abc import Callable
@@ -99,7 +100,9 @@ class MetaStore:
         self._measure()
         for each in self._copysets.by_group.values():
             each.exports.expire(self._clock.monotonic())
-        self._copysets.empty_trash(self._clock.monotonic(), urgent=self.full)
+        if any(self._copysets.trash.iterdir()):
+            # Deleting the table files of a large replica takes seconds.
+            await asyncio.to_thread(self._copysets.empty_trash, self._clock.monotonic(), urgent=self.full)
 
     def failed(self, error: CurveError) -> None:
         self._disk.failed(error)

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import Executor
+from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from struct import Struct
 from typing import Final
@@ -25,6 +27,7 @@ from curve_storage.fs.metaserver import raft_snapshot
 from curve_storage.fs.metaserver.deferred_writes import DeferredWrites
 from curve_storage.fs.metaserver.exports import ExportViews
 from curve_storage.fs.metaserver.kv_store import KvStore
+from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.requests.base import REQUEST_HEADER, Reply, RequestHeader
 from curve_storage.fs.protocol.requests.codec import Query, decode_command
 from curve_storage.fs.protocol.requests.partitions import ExportPage
@@ -36,6 +39,8 @@ from curve_storage.units import MiB
 FORMAT: Final = 1
 """The format version of log entries, keys and values."""
 _ENTRY_PREFIX: Final = Struct("<BQ")
+MAX_APPLY_ENTRIES: Final = 4
+"""The most commands to apply in one batch. Even a command of a few bytes can remove hundreds of files."""
 _PACE: Final = CheckpointPolicy(after_bytes=8 * MiB, after_seconds=60.0)
 """When to checkpoint. Commands are small, so a restart replays at most about 60,000 of them."""
 
@@ -95,6 +100,7 @@ class MetadataStateMachine:
         """
         self._context = context
         self._closed = False
+        self._sources: list[raft_snapshot.ReplicaSource] = []
         self._open()
 
     def _open(self) -> None:
@@ -128,6 +134,8 @@ class MetadataStateMachine:
             self._deferred = DeferredWrites(self.kv_store)
             self._deferred.write(outcome.changes, outcome.ranges)
         self.applied = index
+        for source in self._sources:
+            source.record(index, outcome.changes, outcome.ranges)
         return outcome.result
 
     def write_deferred(self) -> None:
@@ -180,15 +188,21 @@ class MetadataStateMachine:
 
     async def snapshot(self) -> SnapshotSource:
         self.write_deferred()
-        source = raft_snapshot.DumpSnapshotSource(self.kv_store.create_view(), self.applied, self._on_corruption)
-        await source.count()
-        return source
+        return raft_snapshot.ReplicaSource(self.applied, partial(self._read_page, self.kv_store), self._sources)
 
-    def _on_corruption(self, error: Corruption) -> None:
-        self.corruption = error
+    def _read_page(self, kv_store: KvStore, start: bytes, size: int) -> list[Pair]:
+        """Return about `size` bytes of the applied pairs from `start` on. Raises Aborted if `kv_store` was replaced."""
+        try:
+            self.write_deferred()
+            with closing(kv_store.create_view()) as view:
+                view.seek(start)
+                return view.next_batch(size)
+        except Corruption as error:
+            self.corruption = error
+            raise
 
     async def restore(self) -> SnapshotSink:
-        return raft_snapshot.DumpSnapshotSink(self.path, self._context.cache, self._context.io, self._install)
+        return raft_snapshot.ReplicaSink(self.path, self._context.cache, self._context.io, self._install)
 
     async def _install(self, incoming: Path) -> None:
         """Replace this replica with a received Raft snapshot, whose database must be closed."""

@@ -1,4 +1,4 @@
-"""Read and write `CURVEFS` dumps, which contain all metadata keys and values of one copyset.
+"""Read and write `CURVEFS` dumps, which contain all metadata keys and values of one file system.
 
 The format follows the CurveFS design document on metadata persistence:
 

@@ -24,6 +24,7 @@ from curve_storage.errors import Aborted, AlreadyExists, InvalidArgument, Unavai
 from curve_storage.fs.admin import quotas
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.maintenance.view import View
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import decode_quota_dir
 from curve_storage.fs.metadata.state import PartitionState
@@ -41,7 +42,7 @@ from curve_storage.fs.protocol.requests.snapshots import (
 )
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree
 from curve_storage.fs.snapshots import catalog, cleanup
-from curve_storage.fs.snapshots.tree_reader import TreeReader, View
+from curve_storage.fs.snapshots.tree_reader import TreeReader
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,254}")
 _MAX_ATTEMPTS: Final = 8

@@ -2,68 +2,24 @@
 
 from __future__ import annotations
 
-import errno
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
-from curve_storage.errors import Aborted, Corruption
-from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.errors import Corruption
+from curve_storage.fs.maintenance.view import View
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.keys import KeyRange
 from curve_storage.fs.metadata.ops.slices import decode_slice
-from curve_storage.fs.metadata.partition import decode_inode, decode_state
-from curve_storage.fs.metadata.state import PartitionState
-from curve_storage.fs.protocol.dump_format import Pair
+from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.protocol.model import INO_BITS, Inode
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, encode
-from curve_storage.fs.protocol.requests.partitions import ExportPage
-from curve_storage.fs.protocol.requests.snapshots import ReadView, ViewReply
 from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeLink, TreeSlice, TreeXattr
 from curve_storage.units import KiB
 
 ITEMS_PER_PAGE: Final = 256
 """The most items in a page. Storing or restoring a page is one command, which blocks all others."""
 BYTES_PER_PAGE: Final = 128 * KiB
-
-
-class View:
-    """A point-in-time view of one partition on its leader. Methods raise Aborted if the view is lost."""
-
-    def __init__(self, metadata: MetadataClient, partition: int, view_id: int) -> None:
-        self.partition = partition
-        self._metadata = metadata
-        self._id = view_id
-        self._applied: int | None = None
-
-    async def open(self) -> PartitionState:
-        """Create the view, and return the partition's state in it."""
-        return decode_state((await self._query([(keys.STATE, keys.prefix_end(keys.STATE))])).pairs[0][1])
-
-    async def close(self) -> None:
-        await self._metadata.query(self.partition << INO_BITS, ExportPage(self._id, None))
-
-    async def read(self, ranges: list[KeyRange]) -> AsyncIterator[list[Pair]]:
-        """Yield pages of the pairs in sorted, disjoint ranges."""
-        while ranges:
-            reply = await self._query(ranges[:MAX_PAGE_ITEMS])
-            yield reply.pairs
-            if reply.has_more:
-                following = reply.pairs[-1][0] + b"\0"
-                ranges = [(max(start, following), end) for start, end in ranges if end > following]
-            else:
-                ranges = ranges[MAX_PAGE_ITEMS:]
-
-    async def _query(self, ranges: list[KeyRange]) -> ViewReply:
-        query = ReadView(self._id, ranges, create=self._applied is None)
-        reply = await self._metadata.query(self.partition << INO_BITS, query, expected=(errno.ESTALE, errno.EBUSY))
-        if reply.errno == errno.EBUSY:
-            raise Aborted("too many snapshots and exports are running")
-        # A retry of the first query may have created a view with the same ID on another leader, at another time.
-        if reply.errno or self._applied not in (None, reply.applied):
-            raise Aborted("the metaserver leader changed")
-        self._applied = reply.applied
-        return reply
 
 
 class TreeReader:

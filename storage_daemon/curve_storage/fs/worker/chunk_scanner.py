@@ -35,6 +35,8 @@ _RECHECK_SECONDS: Final = 600.0
 _SHARED_RECHECK_SECONDS: Final = 10.0
 """The same for a chunk with shared slices while space is short. Once they are not shared, writers may wait for it."""
 _NEAR_QUOTA_PERCENT: Final = 75
+_MAX_EXAMINATIONS: Final = 50_000
+"""The most results that are remembered. Further chunks are examined in every scan."""
 
 _log = logs.get("fs-worker")
 
@@ -182,4 +184,5 @@ class ChunkScanner:
     ) -> None:
         seconds = _SHARED_RECHECK_SECONDS if is_shared and conditions.short_of_space else _RECHECK_SECONDS
         examination = _Examination(changed.version, conditions, self._now() + seconds, awaited_space)
-        self._examined[changed.ino, changed.chunk] = examination
+        if len(self._examined) < _MAX_EXAMINATIONS or (changed.ino, changed.chunk) in self._examined:
+            self._examined[changed.ino, changed.chunk] = examination

@@ -190,7 +190,7 @@ class Maintainer:
 
     async def _measure_directories(self) -> None:
         current = await quotas.list_partition(self._session.metadata, self._partition_ino)
-        metrics.record_directories(self._name, self._directories, current)
+        await metrics.record_directories(self._name, self._directories, current)
         self._directories = current
 
     async def _scan_while_urgent(self, quota_dir: int) -> None:

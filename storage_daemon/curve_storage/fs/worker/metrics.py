@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from curve_storage.aio.tasks import cooperatively
 from curve_storage.fs.admin.stores import StoreStatus
 from curve_storage.fs.protocol.model import PartitionTotals, QuotaDirectory
 from curve_storage.fs.protocol.requests.space import SpaceReply
@@ -65,20 +66,22 @@ def record_partition(filesystem: str, number: int, totals: PartitionTotals) -> N
     _PARTITION_FILES.labels(filesystem, str(number)).set(totals.files)
 
 
-def record_directories(filesystem: str, previous: list[QuotaDirectory], current: list[QuotaDirectory]) -> None:
+async def record_directories(filesystem: str, previous: list[QuotaDirectory], current: list[QuotaDirectory]) -> None:
     """Replace the series of one partition's quota directories."""
 
     def labels_of(directory: QuotaDirectory) -> tuple[str, ...]:
         return filesystem, printable(os.fsdecode(directory.name)), *claims.claim_of(directory.labels)
 
-    for labels in set(map(labels_of, previous)) - set(map(labels_of, current)):
-        for gauge in _CLAIM_GAUGES:
-            gauge.remove(*labels)
-    for directory in current:
+    removed = {labels_of(each) async for each in cooperatively(previous)}
+    async for directory in cooperatively(current):
         labels, usage = labels_of(directory), directory.usage
+        removed.discard(labels)
         values = usage.bytes, usage.max_bytes, usage.files, usage.max_files
         for gauge, value in zip(_CLAIM_GAUGES, values, strict=True):
             gauge.labels(*labels).set(value)
+    async for labels in cooperatively(removed):
+        for gauge in _CLAIM_GAUGES:
+            gauge.remove(*labels)
 
 
 def record_stores(filesystem: str, table: StoreTable, statuses: dict[int, StoreStatus]) -> None:

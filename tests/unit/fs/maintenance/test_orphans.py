@@ -9,17 +9,20 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import Corruption, CurveError, Fenced, Unavailable
+from curve_storage.fs.admin import dump
 from curve_storage.fs.maintenance import orphans
-from curve_storage.fs.metadata import sessions
+from curve_storage.fs.maintenance.bloom_filter import BloomFilter
+from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metaserver import exports
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.base import RequestHeader
 from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.compaction import Compact
 from curve_storage.fs.protocol.requests.gc import CollectGarbage
 from curve_storage.fs.protocol.requests.leases import AcquireLease, ReleaseLeases, ReplayJournal
-from curve_storage.fs.protocol.requests.partitions import ExportPage
 from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewSession
 from curve_storage.fs.protocol.requests.slices import Write
+from curve_storage.fs.protocol.requests.snapshots import ReadView
 from curve_storage.objectstore.api import MARKER_NAME
 
 DATA = os.urandom(20_000)
@@ -93,29 +96,33 @@ async def test_released_mount_cannot_commit_and_foreign_objects_are_kept(world: 
         await released.files.metadata.execute(ROOT_INO, Write(world.node, [uploaded], 1))
 
 
-@pytest.mark.parametrize("fault", ["listing", "export", "marker", "missing object"])
-async def test_nothing_is_deleted_after_a_read_error_or_a_finding(world: Any, worker: Any, fault: str) -> None:
+@pytest.mark.parametrize("fault", ["listing", "export", "marker", "missing object", "short object"])
+async def test_nothing_is_deleted_after_a_read_error_or_a_finding(
+    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
     await world.mount(2).write(DATA, flags=os.O_DSYNC)
     await upload(world, world.mount(1))
     await worker.do(EvictSession(1))
     orphan, committed = sorted(worker.objects())
-    listing, export = worker.session.stores.client(0).listing, world.exports.handle
+    listing, read = worker.session.stores.client(0).listing, world.exports.read
 
     async def list_only_first_page(after: str) -> Any:
         if after:
             raise Unavailable("the listing failed")
         return await listing(after)
 
-    def export_only_first_page(header: RequestHeader, query: ExportPage) -> Any:
-        if query.after:
-            export(header, ExportPage(query.view, None))
+    def read_only_first_page(header: RequestHeader, query: ReadView) -> Any:
+        if not query.create:
             raise Corruption("a table file is corrupt")
-        return export(header, query)
+        return read(header, query)
 
     if fault == "listing":
         worker.session.stores.client(0).listing = list_only_first_page
     elif fault == "export":
-        world.exports.handle = export_only_first_page
+        monkeypatch.setattr(exports, "_PAGE_BYTES", 1)
+        world.exports.read = read_only_first_page
+    elif fault == "short object":
+        os.truncate(world.store / committed, 1)
     else:
         (world.store / (MARKER_NAME if fault == "marker" else committed)).unlink()
     with pytest.raises(CurveError):
@@ -143,3 +150,57 @@ async def test_objects_of_a_rejected_journal_are_kept_for_export(
         world.wait(6)
         await orphans.collect(worker.session)
         assert len(worker.objects()) == remaining
+
+
+@pytest.mark.parametrize("damaged", [None, b"unreadable"])
+async def test_objects_of_a_lost_slice_are_kept(world: Any, worker: Any, damaged: bytes | None) -> None:
+    await world.mount(1).write(DATA, flags=os.O_DSYNC)
+    await worker.do(EvictSession(1))
+    prefix = keys.prefix(1, 0) + keys.SLICE
+    ((key, value),) = world.engine.scan(prefix, keys.prefix_end(prefix), 2)
+    world.engine.write({key: damaged})
+    with pytest.raises(Corruption, match="were not deleted"):
+        await orphans.collect(worker.session)
+    assert len(worker.objects()) == 1
+    world.engine.write({key: value})
+
+
+async def test_object_that_is_committed_during_the_scan_by_a_mount_that_then_ends_is_kept(
+    world: Any, worker: Any
+) -> None:
+    mount = world.mount(1)
+    uploaded, store = await upload(world, mount), worker.session.stores.client(0)
+    listing = store.listing
+
+    async def commit_and_list(after: str) -> Any:
+        if not after:
+            await mount.files.metadata.execute(ROOT_INO, Write(world.node, [uploaded], 1))
+            await worker.do(EvictSession(1))
+        return await listing(after)
+
+    store.listing = commit_and_list
+    assert (await orphans.collect(worker.session)).objects == 0
+    assert await world.mount(2).read() == DATA
+
+
+async def test_scan_needs_no_disk_and_leaves_what_exceeds_its_memory_to_the_next_one(
+    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(dump, "temporary_store")
+    monkeypatch.setattr(orphans, "MAX_CANDIDATES", 2)
+    mount = world.mount(1)
+    for _ in range(5):
+        await upload(world, mount)
+    await worker.do(EvictSession(1))
+    assert [(await orphans.collect(worker.session)).objects for _ in range(4)] == [2, 2, 1, 0]
+
+
+def test_bloom_filter_contains_all_added_names_and_errs_differently_with_each_salt() -> None:
+    wrong = []
+    for salt in (1, 2):
+        names = BloomFilter(5000, salt)
+        for number in range(5000):
+            names.add(f"added {number}")
+        assert all(f"added {number}" in names for number in range(5000))
+        wrong.append({number for number in range(5000) if f"other {number}" in names})
+    assert 150 < len(wrong[0]) < 350 and len(wrong[0] & wrong[1]) < 50

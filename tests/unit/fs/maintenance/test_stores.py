@@ -18,7 +18,7 @@ from curve_storage.fs.admin.stores import StoreAdmin
 from curve_storage.fs.client.background import renew_session
 from curve_storage.fs.maintenance import orphans, tiering
 from curve_storage.fs.maintenance.drain import Drain
-from curve_storage.fs.metaserver.inventory import list_partitions
+from curve_storage.fs.metaserver.inventory import describe_partition, iter_partitions
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.quotas import GetUsage
@@ -309,7 +309,9 @@ async def test_session_that_starts_after_a_drain_learns_of_it_in_any_partition(s
     late.metadata.registration = RenewSession(limit=10**9)
     await late.metadata.query(partition_ino, GetUsage())
     assert late.objects.stores.table.active == [1]
-    assert list_partitions(site.world.engine)[0].store_table == site.admin.stores.table.encode()
+    assert (
+        await describe_partition(next(iter_partitions(site.world.engine)))
+    ).store_table == site.admin.stores.table.encode()
 
 
 async def test_snapshots_clones_trash_and_dumps_survive_tiering_and_drains(

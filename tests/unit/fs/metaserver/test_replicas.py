@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import shutil
 from pathlib import Path
@@ -11,8 +12,9 @@ import msgspec
 import pytest
 
 from curve_storage.consensus.api import SnapshotPiece
-from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion
-from curve_storage.fs.metaserver import state_machine
+from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion, Overloaded
+from curve_storage.fs.admin import dump
+from curve_storage.fs.metaserver import raft_snapshot, state_machine
 from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, ROOT_INO
 from curve_storage.fs.protocol.requests.attributes import GetXattr, SetXattr
 from curve_storage.fs.protocol.requests.base import BaseCommand, RequestHeader, encode
@@ -54,22 +56,41 @@ async def test_replica_recovers_to_last_checkpoint_after_crash(replica: Any, tmp
     assert replica.machine.durable_index() == index > 0 and replica.everything() == before
 
 
-async def test_raft_snapshot_is_unaffected_by_later_commands(replica: Any, replicas: Any) -> None:
+async def test_raft_snapshot_includes_the_commands_that_are_applied_while_it_is_sent(
+    replica: Any, replicas: Any
+) -> None:
     fill(replica, 300)
-    source, before = await replica.machine.snapshot(), replica.everything()
-    fill(replica, 5, 300)
-    target = replicas()
+    replica.do(FormatPartition(1, 60), filesystem=3)
+    source, target = await replica.machine.snapshot(), replicas()
     target.do(FormatPartition(1, 60), filesystem=2)
     outgoing = await target.machine.snapshot()
-    sink, pieces = await target.machine.restore(), await pieces_of(source)
-    for piece in pieces:
-        await sink.piece(piece)
+    sink, pieces, states = await target.machine.restore(), [], {}
+    async for piece in source.pieces():
+        states[replica.machine.applied] = replica.everything()
+        pieces.append(piece)
+        # The transport may split a piece anywhere.
+        for start, end in ((0, 3), (3, 20), (20, None)):
+            await sink.piece(SnapshotPiece(piece.name, piece.offset + start, piece.data[start:end]))
+        fill(replica, 5, 300 + 5 * len(pieces))
+        replica.do(Remove(ROOT_INO, b"%d" % len(pieces), False, 1))
+        if len(pieces) == 3:
+            replica.do(DropPartition(), filesystem=3)
     await sink.commit(source.index)
+    before = states[max(states)]
     assert max(len(piece.data) for piece in pieces) < 160 * 1024, "so much is read in one turn of the loop"
     assert len(pieces) > 2 and target.everything() == before and target.machine.durable_index() == source.index
     assert sorted(path.name for path in target.path.parent.iterdir()) == [replica.path.name, target.path.name]
     with pytest.raises(Aborted):
         await pieces_of(outgoing)
+
+
+async def test_changes_that_wait_for_a_slow_receiver_are_limited(replica: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raft_snapshot, "_MAX_UNSENT_CHANGES", 100)
+    pieces = (await replica.machine.snapshot()).pieces()
+    await anext(pieces)
+    fill(replica, 100)
+    with pytest.raises(Overloaded):
+        await anext(pieces)
 
 
 async def test_installing_snapshot_does_not_affect_other_replicas(replica: Any, replicas: Any) -> None:
@@ -86,22 +107,23 @@ async def test_installing_snapshot_does_not_affect_other_replicas(replica: Any, 
     assert tables and tables == {path: path.read_bytes() for path in other.path.rglob("*.sst")}
 
 
-async def test_corrupt_snapshot_does_not_replace_replica(replica: Any, replicas: Any) -> None:
+@pytest.mark.parametrize("damage", ["changed", "truncated"])
+async def test_corrupt_snapshot_does_not_replace_replica(replica: Any, replicas: Any, damage: str) -> None:
     source, target = await replica.machine.snapshot(), replicas()
     before, sink = target.everything(), await target.machine.restore()
-    for piece in await pieces_of(source):
-        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data).replace(b"format", b"Format")))
+    first, *others = await pieces_of(source)
     with pytest.raises(Corruption):
+        await sink.piece(first if damage == "truncated" else SnapshotPiece(first.name, 0, first.data[:-1] + b"?"))
         await sink.commit(source.index)
+    assert others
     sink.abort()
+    await asyncio.wrap_future(target.machine._context.io.submit(int))
     assert target.everything() == before and len(list(target.path.parent.iterdir())) == 2
 
 
-async def test_a_dump_of_the_first_format_loads(replicas: Any) -> None:
+def test_a_dump_of_the_first_format_loads(replicas: Any) -> None:
     target = replicas()
-    sink = await target.machine.restore()
-    await sink.piece(SnapshotPiece("curvefs.dump", 0, STORED.read_bytes()))
-    await sink.commit(6)
+    dump.read(STORED, target.machine.kv_store)
     directory = target.ask(Lookup(ROOT_INO, b"folder")).inode
     (entry,) = target.ask(ListDirectory(directory.ino, 0, 10)).entries
     assert (entry.name, entry.inode.size) == (b"file", 70_000)

@@ -176,17 +176,20 @@ def _weight(inode: Inode) -> int:
 def _destroy(partition: Partition, inode: Inode) -> bool:
     """Remove an inode with its slices, extended attributes and locks.
 
-    Returns False if the file has too many slices for one command, so that the call must be repeated.
+    Returns False if the file has too many slices or chunks for one command, so that the call must be repeated.
     """
     slices.uncharge_unlinked(partition, inode)
     if inode.is_file and not slices.resize(partition, inode, 0):
         return False
+    if inode.layout:
+        layouts = partition.scan_prefix(keys.key(keys.CHUNK_LAYOUT, inode.ino), slices.MAX_SLICES_PER_STEP)
+        for key, _ in layouts:
+            partition.delete(key)
+        if len(layouts) == slices.MAX_SLICES_PER_STEP:
+            return False
     if inode.xattr_list_size:
         for name, _ in partition.scan_prefix(keys.key(keys.XATTR, inode.ino)):
             partition.delete(name)
-    if inode.layout:
-        for key, _ in partition.scan_prefix(keys.key(keys.CHUNK_LAYOUT, inode.ino)):
-            partition.delete(key)
     locks.remove_all(partition, inode.ino)
     partition.delete_inode(inode)
     return True

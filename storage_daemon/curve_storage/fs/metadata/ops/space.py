@@ -281,7 +281,7 @@ def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> Space
         throttled = _worth_waiting_for(usage, free) >= allowance
         directories.append(DirectorySpace(keys.unpack(key, 1)[0], usage, urgent, throttled))
     return SpaceReply(
-        usage=_total_usage(partition),
+        usage=SpaceUsage() if query.first else _total_usage(partition),
         capacity=store.capacity,
         limit=store.limit,
         free=free,

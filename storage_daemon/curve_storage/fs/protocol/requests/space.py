@@ -105,6 +105,9 @@ class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
 
 
 class GetSpace(BaseQuery[SpaceReply], tag=79):
-    """Return the space usage, with one page of the quota directories whose inode number is at least `first`."""
+    """Return the space usage, with one page of the quota directories whose inode number is at least `first`.
+
+    Only the first page has `usage` and `trash_due`, whose cost grows with the number of quota directories.
+    """
 
     first: Number = 0

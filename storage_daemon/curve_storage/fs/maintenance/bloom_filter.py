@@ -1,0 +1,26 @@
+"""A set of names that has a fixed size in memory, at the price of false positives."""
+
+from __future__ import annotations
+
+
+class BloomFilter:
+    """Contains every name that was added, and some others. Which others depends on `salt`.
+
+    With one name for every byte of `size`, it wrongly contains 5% of the other names.
+    """
+
+    def __init__(self, size: int, salt: int) -> None:
+        self._bits = bytearray(size)
+        self._salt = f"{salt:x}"
+
+    def _positions(self, name: str) -> tuple[int, int]:
+        digest, count = hash(self._salt + name), 8 * len(self._bits)
+        return (digest & 0xFFFFFFFF) % count, (digest >> 32 & 0xFFFFFFFF) % count
+
+    def add(self, name: str) -> None:
+        for position in self._positions(name):
+            self._bits[position >> 3] |= 1 << (position & 7)
+
+    def __contains__(self, name: str) -> bool:
+        first, second = self._positions(name)
+        return bool(self._bits[first >> 3] >> (first & 7) & self._bits[second >> 3] >> (second & 7) & 1)
