@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -65,6 +65,16 @@ async def connect_mds(config: Path | None, timeout: float = 10.0) -> AsyncIterat
         yield client
     finally:
         await client.close()
+
+
+def call_mds(config: Path | None, call: Callable[[MdsClient], Awaitable[T]], timeout: float = 10.0) -> T:
+    """Connect to the MDS for a single call, and return its reply."""
+
+    async def work() -> T:
+        async with connect_mds(config, timeout) as client:
+            return await call(client)
+
+    return run(work())
 
 
 def find_host_socket(explicit: Path | None) -> Path:

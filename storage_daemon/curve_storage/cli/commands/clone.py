@@ -12,7 +12,7 @@ import typer
 from curve_storage.cli.commands.backup import copy_volume
 from curve_storage.cli.commands.snapshot import SnapshotArgument
 from curve_storage.cli.commands.volume import PathArgument, VolumeArgument, parse_labels, show_volume
-from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run, snapshot_ref, volume_ref
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, snapshot_ref, volume_ref
 from curve_storage.cli.output import Format, message_to_dict
 from curve_storage.cli.progress import progress_bar
 from curve_storage.errors import InvalidArgument
@@ -132,9 +132,5 @@ def rollback(
     request = snapshots_pb2.RollbackRequest(snapshot=snapshot_ref(snapshot), request_id=secrets.token_hex(8))
     if not yes:
         typer.confirm(f"Permanently replace the volume's present contents with {snapshot}?", abort=True)
-
-    async def work() -> None:
-        async with connect_mds(config, _TIMEOUT_SECONDS) as client:
-            show_volume(message_to_dict((await client.snapshots.Rollback(request)).volume), output)
-
-    run(work())
+    reply = call_mds(config, lambda mds: mds.snapshots.Rollback(request), _TIMEOUT_SECONDS)
+    show_volume(message_to_dict(reply.volume), output)

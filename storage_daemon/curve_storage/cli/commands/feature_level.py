@@ -6,7 +6,7 @@ from typing import Any
 
 import typer
 
-from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds
 from curve_storage.cli.output import Format, message_to_dict, show
 from curve_storage.proto import mds_pb2
 
@@ -24,21 +24,13 @@ def describe_level(level: dict[str, Any]) -> str:
 @app.command("show")
 def show_level(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """Show the cluster's feature level, and what the next level is waiting for."""
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            return message_to_dict((await client.admin.GetStatus(mds_pb2.Empty())).feature_level)
-
-    level = run(work())
+    reply = call_mds(config, lambda mds: mds.admin.GetStatus(mds_pb2.Empty()))
+    level = message_to_dict(reply.feature_level)
     show(level, output, lambda out: out.print(describe_level(level)))
 
 
 @app.command("raise")
 def raise_level(config: ConfigOption = None) -> None:
     """Raise the feature level now, if all daemons support it. This rules out a rollback to the previous release."""
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            return message_to_dict(await client.admin.RaiseFeatureLevel(mds_pb2.Empty()))
-
-    print(describe_level(run(work())))
+    reply = call_mds(config, lambda mds: mds.admin.RaiseFeatureLevel(mds_pb2.Empty()))
+    print(describe_level(message_to_dict(reply)))

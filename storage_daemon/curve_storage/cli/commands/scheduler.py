@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from rich.console import Console
 
 from curve_storage.cli.commands.volume import short_time
-from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run
 from curve_storage.cli.lookup import find_pool
 from curve_storage.cli.output import Column, Format, message_to_dict, show, table
 from curve_storage.proto import mds_pb2
@@ -30,12 +30,8 @@ OPERATION_COLUMNS = (
 @app.command("status")
 def scheduler_status(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """Show which schedulers are enabled, and the replica moves and leader transfers in progress."""
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            return message_to_dict(await client.schedule.GetStatus(mds_pb2.Empty()))
-
-    data = run(work())
+    reply = call_mds(config, lambda mds: mds.schedule.GetStatus(mds_pb2.Empty()))
+    data = message_to_dict(reply)
 
     def render(out: Console) -> None:
         out.print(table(data["schedulers"], SCHEDULER_COLUMNS))
@@ -49,11 +45,7 @@ def scheduler_status(config: ConfigOption = None, output: OutputOption = Format.
 
 
 def _set_enabled(config: ConfigOption, name: str, enabled: bool) -> None:
-    async def work() -> None:
-        async with connect_mds(config) as client:
-            await client.schedule.SetScheduler(mds_pb2.SetSchedulerRequest(name=name, enabled=enabled))
-
-    run(work())
+    call_mds(config, lambda mds: mds.schedule.SetScheduler(mds_pb2.SetSchedulerRequest(name=name, enabled=enabled)))
     print(f"scheduler {name} is {'on' if enabled else 'off'}")
 
 

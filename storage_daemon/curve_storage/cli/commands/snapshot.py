@@ -10,7 +10,7 @@ from rich.text import Text
 
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.cli.commands.volume import parse_labels, short_time
-from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run, snapshot_ref, volume_ref
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.cli.progress import progress_bar
 from curve_storage.client.cluster import Cluster
@@ -94,24 +94,16 @@ def list_(
 ) -> None:
     """List snapshots, with the volumes that use their data."""
     request = pb.ListRequest(volume=volume_ref(volume) if volume else None, include_hidden=all_)
-
-    async def work() -> None:
-        async with connect_mds(config) as client:
-            _show_list(await client.snapshots.List(request), output)
-
-    run(work())
+    reply = call_mds(config, lambda mds: mds.snapshots.List(request))
+    _show_list(reply, output)
 
 
 @app.command("show")
 def show_(snapshot: SnapshotArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """Show the details of a snapshot."""
     ref = snapshot_ref(snapshot)
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            return message_to_dict(await client.snapshots.Get(ref))
-
-    data = run(work())
+    reply = call_mds(config, lambda mds: mds.snapshots.Get(ref))
+    data = message_to_dict(reply)
     fields = [
         *((column.title.lower(), str(column.cell(data))) for column in _COLUMNS),
         ("number", str(data["sn"])),

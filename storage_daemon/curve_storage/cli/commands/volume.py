@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run, volume_ref
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
@@ -120,12 +120,8 @@ def create(
         throttle=_throttle(iops, bandwidth),
         create_parents=parents,
     )
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            return message_to_dict((await client.namespace.CreateVolume(request)).volume)
-
-    show_volume(run(work()), output)
+    reply = call_mds(config, lambda mds: mds.namespace.CreateVolume(request))
+    show_volume(message_to_dict(reply.volume), output)
 
 
 @app.command()
@@ -137,13 +133,9 @@ def mkdir(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Create a directory in the volume namespace."""
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            request = mds_pb2.CreateDirectoryRequest(path=path, owner=owner, create_parents=parents)
-            return message_to_dict((await client.namespace.CreateDirectory(request)).volume)
-
-    show_volume(run(work()), output)
+    request = mds_pb2.CreateDirectoryRequest(path=path, owner=owner, create_parents=parents)
+    reply = call_mds(config, lambda mds: mds.namespace.CreateDirectory(request))
+    show_volume(message_to_dict(reply.volume), output)
 
 
 @app.command("list")
@@ -183,13 +175,8 @@ def list_(
 @app.command("show")
 def show_(volume: VolumeArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """Show the details of a volume or directory."""
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            reply = await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume_ref(volume)))
-            return message_to_dict(reply.volume)
-
-    show_volume(run(work()), output)
+    reply = call_mds(config, lambda mds: mds.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume_ref(volume))))
+    show_volume(message_to_dict(reply.volume), output)
 
 
 @app.command()
@@ -202,13 +189,8 @@ def delete(
     config: ConfigOption = None,
 ) -> None:
     """Move a volume to the recycle bin, where it can be recovered for a limited time, or delete an empty directory."""
-
-    async def work() -> None:
-        async with connect_mds(config) as client:
-            request = mds_pb2.DeleteVolumeRequest(volume=volume_ref(volume), force=force, keep_snapshots=keep_snapshots)
-            await client.namespace.DeleteVolume(request)
-
-    run(work())
+    request = mds_pb2.DeleteVolumeRequest(volume=volume_ref(volume), force=force, keep_snapshots=keep_snapshots)
+    call_mds(config, lambda mds: mds.namespace.DeleteVolume(request))
     print(f"{volume} deleted" + ("" if force else "; `curve volume recover` brings it back"))
 
 
@@ -220,13 +202,9 @@ def recover(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Recover a deleted volume from the recycle bin."""
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            request = mds_pb2.RecoverVolumeRequest(volume=volume_ref(volume), target_path=to)
-            return message_to_dict((await client.namespace.RecoverVolume(request)).volume)
-
-    show_volume(run(work()), output)
+    request = mds_pb2.RecoverVolumeRequest(volume=volume_ref(volume), target_path=to)
+    reply = call_mds(config, lambda mds: mds.namespace.RecoverVolume(request))
+    show_volume(message_to_dict(reply.volume), output)
 
 
 @app.command()
@@ -237,13 +215,9 @@ def rename(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Rename or move a volume or directory."""
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            request = mds_pb2.RenameVolumeRequest(volume=volume_ref(volume), target_path=target)
-            return message_to_dict((await client.namespace.RenameVolume(request)).volume)
-
-    show_volume(run(work()), output)
+    request = mds_pb2.RenameVolumeRequest(volume=volume_ref(volume), target_path=target)
+    reply = call_mds(config, lambda mds: mds.namespace.RenameVolume(request))
+    show_volume(message_to_dict(reply.volume), output)
 
 
 @app.command()
@@ -288,13 +262,9 @@ def release(
     If the node is still running, use `curve volume detach` there instead. Otherwise it can keep writing until another
     node attaches the volume. Without `--node`, a shared volume is released from all its nodes.
     """
-
-    async def work() -> dict[str, Any]:
-        async with connect_mds(config) as client:
-            request = mds_pb2.ReleaseVolumeRequest(volume=volume_ref(volume), node=node)
-            return message_to_dict((await client.namespace.ReleaseVolume(request)).volume)
-
-    show_volume(run(work()), output)
+    request = mds_pb2.ReleaseVolumeRequest(volume=volume_ref(volume), node=node)
+    reply = call_mds(config, lambda mds: mds.namespace.ReleaseVolume(request))
+    show_volume(message_to_dict(reply.volume), output)
 
 
 @app.command()
@@ -308,10 +278,6 @@ def purge(
     """Permanently delete the volumes in the recycle bin."""
     if not yes:
         typer.confirm("Permanently delete the volumes in the recycle bin?", abort=True)
-
-    async def work() -> int:
-        async with connect_mds(config) as client:
-            request = mds_pb2.PurgeRecycleBinRequest(older_than_ms=int(older_than * 3_600_000))
-            return int((await client.namespace.PurgeRecycleBin(request)).purged)
-
-    print(f"{run(work())} volumes purged")
+    request = mds_pb2.PurgeRecycleBinRequest(older_than_ms=int(older_than * 3_600_000))
+    reply = call_mds(config, lambda mds: mds.namespace.PurgeRecycleBin(request))
+    print(f"{reply.purged} volumes purged")
