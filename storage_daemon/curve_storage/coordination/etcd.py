@@ -31,7 +31,7 @@ from curve_storage.errors import (
     Overloaded,
     Unavailable,
 )
-from curve_storage.rpc.channel import FLOW_CONTROL_OPTIONS, read_pem
+from curve_storage.rpc.channel import CONNECTION_OPTIONS, read_pem
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.telemetry import metrics
 from curve_storage.units import MiB
@@ -50,14 +50,7 @@ _OPTIONS: tuple[tuple[str, int | str], ...] = (
     # etcd rejects pings that are less than 5 s apart.
     ("grpc.keepalive_time_ms", 6000),
     ("grpc.keepalive_timeout_ms", 3000),
-    ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 1000),
-    ("grpc.max_reconnect_backoff_ms", 1000),
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.enable_retries", 0),
-    ("grpc.use_local_subchannel_pool", 1),
-    *FLOW_CONTROL_OPTIONS,
+    *CONNECTION_OPTIONS,
 )
 
 
