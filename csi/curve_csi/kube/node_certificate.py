@@ -206,10 +206,9 @@ class NodeCertificate:
             },
         }
         name = (await self._api.create(_REQUESTS, body))["metadata"]["name"]
-        pause = _INITIAL_POLL_DELAY
+        backoff = Backoff(_INITIAL_POLL_DELAY, _CHECK_INTERVAL)
         while True:
-            await asyncio.sleep(pause)
-            pause = min(1.5 * pause, _CHECK_INTERVAL)
+            await asyncio.sleep(backoff.next())
             status: dict[str, Any] = (await self._api.read(f"{_REQUESTS}/{name}")).get("status") or {}
             if status.get("certificate"):
                 return base64.b64decode(status["certificate"])
