@@ -257,7 +257,8 @@ spec:
                             description: S3 credentials. If unset, the node's IAM role is used
                             properties:
                               name:
-                                description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+                                description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+                                  A file system also uses AWS_SESSION_TOKEN if it is present
                                 maxLength: 253
                                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                                 type: string
@@ -527,7 +528,8 @@ spec:
                         description: S3 credentials. If unset, the node's IAM role is used
                         properties:
                           name:
-                            description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+                            description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+                              A file system also uses AWS_SESSION_TOKEN if it is present
                             maxLength: 253
                             pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                             type: string

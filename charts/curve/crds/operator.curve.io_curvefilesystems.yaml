@@ -126,14 +126,14 @@ spec:
                   region:
                     maxLength: 64
                     type: string
+                    description: Region of the bucket
                   secretRef:
                     description: S3 credentials. If unset, the workload identity or the node's IAM role is used
                     properties:
                       name:
-                        description: Secret in this namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and
-                          optionally AWS_SESSION_TOKEN
+                        description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+                          A file system also uses AWS_SESSION_TOKEN if it is present
                         maxLength: 253
-                        minLength: 1
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         type: string
                     required: &id003
@@ -277,14 +277,14 @@ spec:
                       region:
                         maxLength: 64
                         type: string
+                        description: Region of the bucket
                       secretRef:
                         description: S3 credentials. If unset, the workload identity or the node's IAM role is used
                         properties:
                           name:
-                            description: Secret in this namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY
-                              and optionally AWS_SESSION_TOKEN
+                            description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+                              A file system also uses AWS_SESSION_TOKEN if it is present
                             maxLength: 253
-                            minLength: 1
                             pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                             type: string
                         required: *id003

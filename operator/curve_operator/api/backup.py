@@ -1,42 +1,13 @@
-"""The models of `spec.etcd.backup` for metadata backups, and of the bucket for volume backups."""
+"""The model of `spec.etcd.backup`, for metadata backups."""
 
 from __future__ import annotations
 
 from pydantic import ConfigDict, Field
 
 from curve_operator.api.base import CRON_SCHEDULE, ApiModel, rule, rules
-from curve_operator.api.s3 import S3Connection
+from curve_operator.api.s3 import S3Bucket
 
 _NAME = r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
-
-
-class BackupSecret(ApiModel):
-    """A reference to a Secret with S3 credentials."""
-
-    name: str = Field(
-        max_length=253,
-        pattern=_NAME,
-        description="Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
-    )
-
-
-class BackupS3(S3Connection):
-    """An S3 bucket for backups."""
-
-    bucket: str = Field(
-        max_length=255, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", description="Name of an existing bucket"
-    )
-    path: str | None = Field(default=None, max_length=512, pattern=r"^\S*$", description="Key prefix within the bucket")
-    endpoint: str | None = Field(
-        default=None,
-        max_length=512,
-        pattern=r"^https?://\S+$",
-        description="URL of the S3 server. Defaults to Amazon S3",
-    )
-    region: str | None = Field(default=None, max_length=64, description="Region of the bucket")
-    secret_ref: BackupSecret | None = Field(
-        default=None, description="S3 credentials. If unset, the node's IAM role is used"
-    )
 
 
 class Backup(ApiModel):
@@ -59,4 +30,4 @@ class Backup(ApiModel):
         description="Name of a PersistentVolumeClaim in this namespace for the backups. It must not be stored in this "
         "cluster",
     )
-    s3: BackupS3 | None = Field(default=None, description="S3 bucket for the backups, as an alternative to volumeClaim")
+    s3: S3Bucket | None = Field(default=None, description="S3 bucket for the backups, as an alternative to volumeClaim")

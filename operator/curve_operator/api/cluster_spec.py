@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from curve_operator.api.backup import Backup, BackupS3
+from curve_operator.api.backup import Backup
 from curve_operator.api.base import (
     ABSOLUTE_PATH,
     IMAGE,
@@ -22,6 +22,7 @@ from curve_operator.api.base import (
     rule,
     rules,
 )
+from curve_operator.api.s3 import S3Bucket
 
 IMMUTABLE = "self == oldSelf"
 ZONE = Annotated[str, Field(max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")]
@@ -419,7 +420,7 @@ class SnapShotClone(Daemon):
 
     enable: bool | None = Field(default=None, description="Whether to run the service. Defaults to true if s3 is set")
     count: int = Field(default=2, ge=1, le=7, description="Number of pods, of which one is active")
-    s3: BackupS3 | None = Field(default=None, description="S3 bucket for the backups of volumes and shared files")
+    s3: S3Bucket | None = Field(default=None, description="S3 bucket for the backups of volumes and shared files")
     bytes_per_second: QUANTITY | None = Field(
         default=None, description="Limit on the data that all tasks together transfer. Defaults to 128Mi"
     )

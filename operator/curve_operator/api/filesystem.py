@@ -9,26 +9,14 @@ from pydantic import ConfigDict, Field
 from curve_operator.api.base import ApiModel, immutable, rule, rules
 from curve_operator.api.cluster_spec import Daemon
 from curve_operator.api.cluster_status import Condition
-from curve_operator.api.s3 import S3Connection
+from curve_operator.api.s3 import S3Bucket, SecretRef
 from curve_storage.fs.protocol.model import MAX_PARTITIONS
 
 SIZE = Annotated[str, Field(max_length=16, pattern=r"^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$")]
 _INT64: dict[str, Any] = {"format": "int64"}
 
 
-class SecretRef(ApiModel):
-    """A reference to a Secret with S3 credentials."""
-
-    name: str = Field(
-        min_length=1,
-        max_length=253,
-        pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$",
-        description="Secret in this namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally "
-        "AWS_SESSION_TOKEN",
-    )
-
-
-class S3(S3Connection):
+class S3(S3Bucket):
     """An S3 bucket that stores a file system's data."""
 
     model_config = ConfigDict(
@@ -39,17 +27,6 @@ class S3(S3Connection):
             )
         )
     )
-    bucket: str = Field(
-        max_length=255, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", description="Name of an existing bucket"
-    )
-    path: str | None = Field(default=None, max_length=512, pattern=r"^\S*$", description="Key prefix within the bucket")
-    endpoint: str | None = Field(
-        default=None,
-        max_length=512,
-        pattern=r"^https?://\S+$",
-        description="URL of the S3 server. Defaults to Amazon S3",
-    )
-    region: str | None = Field(default=None, max_length=64)
     secret_ref: SecretRef | None = Field(
         default=None, description="S3 credentials. If unset, the workload identity or the node's IAM role is used"
     )
