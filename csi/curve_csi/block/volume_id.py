@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from curve_csi.spec import other_driver
 from curve_csi.spec.validation import MAX_ID_LENGTH, plain_name, require
 from curve_storage.errors import InvalidArgument, NotFound
 
@@ -49,6 +50,7 @@ def parse(text: str) -> VolumeId:
     parts = require(text, "volume_id").split(".")
     if len(parts) == 4 and parts[0] == VERSION and re.fullmatch(r"[0-9a-f]{1,16}", parts[3]):
         return VolumeId(parts[1], parts[2], int(parts[3], 16))
+    other_driver.refuse_volume(text, shared=False)
     raise NotFound("no volume has this id", where=text[:MAX_ID_LENGTH], todo="Pass the id that CreateVolume returned")
 
 

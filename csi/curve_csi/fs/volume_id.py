@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from curve_csi.spec import other_driver
 from curve_csi.spec.validation import MAX_ID_LENGTH, plain_name, require
 from curve_storage.errors import InvalidArgument, NotFound
 
@@ -63,6 +64,7 @@ def parse(text: str) -> VolumeId:
     names = found[3].split("/") if found and found[3] else []
     # The driver creates only top-level directories, so an ID with a cluster has exactly one name.
     if found is None or {"", ".", ".."} & set(names) or (found[1] and len(names) != 1):
+        other_driver.refuse_volume(text, shared=True)
         raise NotFound(
             "no volume has this id",
             where=text[:MAX_ID_LENGTH],

@@ -30,7 +30,8 @@ class Backups(ABC):
         self._mds = mds_client
         self._client = client
         self._driver = driver
-        self._shared = shared
+        self.shared = shared
+        """Whether these are the backups of the file system driver."""
 
     @abstractmethod
     def source_of(self, backup: pb.Backup) -> str:
@@ -110,7 +111,7 @@ class Backups(ABC):
         # An unreadable backup has no name, and its kind is unknown.
         if backup.name and not self._is_own_kind(backup):
             raise InvalidArgument(
-                f"cannot use the backup with {self._driver}: it holds a {'block' if self._shared else 'shared'} volume",
+                f"cannot use the backup with {self._driver}: it holds a {'block' if self.shared else 'shared'} volume",
                 where=csi_id,
                 todo="Use Curve's other driver in the VolumeSnapshotContent and the StorageClass",
             )
@@ -131,7 +132,7 @@ class Backups(ABC):
         await self._client.rpc.Delete(pb.BackupRef(backup=backup.id))
 
     def _is_own_kind(self, backup: pb.Backup) -> bool:
-        return bool(backup.filesystem) == self._shared
+        return bool(backup.filesystem) == self.shared
 
     async def _named(self, name: str) -> pb.Backup | None:
         return next((each for each in reversed(await self.find(name)) if CREATOR_LABEL in each.labels), None)

@@ -9,7 +9,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.server.locks import OperationLocks
 from curve_csi.snapshots import handles, parameters
 from curve_csi.snapshots.backups import Backups
-from curve_csi.spec import validation
+from curve_csi.spec import other_driver, validation
 from curve_storage.errors import NotFound
 
 _TOKEN_PREFIX = "snapshot/"
@@ -43,8 +43,10 @@ class SnapshotCatalog:
         """Take a snapshot. A backup is not ready until its upload has ended, so the caller repeats the request."""
         name = handles.stored_name(request.name)
         source = validation.require(request.source_volume_id, "source_volume_id")
+        snapshot_type = parameters.snapshot_type(request.parameters, "VolumeSnapshotClass")
+        other_driver.refuse_snapshot_source(source, snapshot_type, shared=self._backups.shared)
         with self._locks.hold(f"snapshot {request.name}", "CreateSnapshot"):
-            if parameters.snapshot_type(request.parameters, "VolumeSnapshotClass") == "backup":
+            if snapshot_type == "backup":
                 return self._backups.to_csi(await self._backups.create(name, source, request.parameters))
             return await self._local.take(request)
 

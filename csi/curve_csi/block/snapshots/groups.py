@@ -12,6 +12,7 @@ from curve_csi.block.snapshots.local import LocalSnapshots
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.snapshots import handles, parameters
+from curve_csi.spec import other_driver
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import snapshots_pb2 as pb
 
@@ -37,6 +38,8 @@ class GroupControllerService(csi_pb2_grpc.GroupControllerServicer):
         if not request.source_volume_ids:
             raise InvalidArgument("the group has no volumes", where="source_volume_ids", todo="Select at least one PVC")
         parameters.snapshot_type(request.parameters, "VolumeGroupSnapshotClass")
+        for source in request.source_volume_ids:
+            other_driver.refuse_snapshot_source(source, "local", shared=False)
         members = await self._local.create(name, sorted(set(request.source_volume_ids)), group=True)
         return csi.CreateVolumeGroupSnapshotResponse(group_snapshot=await self._to_csi(members))
 

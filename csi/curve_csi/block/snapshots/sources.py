@@ -16,6 +16,7 @@ from curve_csi.block.snapshots.local import LocalSnapshots
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots import handles, sources
 from curve_csi.snapshots.jobs import Jobs
+from curve_csi.spec import other_driver
 from curve_csi.spec.labels import SOURCE_LABEL
 from curve_storage.errors import NotFound
 from curve_storage.proto import backups_pb2, snapshots_pb2
@@ -53,6 +54,7 @@ class VolumeSources:
             Aborted: The data is still being copied.
         """
         source_id = sources.id_of(content)
+        other_driver.refuse_content_source(source_id, shared=False)
         target.labels[SOURCE_LABEL] = source_id
         if not sizes.required_bytes:
             target.size = 0

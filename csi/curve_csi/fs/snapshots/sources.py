@@ -21,7 +21,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.server.status_codes import SourceNotFound
 from curve_csi.snapshots import claims, handles, sources
 from curve_csi.snapshots.jobs import Jobs, Report
-from curve_csi.spec import capacity
+from curve_csi.spec import capacity, other_driver
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Overloaded, ResourceExhausted
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.snapshots import restore
@@ -101,6 +101,7 @@ class DirectorySources:
 
     async def _resolve(self, content: csi.VolumeContentSource) -> _Source:
         source_id = sources.id_of(content)
+        other_driver.refuse_content_source(source_id, shared=True)
         with sources.reading_source():
             if content.HasField("volume"):
                 volume, directory = await self._backend.get_source(source_id)
