@@ -197,6 +197,7 @@ csi:
     storageCapacity: false
 
   # Fence a node that is not ready and has stopped its storage heartbeats, so that its pods can start elsewhere.
+  # This also restarts the pods of a volume whose file system has become read-only or has shut down.
   nodeLoss:
     enabled: true
     afterSeconds: 30  # Time without heartbeats. The session_ttl of the MDS applies if it is longer.

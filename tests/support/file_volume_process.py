@@ -2,15 +2,18 @@
 
 It takes the arguments of `curve-volume`. The volume with ID N is the file N in a directory. The directory and the
 delay of each read and write are passed in environment variables, which the volume host hands on to its children.
+While the directory contains a file named `unreachable`, writes hang as they do without a network.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 
 from curve_storage.block.attach.device import BlockDevice
 from curve_storage.volumehost.volume_process import VolumeProcess, main
+from curve_storage.volumehost.worker import shutdown
 from e2e.chaos.file_device import FileDevice
 
 PROGRAM = "tests.support.file_volume_process"
@@ -25,11 +28,19 @@ def environment(directory: Path, delay: float = 0.0) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(search_path), _DIRECTORY: str(directory), _DELAY: str(delay)}
 
 
+class RemoteFileDevice(FileDevice):
+    async def write(self, offset: int, data: memoryview) -> None:
+        while os.access(self._path.with_name("unreachable"), os.F_OK):
+            await asyncio.sleep(0.1)
+        await super().write(offset, data)
+
+
 class FileVolumeProcess(VolumeProcess):
     async def _open_device(self) -> BlockDevice:
         path = Path(os.environ[_DIRECTORY], str(self._arguments.volume_id))
-        return FileDevice(path, read_only=self._arguments.read_only, delay=float(os.environ[_DELAY]))
+        return RemoteFileDevice(path, read_only=self._arguments.read_only, delay=float(os.environ[_DELAY]))
 
 
 if __name__ == "__main__":
+    shutdown.IDLE_LIMIT, shutdown.STALL_LIMIT = 1.0, 3.0
     main(FileVolumeProcess)

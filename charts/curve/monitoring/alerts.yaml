@@ -63,7 +63,7 @@ groups:
       runbook_url: docs/troubleshooting/runbooks.md#curvevolumestalled
   - alert: CurveVolumeIOErrors
     expr: sum by (curve_cluster, namespace, persistentvolumeclaim, path, node) (increase(curve_volume_errors_total[10m]))
-      > 0 or max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (curve_volume_condition{condition="failed"})
+      > 0 or max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (curve_volume_condition{condition=~"failed|broken"})
       == 1
     for: 1m
     labels:

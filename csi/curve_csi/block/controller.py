@@ -80,6 +80,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         csi_volume = await self._to_csi(volume)
         if request.HasField("volume_content_source"):
             csi_volume.content_source.CopyFrom(request.volume_content_source)
+            csi_volume.volume_context[parameters.COPIED] = "true"
         csi_volume.volume_context.update(class_parameters.context())
         if class_parameters.accessibility == "zone":
             requirements = request.accessibility_requirements

@@ -130,7 +130,7 @@ async def prepare(
         raise AlreadyExists(
             f"the volume holds {found}, but {kind} was requested",
             where=device,
-            todo="Request the file system type that the volume holds",
+            todo=f"Recreate the PersistentVolume with `fsType: {found}`" if found in FILESYSTEMS else WIPE_HINT,
         )
     if read_only:
         return found

@@ -26,6 +26,7 @@ from curve_storage.errors import (
     CurveError,
     DeadlineExceeded,
     FailedPrecondition,
+    Internal,
     NotFound,
     Unavailable,
 )
@@ -47,13 +48,15 @@ async def run_cleanup(step: Awaitable[None], where: str) -> None:
         log.warning("a cleanup step failed while staging a volume; continuing", volume=where, reason=str(error))
 
 
-def _is_fenced(attachment: host.Attachment, epoch: str) -> bool:
-    """Return whether this node's attachment of a volume has been fenced, so that its device no longer works.
+def _find_defect(attachment: host.Attachment, epoch: str) -> str:
+    """Return why this node's attachment of a volume must be replaced before another pod uses it, or ''.
 
-    An attachment with an older fencing epoch than the `epoch` of the publish context counts too, because an idle device
-    learns only after some seconds that it was fenced.
+    An attachment with an older fencing epoch than the `epoch` of the publish context counts as fenced, because an idle
+    device learns that only after some seconds.
     """
-    return attachment.health == host.HEALTH_FENCED or (epoch.isdigit() and int(epoch) > attachment.epoch > 0)
+    if attachment.health == host.HEALTH_FENCED or (epoch.isdigit() and int(epoch) > attachment.epoch > 0):
+        return "was fenced"
+    return "is broken" if attachment.health in (host.HEALTH_BROKEN, host.HEALTH_FAILED) else ""
 
 
 class NodeService(csi_pb2_grpc.NodeServicer):
@@ -81,7 +84,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     async def _attach_and_stage(
         self, request: Staging, staging: str, capability: csi.VolumeCapability, report_step: Callable[[str], None]
     ) -> host.Attachment:
-        """Attach the volume and mount its file system at the staging path, replacing a fenced attachment first."""
+        """Attach the volume and mount its file system at the staging path, replacing a dead attachment first."""
         number = volume_id.parse(request.volume_id).number
         epoch = request.publish_context.get(EPOCH, "")
         if not epoch.isdigit():
@@ -97,10 +100,10 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 where=request.volume_id,
                 todo="Use `volumeMode: Block`",
             )
-        if (old := await self._host.find(number)) is not None and _is_fenced(old, epoch):
+        if (old := await self._host.find(number)) is not None and (defect := _find_defect(old, epoch)):
             if users := self._published_targets(old, staging, block):
                 raise Unavailable(
-                    f"the volume was fenced on this node, and a pod still has the dead mount: {users[0]}",
+                    f"the volume {defect} on this node, and a pod still has the dead mount: {users[0]}",
                     where=request.volume_id,
                     todo="The operation is retried. Pods with a controller are recreated automatically; delete "
                     "any other pod manually",
@@ -108,6 +111,10 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             await mounts.unmount(staging)
             if not block:
                 mounts.remove_mount_point(staging)
+            # This fails while any container still has the old file system, which a new mount would share.
+            await self._detach_after_failure(
+                number, Unavailable(f"the volume {defect} on this node"), request.volume_id
+            )
         attachment = await self._host.attach(number, int(epoch), read_only, shared)
         if not block:
             try:
@@ -130,7 +137,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return attachment
 
     async def _detach_after_failure(self, number: int, reason: BaseException, where: str) -> None:
-        """Detach a volume after staging has failed.
+        """Detach a volume after staging has failed, or because its attachment is dead.
 
         Raises:
             Unavailable: The volume is still attached. This code makes the kubelet retry or unstage the volume.
@@ -139,7 +146,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             await self._host.detach(number)
         except Exception as error:
             log.warning(
-                "failed to detach a volume after staging failed; the volume is still attached",
+                "failed to detach an unusable volume; it is still attached",
                 volume=where,
                 reason=str(error),
             )
@@ -175,7 +182,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             attributes.get("mkfsOptions", ""),
             read_only=read_only,
             written=request.publish_context.get(WRITTEN) != "false",
-            strict=bool(capability.mount.fs_type),
+            strict=bool(capability.mount.fs_type) and parameters.COPIED not in attributes,
             report_step=report_step,
         )
         options = list(capability.mount.mount_flags)
@@ -208,6 +215,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             try:
                 await filesystem.grow_unmounted(device)
             except CurveError as error:
+                # Mounting a half-resized file system would erase the marker by which the next call repairs it.
+                if await filesystem.is_resize_interrupted(device):
+                    raise
                 log.error(
                     "failed to grow the file system to the size of its volume; it keeps its old size",
                     volume=device,
@@ -255,7 +265,10 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             epoch = request.publish_context.get(EPOCH, "")
             block = capability.WhichOneof("access_type") == "block"
             if epoch and (
-                attachment is None or _is_fenced(attachment, epoch) or not (block or mounts.mount_at(staging))
+                attachment is None
+                or not attachment.device
+                or _find_defect(attachment, epoch)
+                or not (block or mounts.mount_at(staging))
             ):
                 attachment = await self._attach_and_stage(request, staging, capability, report_step)
             if attachment is None or not attachment.device:
@@ -299,6 +312,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
     def _published_targets(self, attachment: host.Attachment, staging: str, block: bool) -> list[str]:
         """Return the paths at which the volume is published to pods."""
+        if block and not attachment.device:
+            return []
         if block:
             return [str(mount.target) for mount in mounts.binds_of_device(attachment.device)]
         table = mountinfo.mounts()
@@ -355,8 +370,11 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         else:
             try:
                 reply.usage.extend(await usage_of(path, USAGE_TIMEOUT))
-            except DeadlineExceeded as error:
-                condition = Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE)
+            except (DeadlineExceeded, Internal) as error:
+                if attachment.health != host.HEALTH_BROKEN:
+                    condition = Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE)
+                # The kubelet ignores a reply without usage, including its condition.
+                reply.usage.add(unit=csi.VolumeUsage.BYTES)
         reply.volume_condition.CopyFrom(condition.to_csi())
         return reply
 
@@ -371,7 +389,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         if mount is None:
             raise NotFound("nothing is mounted at this path", where=path, todo="Publish the volume first")
         number = mounts.device_number(path) if mounts.is_block(path) else mount.device_number
-        if number != mounts.device_number(attachment.device):
+        if attachment.device and number != mounts.device_number(attachment.device):
             raise NotFound("another volume is mounted at this path", where=path, todo="Pass the path of this volume")
 
     async def NodeGetVolumeHealth(
@@ -386,7 +404,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         if path and condition == HEALTHY and not mounts.is_block(path):
             try:
                 await usage_of(path, USAGE_TIMEOUT)
-            except DeadlineExceeded as error:
+            except (DeadlineExceeded, Internal) as error:
                 condition = Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE)
         return csi.NodeGetVolumeHealthResponse(volume_health=volume_health(request.volume_id, condition))
 

@@ -16,7 +16,12 @@ WRITE_OWNERSHIP = "writeOwnership"
 AUTOMATIC, EXPLICIT = "automatic", "explicit"
 _IMMUTABLE = ("poolset", "owner", "fsType", "mkfsOptions", "onDelete", "accessibility", "clusterID", WRITE_OWNERSHIP)
 KNOWN = (*_IMMUTABLE, *io_limits.KEYS)
-ATTRIBUTES = ("path", *_IMMUTABLE)
+COPIED = "copied"
+"""The volume attribute of a volume that was created from a snapshot, a backup or another volume.
+
+Such a volume is mounted with the file system that it holds, whichever type its StorageClass names.
+"""
+ATTRIBUTES = ("path", COPIED, *_IMMUTABLE)
 """The volumeAttributes that a PersistentVolume may have.
 
 Those that only apply when a volume is created, such as `poolset`, are accepted and ignored. I/O limits are refused,

@@ -4,6 +4,7 @@
 
 - `lost_nodes` fences a failed node at the storage, and then lets Kubernetes move its pods.
 - `dead_mounts` recreates pods whose mounts were fenced.
+- `broken_volumes` recreates pods whose file system has become read-only or has shut down.
 - `orphaned_attachments` releases volumes whose VolumeAttachment was removed by force.
 - `claim_labels` keeps the name of each volume's PVC up to date for metrics.
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from curve_csi.options import Options
 from curve_csi.recovery import node_inventory
+from curve_csi.recovery.broken_volumes import BrokenVolumeRecovery
 from curve_csi.recovery.claim_labels import ClaimLabeler
 from curve_csi.recovery.dead_mounts import DeadMountRecovery
 from curve_csi.recovery.kube_objects import KubeObjects
@@ -28,10 +29,11 @@ class RecoveryTiming:
 
     Attributes:
         lost_node_interval: The shortest interval between checks for lost nodes.
-        dead_mount_interval: The interval between checks for dead mounts and obsolete taints.
+        dead_mount_interval: The interval between checks for dead mounts, broken volumes and obsolete taints.
         orphan_interval: The interval between checks for attached volumes without a VolumeAttachment.
         label_interval: The interval between checks of the labels that name the PVC of each volume.
         dead_mount_grace: How long a mount must look dead before its node is examined.
+        broken_volume_grace: How long a volume must stay broken before its pods are deleted.
         unknown_node_timeout: How long a node that Kubernetes does not know must miss heartbeats to count as gone.
     """
 
@@ -41,6 +43,7 @@ class RecoveryTiming:
     dead_mount_grace: float = 10.0
     unknown_node_timeout: float = 30.0
     label_interval: float = 30.0
+    broken_volume_grace: float = 15.0
 
 
 class Recovery:
@@ -83,6 +86,10 @@ class Recovery:
                 _repeat("taints", timing.dead_mount_interval, objects.lift_taints),
             ]
         if driver := options.recover.get("block"):
+            broken = BrokenVolumeRecovery(
+                cluster, objects, timing.broken_volume_grace, restart=bool(options.node_loss_after)
+            )
+            loops.append(_repeat("broken volumes", timing.dead_mount_interval, broken.reconcile))
             loops.append(
                 _repeat(
                     "holders",

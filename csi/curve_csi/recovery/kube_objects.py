@@ -85,14 +85,18 @@ class KubeObjects:
         found = await self._api.items("/api/v1/pods", fieldSelector=f"spec.nodeName={node}")
         return [pod for pod in await asyncio.gather(*map(read, found)) if pod is not None]
 
-    async def delete_pod(self, pod: Pod, *, force: bool) -> bool:
+    async def delete_pod(self, pod: Pod, *, force: bool, disruption: tuple[str, str] | None = None) -> bool:
         """Delete a pod, and return whether the API server accepted that.
+
+        `disruption` is the reason and the message of the condition DisruptionTarget for the pod of a Job. For a forced
+        deletion, they default to those of a lost node.
 
         This never raises, because an admission policy may protect one pod, and the others must not wait for it.
         """
         # The Job's podFailurePolicy can match on this condition.
-        if force and pod.job:
-            why = {"reason": "CurveNodeFenced", "message": "The pod's node is lost", "lastTransitionTime": self._now()}
+        if (force or disruption) and pod.job:
+            reason, message = disruption or ("CurveNodeFenced", "The pod's node is lost")
+            why = {"reason": reason, "message": message, "lastTransitionTime": self._now()}
             await self._set_status(pod, {"conditions": [{"type": "DisruptionTarget", "status": "True", **why}]})
         try:
             await self._api.delete(_path(pod), pod.uid, force=force)
@@ -117,7 +121,7 @@ class KubeObjects:
                 return await self._api.patch_status(_path(pod), pod.uid, status)
             except CurveError as error:
                 log.warning(
-                    "failed to set the status of a pod on a lost node",
+                    "failed to set the status of a pod that is being deleted",
                     namespace=pod.namespace,
                     name=pod.name,
                     reason=str(error),

@@ -1,4 +1,4 @@
-"""Decide what happens to the pods of a lost node, and which pods have dead mounts. This module performs no I/O."""
+"""Decide what happens to the pods of a lost node, and to those with dead mounts. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -215,3 +215,17 @@ def with_dead_mounts(pods: Iterable[Pod], unopened: Collection[int], filesystems
         and not pod.terminating
         and (any(each in unopened for each in pod.volumes) or any(each not in filesystems for each in pod.filesystems))
     ]
+
+
+def using(pods: Iterable[Pod], volume: int) -> list[Pod]:
+    """Return the pods that have a block volume mounted and are not being deleted."""
+    return [pod for pod in pods if volume in pod.volumes and pod.mounted and not pod.terminating]
+
+
+def find_restart_obstacle(users: Iterable[Pod]) -> str:
+    """Return why the pods of a broken volume must not be deleted, or '' if they may be.
+
+    The volume is mounted again only when all of them are gone, so one pod that has to stay would leave the replacements
+    of the others unable to start.
+    """
+    return next((f"pod {pod.name} has no owner that would recreate it" for pod in users if not pod.has_owner), "")

@@ -44,6 +44,8 @@ def attachment_condition(attachment: host.Attachment | host.Mount) -> Condition:
         return Condition(True, f"I/O is stalled: {attachment.message}", csi.DEGRADED)
     if attachment.health == host.HEALTH_FENCED:
         return Condition(True, attachment.message or "Another node has taken the volume", csi.INACCESSIBLE)
+    if attachment.health == host.HEALTH_BROKEN:
+        return Condition(True, attachment.message or "The file system is read-only or has shut down", csi.INACCESSIBLE)
     return Condition(True, attachment.message or "The volume's data process has failed", csi.INACCESSIBLE)
 
 

@@ -158,6 +158,7 @@ HEALTH_STYLE = {
     "error": "bold red",
     "fenced": "bold red",
     "failed": "bold red",
+    "broken": "bold red",
 }
 
 

@@ -98,17 +98,17 @@ CurveVolumeIOErrors:
       increase(curve_volume_errors_total[10m])
     ) > 0
     or max by (curve_cluster, namespace, persistentvolumeclaim, path, node) (
-      curve_volume_condition{condition="failed"}
+      curve_volume_condition{condition=~"failed|broken"}
     ) == 1
   for: 1m
   severity: critical
   summary: >-
     I/O has failed on {{ if $labels.persistentvolumeclaim }}PVC
     {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }}{{ else }}volume {{ $labels.path }}{{ end }}.
-  meaning: A block volume has recently returned I/O errors.
+  meaning: A block volume has recently returned I/O errors, or its file system has become read-only or has shut down.
   impact: The application sees the errors, and its file system may have become read-only.
   diagnosis: >-
-    `curve volume attachments` on the node shows whether the volume was fenced or has failed. See
+    `curve volume attachments` on the node shows whether the volume was fenced, has failed or is broken. See
     [A volume returns I/O errors or is read-only](volumes.md#a-volume-returns-io-errors-or-is-read-only).
 
 CurveMountStalled:

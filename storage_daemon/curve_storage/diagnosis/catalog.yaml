@@ -118,6 +118,13 @@ volume_failed:
   <<: *failing
   summary: The data process has failed.
   remedy: Read the log of the volume host on that node, and then restart the pod.
+volume_broken:
+  <<: *failing
+  summary: The volume's file system has become read-only after an error, or has shut down.
+  remedy: >-
+    Curve restarts pods that have an owner. Delete any other pod that uses the volume. The node's kernel log shows the
+    error.
+  runbook: troubleshooting/volumes.md#a-file-system-is-read-only-or-has-shut-down
 network_partition:
   severity: critical
   effect: stuck
@@ -367,7 +374,7 @@ snapshot_failed:
   own: true
   summary: A snapshot could not be taken.
   remedy: Follow the advice in the driver's message.
-  runbook: how-to/snapshot-a-volume.md
+  runbook: troubleshooting/pvcs-and-pods.md#a-volumesnapshot-fails
 maintenance_failing:
   summary: The maintenance of a file system fails.
   remedy: Fix the error in the maintenance worker's log, which is often about its access to the store.

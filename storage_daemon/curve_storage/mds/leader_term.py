@@ -33,6 +33,7 @@ from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, MetadataVersionGuard
 from curve_storage.mds.topology.registry import TopologyRegistry
 from curve_storage.mds.volumes.attachment import Attachments
+from curve_storage.mds.volumes.broken_volumes import BrokenVolumes
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.gc import VolumeGarbageCollector
@@ -93,6 +94,7 @@ class LeaderTerm:
         self.namespace = Namespace(self.context, self.sessions)
         self.attachments = Attachments(self.context, self.namespace, self.sessions)
         self.node_liveness = NodeLiveness(self.context, self.sessions, self.attachments)
+        self.broken_volumes = BrokenVolumes(self.context)
         self.allocations = ChunkAllocations(caller)
         cuts = Cuts(self.context, caller)
         self.segments = Segments(self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts)

@@ -1569,6 +1569,16 @@ class AdminStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.ReportBrokenVolumes = channel.unary_unary(
+                '/curve.mds.v1.Admin/ReportBrokenVolumes',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.BrokenVolumes.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                _registered_method=True)
+        self.ListBrokenVolumes = channel.unary_unary(
+                '/curve.mds.v1.Admin/ListBrokenVolumes',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.BrokenVolumes.FromString,
+                _registered_method=True)
         self.ListNodes = channel.unary_unary(
                 '/curve.mds.v1.Admin/ListNodes',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.ListNodesRequest.SerializeToString,
@@ -1598,6 +1608,19 @@ class AdminStub:
 
 class AdminServicer:
     """Missing associated documentation comment in .proto file."""
+
+    def ReportBrokenVolumes(self, request, context):
+        """A node must repeat its report every few seconds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListBrokenVolumes(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def ListNodes(self, request, context):
         """Lists the nodes that hold volumes or mounts.
@@ -1636,6 +1659,16 @@ class AdminServicer:
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'ReportBrokenVolumes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportBrokenVolumes,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.BrokenVolumes.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            ),
+            'ListBrokenVolumes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListBrokenVolumes,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.BrokenVolumes.SerializeToString,
+            ),
             'ListNodes': grpc.unary_unary_rpc_method_handler(
                     servicer.ListNodes,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.ListNodesRequest.FromString,
@@ -1671,6 +1704,60 @@ def add_AdminServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Admin:
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def ReportBrokenVolumes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Admin/ReportBrokenVolumes',
+            curve__storage_dot_proto_dot_mds__pb2.BrokenVolumes.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListBrokenVolumes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Admin/ListBrokenVolumes',
+            curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.BrokenVolumes.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def ListNodes(request,

@@ -383,6 +383,9 @@ class AdminStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AdminAsyncStub: ...
+    ReportBrokenVolumes: _grpc.UnaryUnaryMultiCallable[_mds_pb2.BrokenVolumes, _mds_pb2.Empty]
+    """A node must repeat its report every few seconds."""
+    ListBrokenVolumes: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.BrokenVolumes]
     ListNodes: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ListNodesRequest, _mds_pb2.ListNodesReply]
     """Lists the nodes that hold volumes or mounts."""
     FenceNode: _grpc.UnaryUnaryMultiCallable[_mds_pb2.FenceNodeRequest, _mds_pb2.FenceNodeReply]
@@ -396,6 +399,9 @@ class AdminStub:
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    ReportBrokenVolumes: _aio.UnaryUnaryMultiCallable[_mds_pb2.BrokenVolumes, _mds_pb2.Empty]  # type: ignore[assignment]
+    """A node must repeat its report every few seconds."""
+    ListBrokenVolumes: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.BrokenVolumes]  # type: ignore[assignment]
     ListNodes: _aio.UnaryUnaryMultiCallable[_mds_pb2.ListNodesRequest, _mds_pb2.ListNodesReply]  # type: ignore[assignment]
     """Lists the nodes that hold volumes or mounts."""
     FenceNode: _aio.UnaryUnaryMultiCallable[_mds_pb2.FenceNodeRequest, _mds_pb2.FenceNodeReply]  # type: ignore[assignment]
@@ -407,6 +413,21 @@ class AdminAsyncStub(AdminStub):
     """Raises the level without the configured delay."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def ReportBrokenVolumes(
+        self,
+        request: _mds_pb2.BrokenVolumes,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.Empty, _abc.Awaitable[_mds_pb2.Empty]]:
+        """A node must repeat its report every few seconds."""
+
+    @_abc_1.abstractmethod
+    def ListBrokenVolumes(
+        self,
+        request: _mds_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.BrokenVolumes, _abc.Awaitable[_mds_pb2.BrokenVolumes]]: ...
+
     @_abc_1.abstractmethod
     def ListNodes(
         self,

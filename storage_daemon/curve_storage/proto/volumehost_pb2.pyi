@@ -50,6 +50,8 @@ class _HealthEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Health.ValueTy
     HEALTH_FENCED: _Health.ValueType  # 2
     """Another node has taken the volume over. It must be detached here."""
     HEALTH_FAILED: _Health.ValueType  # 3
+    HEALTH_BROKEN: _Health.ValueType  # 4
+    """The file system on the device has become read-only after an error, or has shut down."""
 
 class Health(_Health, metaclass=_HealthEnumTypeWrapper): ...
 
@@ -59,6 +61,8 @@ HEALTH_STALLED: Health.ValueType  # 1
 HEALTH_FENCED: Health.ValueType  # 2
 """Another node has taken the volume over. It must be detached here."""
 HEALTH_FAILED: Health.ValueType  # 3
+HEALTH_BROKEN: Health.ValueType  # 4
+"""The file system on the device has become read-only after an error, or has shut down."""
 Global___Health: _TypeAlias = Health  # noqa: Y015
 
 @_typing.final

@@ -57,6 +57,8 @@ class VolumeHostDaemon:
         """
         self._exit_deadline = min(self._exit_deadline, self._clock.monotonic() + self._config.hand_over)
         self._stop_requested.set()
+        if self._host is not None:
+            self._host.prepare_to_exit()
 
     async def run(self) -> None:
         """Run the volume host until `stop` takes effect.

@@ -24,8 +24,9 @@ from curve_storage.fs.mount.passthrough import PassthroughPolicy
 from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.proto import filesystems_pb2
-from curve_storage.system import allocator
+from curve_storage.system import allocator, mountinfo
 from curve_storage.telemetry import logs
+from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.fs.mount_state import FINISHED
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.worker import lifecycle
@@ -44,6 +45,8 @@ class FilesystemProcess(Worker):
         self._requests: FilesystemOperations | None = None
         self._lost: CurveError | None = None
         self._finishing: asyncio.Task[None] | None = None
+        self._connection: int | None = None
+        """The kernel's number for the FUSE connection."""
 
     async def _open(self) -> None:
         arguments = self._arguments
@@ -69,6 +72,9 @@ class FilesystemProcess(Worker):
                     await self._pause_or_raise(error)
 
     async def _serve(self) -> None:
+        # Look this up now, because the mount table no longer has it once the node unmounts its file systems.
+        source = f"curve:{self._arguments.filesystem}:{self._arguments.folder.name}"
+        self._connection = next((each.device[1] for each in mountinfo.mounts() if each.source == source), None)
         if self._mount is not None:
             arguments = self._arguments
             self._mount.limit_late_writes(
@@ -126,6 +132,19 @@ class FilesystemProcess(Worker):
             (self._arguments.folder / FINISHED).touch()
         finally:
             self._finished.set()
+
+    def _is_mounted(self) -> bool:
+        # After the last unmount, the process exits by itself as soon as it has flushed its writes.
+        return True
+
+    def _end_connection(self) -> None:
+        # A thread that invalidates pages may be waiting for a read that is left unanswered. It cannot be killed, and
+        # would keep the descriptor open forever.
+        if self._connection is not None:
+            try:
+                fuse_abort.abort(self._connection)
+            except CurveError as error:
+                _log.error("failed to abort the FUSE connection; its pending I/O may hang", reason=str(error))
 
     async def _on_drained(self) -> None:
         if self._mount is not None:

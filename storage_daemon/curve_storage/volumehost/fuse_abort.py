@@ -1,10 +1,9 @@
 """Abort FUSE connections that no process will serve again, using the fusectl file system.
 
 A file system on a volume's loop device is flushed when its last mount disappears. That can happen while the process
-that served the device exits, if its mount namespace was the last one to contain the mount. The process then deadlocks
-on its own device. Closing all other copies of the /dev/fuse descriptor does not help, because the kernel closes the
-files of an exiting process only after its mounts. Until the connection is aborted, every sync(2) on the machine hangs
-too.
+that served the device exits, if its mount namespace was the last one to contain the mount. The process then waits for
+its own device, and so does every sync(2) on the machine, until the connection is served again, is aborted, or loses its
+last descriptor (see `worker.shutdown.release_mounts_last`).
 
 An abort loses all data that has not been written yet, so it is used only if no successor will take over the connection
 (see `is_abandoned`).

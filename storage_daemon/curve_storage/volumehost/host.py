@@ -28,6 +28,7 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost import machine_id
 from curve_storage.volumehost.block import orphans
 from curve_storage.volumehost.block.attachment import Attachment, AttachmentContext
+from curve_storage.volumehost.block.broken_volumes import BrokenVolumeMonitor
 from curve_storage.volumehost.block.cache_flush import CacheFlusher
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs.mount import FileMount
@@ -47,6 +48,8 @@ _KEEPER_CHECK_INTERVAL = 2.0
 _MDS_TIMEOUT = 10.0
 _UPGRADE_RETRY_INTERVAL = 10.0
 """Seconds between attempts to replace the data processes of a previous volume host."""
+_REMOVAL_RETRY_INTERVAL = 5.0
+"""Seconds between attempts to finish a detach that has failed halfway."""
 T = TypeVar("T")
 SupervisedT = TypeVar("SupervisedT", bound=SupervisedProcess)
 
@@ -78,8 +81,10 @@ class VolumeHost:
         )
         self._mds: MdsClient | None = None
         self._flusher = CacheFlusher(self._context.machine_id, self.attachments, self._mds_client)
+        self._broken_volumes = BrokenVolumeMonitor(config.node, self.attachments, self._mds_client)
         self._keeper_check: asyncio.Task[None] | None = None
         self._running = TaskSet(ignore_exception)
+        self._removals: dict[Attachment, asyncio.Task[None]] = {}
 
     # -- Life cycle
 
@@ -116,6 +121,7 @@ class VolumeHost:
         if self.attachments:
             self._context.spare.start()
         self._flusher.ensure_polling()
+        self._broken_volumes.ensure_running()
         self._keeper_check = asyncio.get_running_loop().create_task(self._watch_keeper())
 
     def _supervised(self) -> list[SupervisedProcess]:
@@ -133,6 +139,11 @@ class VolumeHost:
         """Return the PIDs of this volume host, its running data processes and its warm spares."""
         running = [each.process.pid for each in self._supervised() if each.process and each.process.alive]
         return [os.getpid(), *running, *filter(None, (self._context.spare.pid, self.mounts.spare.pid))]
+
+    def prepare_to_exit(self) -> None:
+        """Note that this process was asked to stop, which may be part of a shutdown of the node."""
+        for supervised in self._supervised():
+            supervised.is_host_stopping = True
 
     def children(self) -> list[DataProcess]:
         """Return the current data processes that this volume host started."""
@@ -160,9 +171,28 @@ class VolumeHost:
     async def _resume(self, attachment: Attachment) -> None:
         self.attachments[attachment.volume_id] = attachment
         async with attachment.lock:
-            await attachment.resume()
-            if self._context.store.load(attachment.volume_id) is None:
-                del self.attachments[attachment.volume_id]
+            try:
+                await attachment.resume()
+            finally:
+                self._forget_if_removed(attachment)
+
+    def _forget_if_removed(self, attachment: Attachment) -> None:
+        """Unregister an attachment if nothing of it is left. If its removal is incomplete, keep trying to finish it."""
+        if not attachment.is_removing:
+            return
+        if not self._context.store.directory(attachment.volume_id).exists():
+            del self.attachments[attachment.volume_id]
+        elif attachment not in self._removals:
+            self._removals[attachment] = asyncio.create_task(self._finish_removal(attachment))
+
+    async def _finish_removal(self, attachment: Attachment) -> None:
+        while self.attachments.get(attachment.volume_id) is attachment:
+            await asyncio.sleep(_REMOVAL_RETRY_INTERVAL)
+            try:
+                await self._run_to_completion(self._detach(attachment, force=False))
+            except (CurveError, OSError) as error:
+                _log.warning("failed to finish detaching a volume; retrying", path=attachment.path, reason=str(error))
+        del self._removals[attachment]
 
     async def stop(self) -> None:
         """Stop supervising. The data processes continue to serve I/O, and the next volume host adopts them."""
@@ -171,7 +201,10 @@ class VolumeHost:
         self._context.spare.close()
         if self._running:
             await asyncio.wait(list(self._running), timeout=5.0)
+        for removal in self._removals.values():
+            removal.cancel()
         self._flusher.stop()
+        self._broken_volumes.stop()
         for attachment in self.attachments.values():
             await attachment.stop_supervising()
         await self.mounts.stop()
@@ -243,9 +276,10 @@ class VolumeHost:
                     try:
                         await attachment.attach()
                     except BaseException:
-                        del self.attachments[volume_id]
+                        self._forget_if_removed(attachment)
                         raise
                 self._flusher.ensure_polling()
+                self._broken_volumes.ensure_running()
                 _log.info("attached a volume to this node", volume=volume_id, path=path, epoch=epoch, backend=backend)
                 return attachment
             async with attachment.lock:
@@ -258,8 +292,8 @@ class VolumeHost:
                         f"cannot attach the volume: epoch {epoch} is older than {state.epoch}, at which it is attached",
                         where=path or str(volume_id),
                     )
-                if state.fenced or epoch > state.epoch > 0:
-                    # The volume moved to another node and came back, so the existing attachment can no longer write.
+                # With a newer epoch, the volume has moved to another node and come back.
+                if not attachment.is_usable() or epoch > state.epoch > 0:
                     await self._detach_locked(attachment, force=False)
                     continue
                 if state.backend is not backend or state.read_only != read_only:
@@ -274,19 +308,19 @@ class VolumeHost:
     async def detach(self, volume_id: int, *, force: bool) -> None:
         """Detach a volume if it is attached. Raises InUse if the device is mounted or open, unless `force` is set."""
         self._refuse_newer(volume_id)
-        await self._run_to_completion(self._detach(volume_id, force))
+        if (attachment := self.attachments.get(volume_id)) is not None:
+            await self._run_to_completion(self._detach(attachment, force=force))
 
-    async def _detach(self, volume_id: int, force: bool) -> None:
-        attachment = self.attachments.get(volume_id)
-        if attachment is None:
-            return
+    async def _detach(self, attachment: Attachment, *, force: bool) -> None:
         async with attachment.lock:
-            if self.attachments.get(volume_id) is attachment:
+            if self.attachments.get(attachment.volume_id) is attachment:
                 await self._detach_locked(attachment, force=force)
 
     async def _detach_locked(self, attachment: Attachment, *, force: bool) -> None:
-        await attachment.detach(force=force)
-        del self.attachments[attachment.volume_id]
+        try:
+            await attachment.detach(force=force)
+        finally:
+            self._forget_if_removed(attachment)
         _log.info("detached a volume from this node", volume=attachment.volume_id, path=attachment.path, force=force)
 
     async def acquire(self, volume_id: int) -> None:

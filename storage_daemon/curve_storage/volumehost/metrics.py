@@ -161,7 +161,9 @@ def _sample_mount(mount: FileMount) -> Iterator[Sample]:
     yield _FS_ERRORS.sample(statistics.get("errors", 0), *labels)
     yield _FS_INFLIGHT.sample(report.get("inflight", 0), *labels)
     present, _ = mount.condition()
-    yield from (_FS_CONDITION.sample(each is present, *labels, each.value) for each in Health)
+    yield from (
+        _FS_CONDITION.sample(each is present, *labels, each.value) for each in Health if each is not Health.BROKEN
+    )
     for operation, count in report.get("operations", {}).items():
         yield _FS_OPERATIONS.sample(count, *labels, operation)
     if cache := report.get("cache"):

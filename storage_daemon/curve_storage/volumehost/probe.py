@@ -7,22 +7,26 @@ the error and is empty on success.
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NotFound, all_errors
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, Internal, NotFound, all_errors
 from curve_storage.fuse import mount
 
 
 async def probe(operation: str, path: Path, *, deadline: float) -> None:
-    """Run `statfs`, `stat`, `unmount` or `unmount-lazy` on `path` in a helper process.
+    """Run `statfs`, `stat`, `write`, `unmount` or `unmount-lazy` on `path` in a helper process.
+
+    `write` changes nothing, and raises FailedPrecondition if the file system refuses writes.
 
     Raises:
-        DeadlineExceeded: The call took longer than `deadline` seconds. The helper is killed, but remains if it is
-            blocked in the kernel.
+        DeadlineExceeded: The call took longer than `deadline` seconds. It may have taken effect all the same. The
+            helper is killed, but remains if it is blocked in the kernel.
         CurveError: The operation failed.
     """
     helper = await asyncio.create_subprocess_exec(
@@ -33,12 +37,16 @@ async def probe(operation: str, path: Path, *, deadline: float) -> None:
         async with asyncio.timeout(deadline):
             out, _ = await helper.communicate()
     except TimeoutError as error:
-        helper.kill()
         raise DeadlineExceeded(
             f"{operation} did not return within {deadline:g} s",
             where=str(path),
             todo="Check the health of the volume or mount",
         ) from error
+    finally:
+        # A helper that outlived this call could unmount whatever is mounted at the path next.
+        if helper.returncode is None:
+            with suppress(ProcessLookupError):
+                helper.kill()
     try:
         reply = json.loads(out)
     except ValueError as error:
@@ -49,15 +57,28 @@ async def probe(operation: str, path: Path, *, deadline: float) -> None:
 
 
 def perform(operation: str, path: Path) -> None:
-    """Run `statfs`, `stat`, `unmount` or `unmount-lazy` on `path` directly. The helper process calls this."""
+    """Run `statfs`, `stat`, `write`, `unmount` or `unmount-lazy` on `path` directly. The helper process calls this."""
     if operation == "statfs":
         os.statvfs(path)
     elif operation == "stat":
         path.stat()
+    elif operation == "write":
+        _try_write(path)
     elif operation in ("unmount", "unmount-lazy"):
         mount.unmount(path, lazy=operation == "unmount-lazy")
     else:
         raise Internal(f"unknown probe operation {operation!r}")
+
+
+def _try_write(path: Path) -> None:
+    """Remove an extended attribute that does not exist, for which ext4 starts a transaction."""
+    try:
+        os.removexattr(path, "trusted.curve.probe")
+    except OSError as error:
+        if error.errno in (errno.EROFS, errno.EIO):
+            raise FailedPrecondition(f"the file system refuses writes: {error.strerror}", where=str(path)) from error
+        if error.errno != errno.ENODATA:
+            raise
 
 
 def main() -> None:

@@ -25,6 +25,7 @@ _HEALTH = {
     Health.STALLED: pb.HEALTH_STALLED,
     Health.FENCED: pb.HEALTH_FENCED,
     Health.FAILED: pb.HEALTH_FAILED,
+    Health.BROKEN: pb.HEALTH_BROKEN,
 }
 
 
@@ -173,6 +174,10 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
             described.nbd_socket = str(attachment.nbd_socket)
         else:
             described.backing_file = str(attachment.file)
-            device = await attachment.loop_device()
-            described.device = str(device.path) if device is not None else ""
+            try:
+                device = await attachment.loop_device()
+                described.device = str(device.path) if device is not None else ""
+            except Unavailable as error:
+                # One volume must not keep the others from being listed.
+                described.health, described.message = pb.HEALTH_STALLED, error.what
         return described

@@ -12,6 +12,7 @@ from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
 from curve_storage.errors import Cancelled, CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
 from curve_storage.telemetry import claims, logs
 from curve_storage.volumehost.ipc.server import Reply
+from curve_storage.volumehost.state import StateStore
 from curve_storage.volumehost.worker import lifecycle
 from curve_storage.volumehost.worker.lifecycle import DRAIN_TIMEOUT, Worker, WorkerStage
 from curve_storage.volumehost.worker.memory_protection import protect_from_memory_pressure
@@ -126,6 +127,14 @@ class VolumeProcess(Worker):
         if self._nbd is not None:
             self._nbd.hang_up()
         self._exit_for_successor()
+
+    def _is_mounted(self) -> bool:
+        store, volume_id = StateStore(self._arguments.control.parents[1]), self._arguments.volume_id
+        try:
+            state = store.load(volume_id)
+        except (CurveError, OSError):
+            return True
+        return state is not None and any(Path("/sys/fs").glob(f"*/loop{state.loop_number}"))
 
     async def _on_stopped(self) -> None:
         if self._nbd is not None:

@@ -7,6 +7,7 @@ import fcntl
 import os
 import random
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ import pytest
 
 from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import lifecycle
+from curve_storage.playground.processes import identity, is_alive, send
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.wire.messages import group_id
 from tests.integration.fs.cluster import LOG_SIZE, METASERVERS, FsPlayground, MountedFilesystem, until
@@ -238,6 +240,32 @@ def test_lost_mount_keeps_synced_data_and_leaves_no_partial_writes(
     files.curve("fs", "mount", mounted.name, mounted.one)
     assert (mounted.one / "synced").read_bytes() == b"s" * 50_000
     until(lambda: len(files.data("fs", "mounts", mounted.name)) == 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_mount_serves_during_shutdown_of_its_node_until_it_is_unmounted_or_stalls(
+    files: FsPlayground, mounted: MountedFilesystem, is_reachable: bool
+) -> None:
+    def write(name: str) -> int:
+        command = ["dd", "if=/dev/zero", f"of={mounted.one / name}", "bs=100k", "count=1", "conv=fsync"]
+        return subprocess.run(command, capture_output=True, timeout=90).returncode
+
+    served, away = identity(files.data_process(mounted.one)), mounted.objects.with_name("away")
+    for process in (files.playground.identity("keeper"), files.playground.identity("volumehost"), served):
+        assert process is not None
+        send(process, signal.SIGTERM)
+    assert write("synced") == 0
+    if not is_reachable:
+        mounted.objects.rename(away)
+        try:
+            assert write("failed") != 0
+        finally:
+            away.rename(mounted.objects)
+    subprocess.run(["umount", mounted.one], check=True, timeout=60)
+    until(lambda: not any(map(is_alive, filter(None, [served, files.playground.identity("volumehost")]))))
+    files.heal()
+    assert (mounted.other / "synced").read_bytes() == bytes(102_400)
 
 
 def test_corrupt_or_missing_object_fails_read_with_eio(mounted: MountedFilesystem) -> None:

@@ -118,7 +118,7 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         "viewer": "GetStatus GetLeader GetPlacement Locate List ListDirectory ListRecycleBin ListPools ListServers "
         "ListChunkServers ListCopysets",
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets Admin/GetLeader "
-        "AcquireVolume ClaimVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush",
+        "AcquireVolume ClaimVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes",
         "chunkserver": "RegisterChunkServer Report Admin/GetLeader GetCopysets ListPools ExtendVolume "
         "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment ClaimVolume",
     }

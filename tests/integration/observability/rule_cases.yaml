@@ -44,6 +44,7 @@ CurveVolumeIOErrors:
   firing:
   - curve_volume_errors_total: 0 1x10
   - curve_volume_condition{condition="failed"}: 1
+  - curve_volume_condition{condition="broken"}: 1
   quiet:
   - curve_volume_errors_total: 5
     curve_volume_condition{condition="failed"}: 0

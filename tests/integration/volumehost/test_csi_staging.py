@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import os
 import shutil
 import struct
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from curve_csi.block import filesystem
+from curve_csi.block import filesystem, parameters
 from curve_csi.block.node import NodeService
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
-from curve_storage.errors import FailedPrecondition, Internal, Unavailable
+from curve_storage.block.attach import loop
+from curve_storage.errors import AlreadyExists, FailedPrecondition, Internal, Unavailable
 from curve_storage.proto import volumehost_pb2 as pb
+from curve_storage.system import mountinfo
 from curve_storage.units import MiB
+from curve_storage.volumehost.block.filesystem_check import READ_ONLY, FilesystemCheck
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(240)]
 
@@ -235,3 +240,111 @@ async def test_ext4_fast_commits_are_replayed_by_kernel_before_fsck(staging: Sta
     assert (staging.path(1) / "log").read_bytes() == b"synced" * 20
     await staging.unstage(1)
     assert "with errors" not in run("dumpe2fs", "-h", image)
+
+
+def break_filesystem(staging: Staging, how: str) -> None:
+    if how == "error":
+        Path(f"/sys/fs/ext4/{Path(staging.node.one(1).device).name}/trigger_fs_error").write_text("by a test")
+    else:
+        staging.node.run("xfs_io", "-x", "-c", "shutdown", staging.path(1))
+
+
+@pytest.mark.parametrize(
+    ("kind", "how", "message"),
+    [
+        ("ext4", "error", "read-only"),
+        pytest.param("ext4", "shutdown", "shut down", marks=pytest.mark.slow),
+        pytest.param("xfs", "shutdown", "shut down", marks=pytest.mark.slow),
+    ],
+)
+async def test_broken_file_system_is_reported_and_repaired_when_its_last_pod_has_gone(
+    staging: Staging, kind: str, how: str, message: str
+) -> None:
+    """Two pods share the volume, and a replacement arrives before the kubelet has unstaged it."""
+    one, other, new = (staging.folder / name for name in ("one", "other", "new"))
+    await staging.stage(1, kind, flags="errors=remount-ro" if kind == "ext4" else "")
+    try:
+        for target in (one, other):
+            await staging.publish(1, target, epoch=1)
+        (one / "data").write_text("synced")
+        staging.node.run("sync", "-f", one)
+        break_filesystem(staging, how)
+        staging.node.until(lambda: staging.node.one(1).health == pb.HEALTH_BROKEN, "the volume is broken")
+        request = csi.NodeGetVolumeStatsRequest(volume_id="1.test.default.1", volume_path=str(one))
+        stats = await staging.service.NodeGetVolumeStats(request, None)
+        assert stats.usage and stats.volume_condition.abnormal and message in stats.volume_condition.message
+        for target in (one, other):
+            with pytest.raises(Unavailable, match=r"is broken .* still has the dead mount"):
+                await staging.publish(1, new, epoch=1)
+            await mounts.unmount(str(target))
+        await staging.publish(1, new, epoch=1)
+        (new / "more").write_text((new / "data").read_text())
+        assert (new / "more").read_text() == "synced" and staging.node.one(1).health == pb.HEALTH_HEALTHY
+        if kind == "ext4":
+            assert "with errors" not in staging.node.run("dumpe2fs", "-h", staging.node.one(1).device)
+    finally:
+        for target in (one, other, new):
+            await mounts.unmount(str(target))
+    await staging.unstage(1)
+
+
+@pytest.mark.slow
+async def test_broken_file_system_that_a_container_still_holds_is_not_mounted_again(staging: Staging) -> None:
+    new = staging.folder / "new"
+    await staging.stage(1, "xfs")
+    held = os.open(staging.path(1), os.O_RDONLY)
+    try:
+        break_filesystem(staging, "shutdown")
+        staging.node.until(lambda: staging.node.one(1).health == pb.HEALTH_BROKEN, "the volume is broken")
+        await mounts.detach(str(staging.path(1)))
+        await asyncio.sleep(4)
+        with pytest.raises(Unavailable, match="still attached"):
+            await staging.publish(1, new, epoch=1)
+    finally:
+        os.close(held)
+    await staging.publish(1, new, epoch=1)
+    (new / "data").write_text("works")
+    await mounts.unmount(str(new))
+
+
+@pytest.mark.parametrize(
+    ("flags", "error", "problem"),
+    [("ro", False, ""), ("remount", False, ""), ("errors=continue", True, ""), ("errors=remount-ro", True, READ_ONLY)],
+)
+async def test_ext4_is_judged_correctly_on_kernels_without_emergency_ro(
+    tmp_path: Path, make_node: Callable[..., Any], flags: str, error: bool, problem: str
+) -> None:
+    node, check = make_node(start=False), FilesystemCheck()
+    node.run("mkfs.ext4", "-q", image := node.create(1, 16 * MiB))
+    device, staged, pod = loop.attach(image), tmp_path / "staged", tmp_path / "pod"
+    node.mounted += [pod, staged]
+    try:
+        for command in (["-o", "rw" if flags == "remount" else flags, device.path, staged], ["--bind", staged, pod]):
+            node.run("mount", "--mkdir", *command)
+        if flags == "remount":
+            node.run("mount", "-o", "remount,ro", staged)
+        if error:
+            sysfs = Path("/sys/fs/ext4", device.path.name)
+            (sysfs / "trigger_fs_error").write_text("by a test")
+            node.until(lambda: int((sysfs / "errors_count").read_text()), "the error is counted")
+        table = [replace(each, super_options=each.super_options - {"emergency_ro"}) for each in mountinfo.mounts()]
+        await check.update(device, table)
+        assert check.problem == problem
+    finally:
+        loop.detach(device, force=True, timeout=0)
+
+
+async def test_copied_volume_is_mounted_with_the_file_system_that_it_holds(staging: Staging) -> None:
+    staging.node.run("mkfs.xfs", "-q", "-s", "size=4096", staging.node.devices / "1")
+    request = csi.NodeStageVolumeRequest(
+        volume_id="1.test.default.1", staging_target_path=str(staging.path(1)), publish_context={"epoch": "1"}
+    )
+    request.volume_capability.access_mode.mode = csi.VolumeCapability.AccessMode.SINGLE_NODE_WRITER
+    request.volume_capability.mount.fs_type = "ext4"
+    with pytest.raises(AlreadyExists, match="fsType: xfs"):
+        await staging.service.NodeStageVolume(request, None)
+    request.volume_context[parameters.COPIED] = "true"
+    await staging.service.NodeStageVolume(request, None)
+    mount = mounts.mount_at(str(staging.path(1)))
+    assert mount is not None and mount.filesystem == "xfs"
+    await staging.unstage(1)

@@ -197,6 +197,29 @@ def test_volume_fenced_by_another_node_fails_io_and_can_be_detached(node: Node) 
 
 
 @pytest.mark.slow
+def test_broken_file_system_is_reported_to_the_mds(node: Node, tmp_path: Path) -> None:
+    async def reported() -> list[mds_pb2.BrokenVolume]:
+        cluster = Cluster(load_client_config(node.client))
+        try:
+            return list((await cluster.mds.admin.ListBrokenVolumes(mds_pb2.Empty(), timeout=60)).volumes)
+        finally:
+            await cluster.close()
+
+    attachment = node.attach("/broken")
+    command("mkfs.ext4", "-q", "-E", "lazy_journal_init=1,nodiscard", attachment.device)
+    command("mount", "-o", "errors=remount-ro", attachment.device, tmp_path)
+    try:
+        Path("/sys/fs/ext4", Path(attachment.device).name, "trigger_fs_error").write_text("by a test")
+        node.until(attachment.volume_id, lambda one: one.health == pb.HEALTH_BROKEN and bool(asyncio.run(reported())))
+        (report,) = asyncio.run(reported())
+        assert (report.node, report.volume_id) == (node.name, attachment.volume_id) and "read-only" in report.reason
+    finally:
+        command("umount", tmp_path)
+    node.until(attachment.volume_id, lambda one: one.health == pb.HEALTH_HEALTHY)
+    node.detach(attachment.volume_id)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_synced_file_system_data_survives_fencing(node: Node, kind: str, tmp_path: Path) -> None:
     """This must hold although the kernel completes flush requests without passing them on."""

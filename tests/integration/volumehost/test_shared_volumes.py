@@ -151,7 +151,7 @@ async def test_writers_that_take_ownership_from_each_other_never_corrupt_the_vol
 
     def kill_data_process(device: Device) -> None:
         # Older kernels fail the requests in flight.
-        number = signal.SIGKILL if supports_fuse_resend(os.uname().release) else signal.SIGTERM
+        number = signal.SIGKILL if supports_fuse_resend(os.uname().release) else signal.SIGINT
         os.kill(device.node.healthy(device.volume_id).pid, number)
 
     faults = [

@@ -10,11 +10,14 @@ from typing import Any
 import pytest
 
 from curve_csi.recovery import lost_nodes, node_inventory
+from curve_csi.recovery.broken_volumes import BrokenVolumeRecovery
+from curve_csi.recovery.controller import RecoveryTiming
 from curve_csi.recovery.dead_mounts import DeadMountRecovery
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.lost_nodes import LostNodeRecovery
 from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
 from curve_storage.errors import PermissionDenied, Unavailable
+from curve_storage.mds.volumes.broken_volumes import REPORT_TTL
 from curve_storage.proto import mds_pb2 as mds
 
 DRIVERS = {"block": "block.test", "fs": "fs.test"}
@@ -32,6 +35,7 @@ class FakeCluster:
         self.stored: dict[str, Any] = {}
         self.held: dict[str, mds.HoldingNode] = {}
         self.released: list[int] = []
+        self.broken_until = 0.0
         self.running = {"n1", "n2", "n3"}
         self.read_only = False
         self.reasons: set[tuple[str, str]] = set()
@@ -103,6 +107,13 @@ class FakeCluster:
 
     async def ListNodes(self, request: Any, timeout: float) -> mds.ListNodesReply:
         return mds.ListNodesReply(cluster_id="c", nodes=self.held.values())
+
+    async def ListBrokenVolumes(self, request: Any, timeout: float) -> mds.BrokenVolumes:
+        volumes = [mds.BrokenVolume(node="n1", volume_id=1, reason="read-only")] * (self.now < self.broken_until)
+        return mds.BrokenVolumes(cluster_id="c", volumes=volumes)
+
+    async def patch_status(self, path: str, uid: str, status: Any) -> None:
+        self.reasons |= {(uid, each["type"]) for each in status.get("conditions", [])}
 
     async def FenceNode(self, request: Any, timeout: float) -> mds.FenceNodeReply:
         return mds.FenceNodeReply(tokens=dict.fromkeys(request.mounts, b"token"))
@@ -243,3 +254,56 @@ async def test_lost_nodes_are_not_checked_before_one_can_be_suspect(
     world.hold("n2", silent_ms=silent_ms)
     inventory = await node_inventory.fetch_inventory(world.cluster, 0)
     assert world.lost_nodes.seconds_until_suspect(inventory) == pytest.approx(pause)
+
+
+async def seconds_until_restart(world: FakeCluster, recovery: BrokenVolumeRecovery, limit: int = 2000) -> float | None:
+    """Run the recovery of broken volumes until it has deleted the pod, but for `limit` seconds at most."""
+    started = world.now
+    while world.now < started + limit:
+        await recovery.reconcile()
+        if not world.has_pod:
+            return world.now - started
+        world.now += 5
+    return None
+
+
+def broken_volume(world: FakeCluster, *, restart: bool = True) -> BrokenVolumeRecovery:
+    world.broken_until = float("inf")
+    return BrokenVolumeRecovery(world.cluster, world.objects, 15, restart=restart)
+
+
+async def test_all_pods_of_broken_volume_are_restarted_but_not_a_waiting_replacement(world: FakeCluster) -> None:
+    world.pod("block")
+    world.pod("block", name="job", owner="Job")
+    world.pod("block", name="replacement")
+    world.stored[f"{PODS}/replacement"]["status"]["phase"] = "Pending"
+    world.pod("fs", name="bystander")
+    assert await seconds_until_restart(world, broken_volume(world)) == 15
+    assert {each["metadata"]["name"] for each in await world.items(PODS)} == {"replacement", "bystander"}
+    assert world.reasons == {("pod", "CurveVolumeBroken"), ("job", "CurveVolumeBroken"), ("job", "DisruptionTarget")}
+
+
+@pytest.mark.parametrize("obstacle", ["no owner", "disabled"])
+async def test_pods_of_broken_volume_only_get_an_event_if_one_must_stay(world: FakeCluster, obstacle: str) -> None:
+    world.pod("block")
+    world.pod("block", name="other", owner="" if obstacle == "no owner" else "Job")
+    assert await seconds_until_restart(world, broken_volume(world, restart=obstacle != "disabled")) is None
+    assert world.reasons == {("pod", "CurveVolumeBroken"), ("other", "CurveVolumeBroken")}
+
+
+async def test_outdated_report_does_not_restart_pod_with_new_mount(world: FakeCluster) -> None:
+    recovery = broken_volume(world)
+    world.pod("block")
+    world.broken_until = REPORT_TTL
+    assert await seconds_until_restart(world, recovery) is None
+    assert RecoveryTiming().broken_volume_grace > REPORT_TTL
+
+
+async def test_volume_that_keeps_breaking_is_restarted_less_and_less_often(world: FakeCluster) -> None:
+    recovery, delays = broken_volume(world), []
+    for number in range(6):
+        world.now += 4000 if number == 5 else 20
+        world.pod("block")
+        world.stored[f"{PODS}/pod"]["metadata"]["uid"] = str(number)
+        delays.append(await seconds_until_restart(world, recovery))
+    assert delays == [15, 60, 240, 900, 900, 15]

@@ -47,6 +47,7 @@ def reason(code: str, disk: int = 1) -> Status:
         ({"extra": STALLED}, "stuck network_partition volume_stalled"),
         ({"extra": STALLED, "unknown": {"replica_sets": "timeout"}}, "stuck volume_stalled"),
         ({"extra": 'curve_volume_condition{condition="fenced",volume="1"} 1'}, "stuck volume_fenced"),
+        ({"extra": 'curve_volume_condition{condition="broken",volume="1"} 1'}, "stuck volume_broken"),
         ({"unknown": {"replica_sets": "timeout"}}, "unknown"),
     ],
 )

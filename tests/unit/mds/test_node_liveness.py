@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.errors import FailedPrecondition, Fenced, Unavailable
+from curve_storage.errors import FailedPrecondition, Fenced, PermissionDenied, Unavailable
 from curve_storage.mds.api import convert
 from curve_storage.mds.state.records import MountRecord
 from curve_storage.mds.volumes.attachment import attached_by
@@ -107,3 +107,16 @@ async def test_node_fenced_before_opening_volume_cannot_open_it_later(pooled: Cl
     with pytest.raises(Fenced):
         await attachments.open("/a", 0, epoch=old.epoch, write=True, client="c", timeout=3, host="one")
     await attachments.refresh(old.id, opened.session.id)
+
+
+async def test_node_reports_only_its_own_volumes_as_broken_and_must_repeat_that(pooled: Cluster) -> None:
+    own, other = [(await written(pooled, *each)).entry.id for each in (("/a", "n1"), ("/b", "n2"))]
+    broken = pooled.term.broken_volumes
+    with pytest.raises(PermissionDenied):
+        broken.report("n2", other, "read-only", caller="n1")
+    for volume in (own, other, 999):
+        broken.report("n1", volume, "read-only", caller="n1")
+    await pooled.beats(9)
+    assert broken.current() == [("n1", own, "read-only")]
+    await pooled.beats(2)
+    assert not broken.current()

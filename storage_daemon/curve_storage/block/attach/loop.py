@@ -242,19 +242,32 @@ def detach(
         sleep(pause)
         waited += pause
     if force:
-        with _OpenDevice(device, os.O_RDONLY) as fd:
-            fcntl.ioctl(fd.number, _CLR_FD)
+        _clear(device, os.O_RDONLY)
         return
     _cancel_autoclear(device)
     if is_bound(device):
         raise InUse("the device is mounted or held open", where=str(device.path), todo="Unmount it, then detach")
 
 
+def has_ended(device: LoopDevice) -> bool:
+    """Return whether the binding is known to have ended, so that the device's number may belong to another file."""
+    return device.sequence != 0 and _sequence(device.number, device.sys) != device.sequence
+
+
+def _clear(device: LoopDevice, flags: int) -> None:
+    """Ask the kernel to unbind the device on its last close, unless the binding has already ended."""
+    with _OpenDevice(device, flags) as fd:
+        # The open call can block for a long time. While the device is open, its binding cannot change.
+        if not has_ended(device):
+            fcntl.ioctl(fd.number, _CLR_FD)
+
+
 def _try_detach(device: LoopDevice) -> bool:
+    if has_ended(device):
+        return True
     try:
         # O_EXCL fails while a file system on the device is mounted.
-        with _OpenDevice(device, os.O_RDWR | os.O_EXCL) as fd:
-            fcntl.ioctl(fd.number, _CLR_FD)
+        _clear(device, os.O_RDWR | os.O_EXCL)
     except NotFound:
         return True
     except OSError as error:
@@ -263,8 +276,7 @@ def _try_detach(device: LoopDevice) -> bool:
         if error.errno not in (errno.EBUSY, errno.EROFS, errno.EACCES):
             raise
         if error.errno != errno.EBUSY:
-            with _OpenDevice(device, os.O_RDONLY) as fd:
-                fcntl.ioctl(fd.number, _CLR_FD)
+            _clear(device, os.O_RDONLY)
     return not is_bound(device)
 
 

@@ -53,7 +53,7 @@ def _find_conditions(state: ClusterState) -> dict[tuple[str, str], set[str]]:
     for metric in ("curve_volume_condition", "curve_fs_mount_condition"):
         for scrape, series, value in state.select(metric):
             labels, node = series.labels, scrape.target.node
-            if value and labels["condition"] in ("stalled", "fenced", "failed"):
+            if value and labels["condition"] in ("stalled", "fenced", "failed", "broken"):
                 claims = found[labels["condition"], node]
                 if "filesystem" in labels:
                     claims.update(_claims_in(state, labels["filesystem"], node))

@@ -10,7 +10,7 @@ import grpc.aio
 from curve_storage import __version__
 from curve_storage.mds import health
 from curve_storage.mds.api import convert
-from curve_storage.mds.api.base import Context, Leadership, Service, time_left
+from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, time_left
 from curve_storage.mds.api.placement import describe_placement
 from curve_storage.mds.api.volume_service import NamespaceService
 from curve_storage.mds.leader_term import LeaderTerm
@@ -259,6 +259,20 @@ class AdminService(Service, rpc.AdminServicer):
         found = (term.context.tables.mounts.get(mount_id) for mount_id in request.mounts)
         mounts = [each for each in found if each is not None and each.node == request.node]
         return pb.FenceNodeReply(tokens={each.id: term.filesystems.token(each.filesystem, each) for each in mounts})
+
+    async def ReportBrokenVolumes(self, request: pb.BrokenVolumes, context: Context[Any, Any]) -> pb.Empty:
+        term = await self._term_for_client(context)
+        for each in request.volumes:
+            term.broken_volumes.report(each.node, each.volume_id, each.reason, caller=calling_node())
+        return pb.Empty()
+
+    async def ListBrokenVolumes(self, request: pb.Empty, context: Context[Any, Any]) -> pb.BrokenVolumes:
+        term = await self._term_for_client(context)
+        cluster = term.context.tables.cluster
+        reply = pb.BrokenVolumes(cluster_id=cluster.cluster_id if cluster else "")
+        for node, volume_id, reason in term.broken_volumes.current():
+            reply.volumes.add(node=node, volume_id=volume_id, reason=reason)
+        return reply
 
     async def RaiseFeatureLevel(self, request: pb.Empty, context: Context[Any, Any]) -> pb.FeatureLevel:
         term = await self._confirmed_term(context)

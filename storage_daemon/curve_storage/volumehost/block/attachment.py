@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -16,12 +17,13 @@ from typing import Any
 from curve_storage.block.attach import loop
 from curve_storage.block.attach.volume_file import FILE_NAME
 from curve_storage.clock import Clock
-from curve_storage.errors import CurveError, FailedPrecondition, InUse, NotFound, OutOfRange, Unavailable
+from curve_storage.errors import CurveError, FailedPrecondition, InUse, OutOfRange, Unavailable
 from curve_storage.fuse import mount
 from curve_storage.system.mountinfo import Mount, find_topmost, mounts
 from curve_storage.telemetry import claims, logs
 from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.block import ownership
+from curve_storage.volumehost.block.filesystem_check import FilesystemCheck
 from curve_storage.volumehost.block.loop_detach import LoopDetacher
 from curve_storage.volumehost.block.loop_search import find_recorded_device, search_loop_device
 from curve_storage.volumehost.config import VolumeHostConfig
@@ -36,6 +38,7 @@ from curve_storage.volumehost.supervisor.supervised import (
     SupervisedProcess,
 )
 from curve_storage.volumehost.supervisor.warm_spare import WarmSpare
+from curve_storage.volumehost.unmount import unmount
 
 _log = logs.get("attachment")
 
@@ -76,6 +79,7 @@ class Attachment(SupervisedProcess):
         self._context = context
         self._log = self._log.bind(volume=number)
         self._loop_detacher = LoopDetacher()
+        self._filesystem = FilesystemCheck()
 
     # -- Properties
 
@@ -92,22 +96,55 @@ class Attachment(SupervisedProcess):
     def nbd_socket(self) -> Path:
         return self._context.store.nbd_socket(self.volume_id)
 
+    def is_usable(self) -> bool:
+        """Return whether the attachment can still provide a working device. Otherwise it must be replaced."""
+        return not (self.is_removing or self.state.fenced or self.broken_reason or self._is_unmounted())
+
+    @property
+    def broken_reason(self) -> str:
+        """Why the users of the volume need a new mount although it is not fenced, or "" if they do not."""
+        return "" if self.state.fenced else self._failure or self._filesystem.problem
+
+    async def check_filesystem(self, table: Sequence[Mount]) -> None:
+        """Find out whether the file system on the device has become read-only or has shut down."""
+        state, before = self.state, self._filesystem.problem
+        device = loop.LoopDevice(state.loop_number, str(self.file), state.loop_sequence)
+        if state.loop_number < 0 or self.lock.locked() or self.is_removing or loop.has_ended(device):
+            return
+        await self._filesystem.update(device, table)
+        if self._filesystem.problem and not before:
+            self._log.error("a volume is broken until it is mounted again", reason=self._filesystem.problem)
+
+    def _is_unmounted(self) -> bool:
+        """Return whether neither a mount nor a loop device keeps the volume's FUSE connection alive."""
+        state = self.state
+        if state.backend is not Backend.LOOP or self._find_mount() is not None:
+            return False
+        bindings = {(each.number, each.sequence) for each in loop.find_candidates(self.file)}
+        return (state.loop_number, state.loop_sequence) not in bindings
+
     def condition(self) -> tuple[Health, str]:
         if self._failure is None and self.state.fenced:
             return (
                 Health.FENCED,
                 "the volume was attached to another node, so all I/O on this node fails; unmount and detach it",
             )
-        return super().condition()
+        health, message = super().condition()
+        if health is not Health.FAILED and self._filesystem.problem:
+            return Health.BROKEN, f"{self._filesystem.problem}; unmount it, check it and mount it again"
+        return health, message
 
     async def loop_device(self) -> loop.LoopDevice | None:
-        """Return the loop device that is bound to this volume's file, in whichever mount namespace it was set up."""
+        """Return the loop device that is bound to this volume's file, in whichever mount namespace it was set up.
+
+        Raises Unavailable if that cannot be found out.
+        """
         if self.state.backend is not Backend.LOOP:
             return None
         device = find_recorded_device(self.state, self.file)
         if device is None:
             found = self._find_mount()
-            device = await search_loop_device(self.file, found) if found is not None else None
+            device = await search_loop_device(self.file, found, self.state) if found is not None else None
             if device is not None:
                 self._save_loop_device(device)
         return device
@@ -130,8 +167,8 @@ class Attachment(SupervisedProcess):
 
         The caller must hold `lock`.
         """
-        self._save(phase=Phase.ATTACHING)
         try:
+            self._save(phase=Phase.ATTACHING)
             descriptor = await self._mount_new() if self.state.backend is Backend.LOOP else None
             try:
                 process = self._spawn(descriptor, takeover=False)
@@ -169,6 +206,12 @@ class Attachment(SupervisedProcess):
         """Return the loop device, creating it if it is missing. An NBD attachment has none."""
         if self.state.backend is not Backend.LOOP:
             return None
+        if self._loop_detacher.is_pending:
+            raise Unavailable(
+                "cannot attach the volume: an earlier call to detach its loop device is still waiting for I/O",
+                where=self.path,
+                todo="Check `curve status`, and try again",
+            )
         device = await self.loop_device()
         if device is None:
             block = self._context.config.loop_block_size
@@ -235,6 +278,14 @@ class Attachment(SupervisedProcess):
         """
         names = await self._context.keeper.names()
         return find_recorded_device(self.state, self.file) is not None and keeper_key(self.volume_id) in names
+
+    async def _take_over(self) -> None:
+        if self._is_unmounted():
+            # Every new process would exit at once.
+            self._failure = "the volume's file was unmounted; detach the volume, or attach it again"
+            self._log.error(self._failure)
+            return
+        await super()._take_over()
 
     async def _on_connection_lost(self) -> None:
         self._failure = (
@@ -318,19 +369,22 @@ class Attachment(SupervisedProcess):
 
         Raises:
             InUse: The device is mounted or open, and `force` is not set.
+            CurveError: A step failed or timed out. The attachment is intact unless `is_removing` is set.
         """
-        device = await self.loop_device()
-        if device is not None:
-            try:
+        if self.is_removing:
+            await self._tear_down()
+            return
+        try:
+            if (device := await self.loop_device()) is not None:
                 busy_timeout = 0.2 if force else 2.0
                 await self._loop_detacher.detach(
                     device, busy_timeout=busy_timeout, deadline=PROBE_TIMEOUT, where=self.path
                 )
-            except InUse:
-                if not force:
-                    raise
-                await self._tear_down()
-                return
+        except (InUse, Unavailable):
+            if not force:
+                raise
+            await self._tear_down()
+            return
         process = self.process if self.state.backend is Backend.NBD and not force else None
         if process is not None and await process.has_nbd_clients(timeout=self._context.config.watchdog):
             raise InUse(
@@ -342,18 +396,23 @@ class Attachment(SupervisedProcess):
         await self.stop_supervising()
         if self._find_mount() is not None:
             try:
-                await probe("unmount", self._context.store.mount_point(self.volume_id), deadline=PROBE_TIMEOUT)
-            except NotFound:
-                pass
-            except CurveError:
+                await unmount(self._mount_point, lazy=False, deadline=PROBE_TIMEOUT)
+            except InUse:
                 if not force:
                     self._supervise()
                     raise
+            except (CurveError, OSError) as error:
+                # Only a refusal proves that the mount stays. The loop device is gone, so no data is left to write.
+                self._log.warning("failed to unmount a volume's file; removing it lazily", reason=str(error))
         await self._tear_down()
 
     async def _tear_down(self) -> None:
-        """Remove every part of the attachment, in an order in which no step waits for a process that has exited."""
+        """Remove every part of the attachment, in an order in which no step waits for a process that has exited.
+
+        It can be repeated after a failure.
+        """
         context, volume_id = self._context, self.volume_id
+        self.is_removing = True
         await self.stop_supervising()
         if self.state.phase is Phase.ATTACHED:
             # Once this phase is saved, no volume host starts a successor.
@@ -373,10 +432,7 @@ class Attachment(SupervisedProcess):
         if device is not None:
             await asyncio.to_thread(loop.detach, device, force=True, timeout=0.5)
         if self._find_mount() is not None:
-            try:
-                await probe("unmount-lazy", context.store.mount_point(volume_id), deadline=PROBE_TIMEOUT)
-            except NotFound:
-                pass
+            await unmount(self._mount_point, lazy=True, deadline=PROBE_TIMEOUT)
         context.store.remove(volume_id)
         self.process = None
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from curve_storage.block.attach import loop
 from curve_storage.block.attach.volume_file import FILE_INODE
+from curve_storage.errors import Unavailable
 from curve_storage.system.mountinfo import Mount
 from curve_storage.volumehost.state import VolumeState
 
@@ -27,8 +28,13 @@ def find_recorded_device(state: VolumeState, file: Path) -> loop.LoopDevice | No
     return device if device is not None and device.backing in (str(file), f"/{file.name}") else None
 
 
-async def search_loop_device(file: Path, mounted: Mount) -> loop.LoopDevice | None:
-    """Return the loop device that is bound to `file` on the FUSE mount `mounted`, or None."""
+async def search_loop_device(file: Path, mounted: Mount, state: VolumeState) -> loop.LoopDevice | None:
+    """Return the loop device that is bound to `file` on the FUSE mount `mounted`, or None.
+
+    Raises:
+        Unavailable: The device that `state` names does not answer, and the kernel has no sequence number to tell
+            whether it is still the volume's.
+    """
     expected = loop.BackingFile(mounted.device, FILE_INODE)
 
     async def is_ours(device: loop.LoopDevice) -> bool:
@@ -36,7 +42,13 @@ async def search_loop_device(file: Path, mounted: Mount) -> loop.LoopDevice | No
             async with asyncio.timeout(_QUERY_TIMEOUT):
                 return await asyncio.to_thread(loop.backing_file, device) == expected
         except TimeoutError:
-            # The query hangs if no process serves the backing file, so the device belongs to another volume.
+            if (device.number, device.sequence) == (state.loop_number, state.loop_sequence):
+                raise Unavailable(
+                    f"cannot find out whether {device.path} still belongs to the volume: the device does not answer",
+                    where=state.path,
+                    todo="Try again",
+                ) from None
+            # A device is recorded before anyone learns of it, so nobody uses the volume through this one.
             return False
 
     devices = loop.find_candidates(file)

@@ -18,7 +18,8 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.block.attachment import AttachmentContext, keeper_key
 from curve_storage.volumehost.probe import probe
-from curve_storage.volumehost.supervisor.process_handle import find_listener_pid
+from curve_storage.volumehost.supervisor.process_handle import find_listener_pid, has_running_process
+from curve_storage.volumehost.unmount import unmount
 
 _log = logs.get("orphans")
 _CALL_TIMEOUT = 10.0
@@ -36,7 +37,8 @@ async def _is_served(context: AttachmentContext, volume_id: int, entry: Mount) -
     """Return whether a data process still serves an orphaned mount.
 
     A process that listens on a control socket counts even if it is slow. If there is no socket, for example because the
-    directory was emptied by hand, the mount itself is probed.
+    directory was emptied by hand, the mount itself is probed. A probe that times out may just be slow, so it is the
+    absence of a process that proves that nobody will answer it.
     """
     controls = context.store.control_sockets(volume_id)
     if controls:
@@ -44,7 +46,7 @@ async def _is_served(context: AttachmentContext, volume_id: int, entry: Mount) -
     try:
         await probe("statfs", entry.target, deadline=_CALL_TIMEOUT)
     except CurveError:
-        return False
+        return has_running_process(context.store.directory(volume_id))
     return True
 
 
@@ -78,7 +80,7 @@ async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> l
             if lost:
                 fuse_abort.abort(entry.device[1])
             await _detach_devices(entry, force=lost)
-            await probe("unmount-lazy" if lost else "unmount", entry.target, deadline=_CALL_TIMEOUT)
+            await unmount(entry.target, lazy=lost, deadline=_CALL_TIMEOUT)
             _log.warning(
                 "removed an orphaned mount that belongs to no attached volume",
                 target=str(entry.target),

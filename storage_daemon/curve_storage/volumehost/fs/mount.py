@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from curve_storage.clock import Clock
-from curve_storage.errors import CurveError, DeadlineExceeded, InUse, NotFound
+from curve_storage.errors import CurveError, DeadlineExceeded, InUse
 from curve_storage.fs.client.cache import retained
 from curve_storage.fuse import mount
 from curve_storage.system.atomic_file import write_atomic
@@ -28,7 +28,6 @@ from curve_storage.volumehost.fs import mount_state
 from curve_storage.volumehost.fs.crash_recovery import CrashRecovery
 from curve_storage.volumehost.fs.mount_state import FINISHED, UNRELEASED, MountState
 from curve_storage.volumehost.ipc.client import KeeperClient
-from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.supervisor.supervised import (
     CLOSE_TIMEOUT,
     PROBE_TIMEOUT,
@@ -37,6 +36,7 @@ from curve_storage.volumehost.supervisor.supervised import (
     SupervisedProcess,
 )
 from curve_storage.volumehost.supervisor.warm_spare import WarmSpare
+from curve_storage.volumehost.unmount import unmount
 
 _FLUSH_TIMEOUT = 30.0
 """Seconds that an unmount waits for the remaining writes to be flushed."""
@@ -108,7 +108,7 @@ class FileMount(SupervisedProcess):
             await self._keeper.store(self._keeper_key, self._keeper_blob())
             self._save(served=True)
         except BaseException:
-            await self._tear_down()
+            await self._remove()
             raise
         self._supervise()
 
@@ -120,7 +120,7 @@ class FileMount(SupervisedProcess):
         if self.state.served:
             await self._adopt()
         else:
-            await self._tear_down()
+            await self._remove()
 
     async def unmount(self, *, force: bool) -> None:
         """Unmount the file system and wait for its remaining writes. The caller must hold `lock`.
@@ -132,9 +132,7 @@ class FileMount(SupervisedProcess):
         found = self.find_mounts()
         if find_topmost(self._mount_point, mounts()) in found:
             try:
-                await probe("unmount", self._mount_point, deadline=PROBE_TIMEOUT)
-            except NotFound:
-                pass
+                await unmount(self._mount_point, lazy=False, deadline=PROBE_TIMEOUT)
             except CurveError:
                 if not force:
                     raise
@@ -158,7 +156,7 @@ class FileMount(SupervisedProcess):
                 "or synced",
             )
         await self.stop_supervising()
-        await self._tear_down()
+        await self._remove()
 
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
         self._save(generation=self.state.generation + 1, takeovers=self.state.takeovers + after_death)
@@ -202,6 +200,17 @@ class FileMount(SupervisedProcess):
         # below the mount point.
         while not self.released and self.find_mounts():
             await asyncio.sleep(STOP_TIMEOUT)
+        await self._tear_down_until_done()
+
+    async def _remove(self) -> None:
+        """Remove the mount. If a step fails or times out, raise its error and finish in the background."""
+        try:
+            await self._tear_down()
+        except (CurveError, OSError):
+            self._supervision = asyncio.create_task(self._tear_down_until_done())
+            raise
+
+    async def _tear_down_until_done(self) -> None:
         while True:
             try:
                 return await self._tear_down()
@@ -211,6 +220,7 @@ class FileMount(SupervisedProcess):
 
     async def _tear_down(self) -> None:
         """Remove every part of the mount, in an order in which no step waits for a process that has exited."""
+        self.is_removing = True
         if self.state.served and not self.released:
             # A full disk must not prevent the unmount.
             with suppress(OSError):
@@ -230,8 +240,7 @@ class FileMount(SupervisedProcess):
         except OSError as error:
             self._log.error("failed to preserve the unsent writes of a mount; data was lost", reason=str(error))
         if find_topmost(self._mount_point, mounts()) in found:
-            with suppress(NotFound):
-                await probe("unmount-lazy", self._mount_point, deadline=PROBE_TIMEOUT)
+            await unmount(self._mount_point, lazy=True, deadline=PROBE_TIMEOUT)
         if not self.released:
             # A full disk must not prevent the unmount.
             with suppress(OSError):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
-from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import filesystems_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
@@ -114,6 +114,12 @@ class MountRegistry:
                 if not any(each.target == Path(path) for each in existing.find_mounts()):
                     # This one is already unmounted, and is removed automatically when it has finished.
                     continue
+                if existing.is_removing:
+                    raise Unavailable(
+                        "cannot mount at this path: an earlier mount is still being removed",
+                        where=path,
+                        todo="Try again",
+                    )
                 if (existing.state.filesystem, existing.state.read_only) != (filesystem, read_only):
                     how = " read-only" if existing.state.read_only else ""
                     raise FailedPrecondition(

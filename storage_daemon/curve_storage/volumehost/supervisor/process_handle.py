@@ -13,6 +13,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -147,6 +148,11 @@ class DataProcess:
             return False
 
     @property
+    def was_terminated(self) -> bool:
+        """Whether the process is a child of this one, and has exited because of SIGTERM."""
+        return self._child is not None and self._child.returncode in (-signal.SIGTERM, 128 + signal.SIGTERM)
+
+    @property
     def status(self) -> str:
         """A description of how the process exited. The exit status is known only for a child process."""
         code = self._child.returncode if self._child is not None else None
@@ -183,13 +189,14 @@ class DataProcess:
     async def has_nbd_clients(self, *, timeout: float) -> bool:
         """Return whether clients are connected to the NBD socket, allowing a moment for those that are disconnecting.
 
-        If the process does not reply, its last report is used.
+        Raises:
+            DeadlineExceeded: The process did not reply, so it may have clients.
         """
         until = self._clock.monotonic() + _DISCONNECT_GRACE_SECONDS
         while self.alive:
             try:
                 self.report = await self.call("ping", timeout=timeout)
-            except (Unavailable, DeadlineExceeded):
+            except Unavailable:
                 return bool(self.report.get("connections"))
             if not self.report.get("connections"):
                 break
@@ -291,6 +298,20 @@ def find_listener_pid(control: Path) -> int | None:
         return None
     finally:
         connection.close()
+
+
+def has_running_process(directory: Path) -> bool:
+    """Return whether a data process of the volume or mount in `directory` runs, even if it has no control socket.
+
+    Such a process writes to the log file in that directory, which may have been rotated or deleted since.
+    """
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if Path(os.readlink(process / "fd" / "1")).parent == directory.resolve() and not is_exiting(
+                (process / "stat").read_text()
+            ):
+                return True
+    return False
 
 
 def is_exiting(stat: str) -> bool:

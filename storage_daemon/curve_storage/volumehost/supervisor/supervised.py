@@ -24,7 +24,7 @@ from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.ipc.client import KeeperClient
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.state import list_control_sockets
-from curve_storage.volumehost.supervisor.process_handle import DataProcess
+from curve_storage.volumehost.supervisor.process_handle import DataProcess, has_running_process
 from curve_storage.volumehost.supervisor.warm_spare import WarmSpare
 
 _PING_INTERVAL = 1.0
@@ -51,6 +51,8 @@ class Health(Enum):
     STALLED = "stalled"
     FENCED = "fenced"
     FAILED = "failed"
+    # The device works, but the file system on it has become read-only or has shut down. Only for block volumes.
+    BROKEN = "broken"
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,9 @@ class SupervisedProcess(ABC):
         # Every operation that changes the volume or mount holds this lock.
         self.lock = asyncio.Lock()
         self.process: DataProcess | None = None
+        self.is_removing = False
+        """Whether the removal of the volume or mount has begun. It cannot be undone, even if a step fails."""
+        self.is_host_stopping = False
         self._config = config
         self._keeper = keeper
         self._clock = clock
@@ -141,6 +146,8 @@ class SupervisedProcess(ABC):
         report, process = self.report, self.process
         if self._failure is not None:
             return Health.FAILED, self._failure
+        if self.is_removing and not self.lock.locked():
+            return Health.FAILED, "it is being removed from this node"
         if process is None or not process.alive or not report:
             return Health.STALLED, "the data process is being replaced"
         if report.get("error"):
@@ -248,7 +255,8 @@ class SupervisedProcess(ABC):
         While the connection is alive, a data process that is still starting may hold a copy.
         """
         until = self._clock.monotonic() + PROBE_TIMEOUT
-        while self._clock.monotonic() < until:
+        # The time limit only ends the wait for a process that is stuck while exiting, and not for a slow one.
+        while self._clock.monotonic() < until or has_running_process(self._directory):
             if found := await self._find_processes():
                 self._observe(found[0].report)
                 await self._secure_descriptor(found)
@@ -293,6 +301,10 @@ class SupervisedProcess(ABC):
                 await process.watch(_PING_INTERVAL, self._config.watchdog, self._on_report)
                 if not self._needs_process():
                     return
+                if self.is_host_stopping and process.was_terminated:
+                    # The node is shutting down. A replacement would miss the signal, and delay that until SIGKILL.
+                    self._log.info("data process was stopped together with the volume host", pid=process.pid)
+                    await asyncio.Event().wait()
                 if process.alive:
                     self._log.error(
                         "killed data process has not exited; starting its replacement anyway", pid=process.pid

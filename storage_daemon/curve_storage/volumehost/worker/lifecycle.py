@@ -2,6 +2,7 @@
 
 The volume host starts each data process in its own session. The process passes through the stages opening, serving and
 stopping. During a live upgrade it waits in the stage standby after opening, until the host sends "go".
+SIGINT stops it at once. SIGTERM comes when the node shuts down, and stops it as `shutdown` describes.
 
 A process that takes over a FUSE descriptor asks the kernel to resend the requests that its predecessor left unanswered.
 Before Linux 6.9 the kernel cannot do that, so the predecessor saves them when it exits (`saved_requests`).
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import errno
 import gc
 import json
 import os
@@ -37,7 +39,7 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.client import encode_error
 from curve_storage.volumehost.ipc.server import ControlServer, Reply
 from curve_storage.volumehost.supervisor.warm_spare import await_arguments, is_orphaned
-from curve_storage.volumehost.worker import saved_requests
+from curve_storage.volumehost.worker import saved_requests, shutdown
 from curve_storage.volumehost.worker.memory_protection import set_process_name
 
 # Seconds that a stopping process gets to complete its requests. The successor receives the rest again.
@@ -45,6 +47,8 @@ DRAIN_TIMEOUT = 1.0
 _CLOSE_TIMEOUT = 3.0
 """Timeout in seconds for closing the volume or file system."""
 _RETRY_INTERVAL = 0.5
+_SLOW_REQUEST_SECONDS = 1.0
+"""The age at which a request counts as stalled during a shutdown."""
 # Seconds that an orphaned process waits to be found while a new volume host is running.
 _ORPHAN_TIMEOUT = 20.0
 _log = logs.get("worker")
@@ -80,6 +84,7 @@ class Worker(ABC):
         self._session: FuseSession | None = None
         self._facts = SessionParameters.from_dict(json.loads(arguments.facts)) if arguments.facts else None
         self._awaits_go: bool = arguments.standby
+        self._termination: asyncio.Task[None] | None = None
         self._ready = asyncio.Event()
         self._finished = asyncio.Event()
         self._control = ControlServer(arguments.control, self._handle)
@@ -108,11 +113,18 @@ class Worker(ABC):
     async def _on_stopped(self) -> None:  # noqa: B027
         """Hook for subclasses, called during a stop once the process no longer replies to FUSE requests."""
 
+    @abstractmethod
+    def _is_mounted(self) -> bool:
+        """Return whether a file system depends on this process, in any mount namespace. It must not block."""
+
+    def _end_connection(self) -> None:  # noqa: B027
+        """Hook for subclasses, called after a stop by SIGTERM if no other process keeps the FUSE connection open."""
+
     async def run(self) -> int:
         """Run the process until it is stopped, and return its exit status."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, lambda: loop.create_task(self._stop()))
+        loop.add_signal_handler(signal.SIGINT, lambda: loop.create_task(self._stop()))
+        loop.add_signal_handler(signal.SIGTERM, self._on_sigterm)
         if is_orphaned() and not _is_connection_alive(self._arguments.descriptor):
             # There is no connection to hand over, and another process may be using the socket's name by now.
             return 0
@@ -126,7 +138,38 @@ class Worker(ABC):
         except (CurveError, TimeoutError, OSError) as error:
             _log.warning(f"failed to close {self._what} cleanly", reason=repr(error))
         self._control.stop()
+        if self._termination is not None:
+            return 128 + signal.SIGTERM
         return 1 if self._stage is WorkerStage.FAILED else 0
+
+    def _on_sigterm(self) -> None:
+        if self._termination is None:
+            self._termination = asyncio.get_running_loop().create_task(self._terminate())
+
+    async def _terminate(self) -> None:
+        """Keep serving while applications finish their writes and file systems are unmounted, and then stop."""
+        _log.info(f"received SIGTERM; serving {self._what} until it is unused or stalled")
+        timer, statistics = shutdown.ShutdownTimer(self._clock.monotonic()), None
+        try:
+            while self._stage is WorkerStage.SERVING:
+                report = self._report()
+                is_active, statistics = report["inflight"] or report["statistics"] != statistics, report["statistics"]
+                if reason := timer.reason_to_stop(
+                    self._clock.monotonic(),
+                    is_needed=is_active or self._is_mounted(),
+                    is_stalled=bool(report["stalled"]) or report["oldest"] >= _SLOW_REQUEST_SECONDS,
+                ):
+                    _log.info(f"stopped serving {self._what} after SIGTERM", reason=reason)
+                    break
+                await asyncio.sleep(_RETRY_INTERVAL)
+        finally:
+            # Otherwise the volume host has stopped this process for a successor, or the connection has ended.
+            if self._stage is not WorkerStage.STOPPING and not self._finished.is_set():
+                is_serving = self._stage is WorkerStage.SERVING
+                await self._stop()
+                keeper = self._arguments.control.parents[2] / "keeper.sock"
+                if is_serving and _is_connection_alive(self._arguments.descriptor) and _is_refused(keeper):
+                    self._end_connection()
 
     async def _wait_as_orphan(self) -> None:
         """Hold the FUSE descriptor open without serving, because the volume host that started this process has exited.
@@ -344,6 +387,12 @@ def _is_listening(path: Path) -> bool:
         return connection.connect_ex(str(path)) == 0
 
 
+def _is_refused(path: Path) -> bool:
+    """Return whether it is certain that no process listens on a control socket."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as connection:
+        return connection.connect_ex(str(path)) == errno.ECONNREFUSED
+
+
 class RequestSource(Protocol):
     """A FUSE session or an NBD server, as far as status reports need it."""
 
@@ -409,6 +458,7 @@ def serve(arguments: argparse.Namespace, component: str, name: str, create_worke
     set_process_name(name)
     logs.configure(arguments.log_level, component, arguments.node)
     if arguments.descriptor >= 0:
+        shutdown.release_mounts_last()
         os.set_blocking(arguments.descriptor, False)
         os.set_inheritable(arguments.descriptor, False)
     sys.exit(uvloop.run(run()))

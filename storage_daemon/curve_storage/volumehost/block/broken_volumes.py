@@ -1,0 +1,70 @@
+"""Watch for attached volumes that only a new mount can repair, and report them to the MDS.
+
+The CSI controller reads the reports there, and restarts the pods that use those volumes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from curve_storage.aio.tasks import TaskSet
+from curve_storage.errors import CurveError
+from curve_storage.proto import mds_pb2
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.system.mountinfo import mounts
+from curve_storage.telemetry import logs
+from curve_storage.volumehost.block.attachment import Attachment
+
+_INTERVAL = 3.0
+"""Seconds between checks, and the timeout of a report. The MDS forgets a report that is not repeated in time."""
+_log = logs.get("broken-volumes")
+
+
+class BrokenVolumeMonitor:
+    """Periodically checks the file systems of this node's volumes, for as long as any volume is attached."""
+
+    def __init__(self, node: str, attachments: Mapping[int, Attachment], mds: Callable[[], MdsClient]) -> None:
+        self._node = node
+        self._attachments = attachments
+        self._mds = mds
+        self._tasks = TaskSet()
+        self._monitoring: asyncio.Task[None] | None = None
+        self._is_report_failing = False
+
+    def ensure_running(self) -> None:
+        if self._monitoring is None or self._monitoring.done():
+            self._monitoring = self._tasks.spawn(self._monitor())
+
+    def stop(self) -> None:
+        self._tasks.cancel()
+
+    async def _monitor(self) -> None:
+        checks: dict[Attachment, asyncio.Task[None]] = {}
+        while self._attachments:
+            try:
+                table = mounts()
+            except OSError as error:
+                _log.warning("failed to read the mount table; retrying", reason=str(error))
+            else:
+                # A check can be slow, and must not delay those of other volumes.
+                checks = {attachment: check for attachment, check in checks.items() if not check.done()}
+                for attachment in self._attachments.values() - checks.keys():
+                    checks[attachment] = self._tasks.spawn(attachment.check_filesystem(table))
+            await asyncio.gather(self._report(), asyncio.sleep(_INTERVAL))
+
+    async def _report(self) -> None:
+        broken = [
+            mds_pb2.BrokenVolume(node=self._node, volume_id=each.volume_id, reason=each.broken_reason)
+            for each in self._attachments.values()
+            if each.broken_reason
+        ]
+        if not broken:
+            return
+        try:
+            await self._mds().admin.ReportBrokenVolumes(mds_pb2.BrokenVolumes(volumes=broken), timeout=_INTERVAL)
+            self._is_report_failing = False
+        except CurveError as error:
+            if not self._is_report_failing:
+                _log.warning("failed to report broken volumes to the MDS; retrying", reason=str(error))
+            self._is_report_failing = True

@@ -1,0 +1,90 @@
+"""Find out whether the file system on a loop device has become read-only after an error, or has shut down.
+
+Neither heals while the file system stays mounted. How they show depends on the file system and on the kernel:
+
+- XFS fails stat(2) after a shutdown.
+- ext4 has the options `emergency_ro` and `shutdown` since Linux 6.15.
+- Older kernels count the errors of ext4. Some of them then mark it as read-only, and others only refuse writes. A
+  write that changes nothing tells both from a file system that has continued after an error.
+
+A file system that is mounted read-only on purpose shows none of these signs.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from curve_storage.block.attach import loop
+from curve_storage.errors import CurveError, FailedPrecondition
+from curve_storage.system.mountinfo import Mount, find_topmost
+from curve_storage.volumehost.probe import probe
+from curve_storage.volumehost.supervisor.supervised import PROBE_TIMEOUT
+
+READ_ONLY = "the file system has become read-only after an error"
+SHUT_DOWN = "the file system has shut down after an error"
+
+
+class FilesystemCheck:
+    """Checks the file system of one attachment without waiting for its device in this process.
+
+    Attributes:
+        problem: `READ_ONLY`, `SHUT_DOWN`, or "" if the last check has found neither.
+    """
+
+    def __init__(self) -> None:
+        self.problem = ""
+        self._checked: tuple[int, int] | None = None
+        """The mounted instance of ext4 and its number of errors, as of the last trial write."""
+
+    async def update(self, device: loop.LoopDevice, table: Sequence[Mount]) -> None:
+        """Check the file system on the device, given the mount table. If that is not possible, `problem` stays."""
+        try:
+            number = tuple(map(int, (device.sys / "block" / device.path.name / "dev").read_text().split(":")))
+            own = [each for each in table if each.device == number and each.filesystem in ("ext4", "xfs")]
+            # A pod may have a read-only bind mount of a writable file system, so prefer one that should be writable.
+            own.sort(key=lambda each: "ro" in each.options)
+            if mount := next((each for each in own if find_topmost(each.target, table) is each), None):
+                self.problem = await self._find_problem(device, mount)
+            # A file system that is still mounted in another namespace would return in the same state.
+            elif self.problem and not any((device.sys / "fs").glob(f"*/{device.path.name}")):
+                self.problem = ""
+        except (CurveError, OSError):
+            return
+
+    async def _find_problem(self, device: loop.LoopDevice, mount: Mount) -> str:
+        if mount.filesystem == "xfs":
+            return SHUT_DOWN if _is_xfs_shut_down(mount.target) else ""
+        if "shutdown" in mount.super_options:
+            return SHUT_DOWN
+        if "ro" in mount.options:
+            return ""
+        if "emergency_ro" in mount.super_options:
+            return READ_ONLY
+        # The inode number of this directory changes when the file system is mounted again.
+        directory = device.sys / "fs" / "ext4" / device.path.name
+        errors = int((directory / "errors_count").read_text())
+        if not errors:
+            return ""
+        if (state := (directory.stat().st_ino, errors)) == self._checked:
+            return self.problem
+        try:
+            await probe("write", mount.target, deadline=PROBE_TIMEOUT)
+            problem = ""
+        except FailedPrecondition:
+            problem = READ_ONLY
+        self._checked = state
+        return problem
+
+
+def _is_xfs_shut_down(mount_point: Path) -> bool:
+    try:
+        # XFS answers this from memory and takes no lock.
+        os.stat(mount_point)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return True
+    return False
