@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import yaml
 
 from curve_csi.block import volume_id
+from curve_csi.block.controller import ControllerService
+from curve_csi.block.parameters import COPIED
 from curve_csi.block.snapshots import ids
 from curve_csi.fs.snapshots import ids as fs_ids
+from curve_csi.proto import csi_pb2 as csi
 from curve_csi.server.status_codes import for_caller
 from curve_csi.snapshots import claims, handles, parameters, restore_claims
 from curve_csi.spec.labels import CREATOR_LABEL
 from curve_csi.spec.validation import MAX_ID_LENGTH
 from curve_storage.errors import FailedPrecondition, Internal, InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
+from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import GiB, MiB
 
@@ -148,3 +154,14 @@ async def test_backup_is_refused_if_its_volume_snapshot_was_replaced_or_already_
     snapshot["status"]["creationTime"] = "2027-01-01T00:00:00Z"
     with pytest.raises(FailedPrecondition, match="2027-01-01"):
         await claims.labels_for_backup(request)
+
+
+@pytest.mark.parametrize("source", [None, {"snapshot": {"snapshot_id": "backup.nightly"}}])
+async def test_only_a_volume_with_a_source_may_hold_another_file_system(source: dict[str, Any] | None) -> None:
+    volume = mds.Volume(id=1, size=GiB)
+    backend = AsyncMock(describe_new=Mock(), **{"create.return_value": volume, "id_of.return_value": "id"})
+    controller = ControllerService(backend, Mock())
+    controller._sources = backend
+    capability = {"mount": {"fs_type": "ext4"}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}
+    request = csi.CreateVolumeRequest(name="v", volume_capabilities=[capability], volume_content_source=source)
+    assert (COPIED in (await controller.CreateVolume(request, None)).volume.volume_context) == bool(source)
