@@ -203,7 +203,7 @@ class Workload:
         sink = await member.machine.restore()
         with self.at(self.peer):
             snapshot_ = await self.committed_source().snapshot()
-            # In one case of four, send everything, as a sender of an earlier release would.
+            # In one case of four, send everything, as to a replica that holds nothing useful.
             if len(self.entries) % 4:
                 snapshot_.exclude_existing(sink.held)
             pieces = [SnapshotPiece(each.name, each.offset, bytes(each.data)) async for each in snapshot_.pieces()]

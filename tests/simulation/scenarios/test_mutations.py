@@ -43,12 +43,12 @@ CLUSTER_EVENTS = 300
 FILE_RUNS = 16
 SNAPSHOT_RUNS = 6
 MUTATION_RUNS = 48
-"""The number of seeds that the cluster and file system simulations get to detect a mutation.
+"""The number of seeds that the simulations of clusters, copysets and file systems get to detect a mutation.
 
 The first detection ends the test, so later seeds cost time only when a code change has altered the earlier runs.
 """
 LOG_SEEDS = (2, 5, 6)
-COPYSET_SEEDS = (1, 2, 3, 4)
+COPYSET_RUNS = 4
 STEPS = 40
 EVERY = 7
 UNFIT = ("TypeError", "AttributeError", "NameError", "unexpected field names")
@@ -90,7 +90,7 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_full_file_system.test_wal_retains_entries_while_a_full_file_system_prevents_checkpoints()
     else:
         assert kind == COPYSET
-        for seed in COPYSET_SEEDS:
+        for seed in range(1, 1 + (lives or COPYSET_RUNS)):
             assert crash_sweep.sweep(seed, STEPS, EVERY) > 50
 
 
