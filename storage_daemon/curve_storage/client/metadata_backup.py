@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import IO
 
 from curve_storage.errors import Aborted, CurveError
 from curve_storage.proto import metadata_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 
-_PAIRS_PER_REQUEST = 2000
-"""How many etcd key-value pairs of a backup are uploaded to the MDS in one request during a restore."""
-_LOAD_TIMEOUT = 600.0
+_BYTES_PER_REQUEST = 1 << 20
+"""How much of a backup is uploaded to the MDS in one request during a restore."""
+_LOAD_TIMEOUT = 3600.0
 _MAX_ATTEMPTS = 5
 _POLL_INTERVAL = 0.5
 """Seconds between retries, and between polls of the restore's progress."""
@@ -42,12 +42,9 @@ async def load(
     request = pb.RestoreRequest(
         id=secrets.randbits(64), pairs=len(pairs), force=force, skip_unreachable=skip_unreachable
     )
-    encoded_pairs = [pb.Pair(key=key, value=value) for key, value in pairs.items()]
     for attempts_left in reversed(range(_MAX_ATTEMPTS)):
-        for start in range(0, len(encoded_pairs), _PAIRS_PER_REQUEST):
-            await mds.metadata.Stage(
-                pb.StageRequest(id=request.id, pairs=encoded_pairs[start : start + _PAIRS_PER_REQUEST])
-            )
+        for part in _split(pairs):
+            await mds.metadata.Stage(pb.StageRequest(id=request.id, pairs=part))
         try:
             await mds.metadata.Restore(request, timeout=_LOAD_TIMEOUT)
             return
@@ -55,6 +52,19 @@ async def load(
             if not attempts_left:
                 raise
         await asyncio.sleep(_POLL_INTERVAL)
+
+
+def _split(pairs: Mapping[str, bytes]) -> Iterator[list[pb.Pair]]:
+    part: list[pb.Pair] = []
+    size = 0
+    for key, value in pairs.items():
+        part.append(pb.Pair(key=key, value=value))
+        size += len(key) + len(value)
+        if size >= _BYTES_PER_REQUEST:
+            yield part
+            part, size = [], 0
+    if part:
+        yield part
 
 
 async def wait_until_restored(mds: MdsClient, on_step: Callable[[str], None]) -> pb.State:

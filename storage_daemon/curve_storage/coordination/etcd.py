@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
 from time import perf_counter
 from typing import Any
@@ -18,6 +18,7 @@ from aetcd import rpc
 from grpc import aio
 
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.pacing import batches
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.config import EtcdConfig
 from curve_storage.coordination.keepalive import KeepAliveStream
@@ -40,12 +41,16 @@ from curve_storage.wire.tls import tls_stamp
 MAX_TXN_OPERATIONS = 128
 """The default of etcd's --max-txn-ops."""
 _PAGE = 1000
+_SCAN_PAGE = 10_000
+"""Keys per request of a scan. etcd counts all remaining keys for each page, so small pages take quadratic time."""
+_SCAN_SECONDS = 20.0
+"""The time limit for one request that reads or counts a large range."""
 _MIN_BACKOFF_SECONDS = 0.05
 _MAX_BACKOFF_SECONDS = 0.5
 # With this metadata, a member without a quorum returns an error instead of blocking.
 METADATA = (("hasleader", "true"),)
 _OPTIONS: tuple[tuple[str, int | str], ...] = (
-    ("grpc.max_receive_message_length", 64 * MiB),
+    ("grpc.max_receive_message_length", 256 * MiB),
     ("grpc.max_send_message_length", 64 * MiB),
     # etcd rejects pings that are less than 5 s apart.
     ("grpc.keepalive_time_ms", 6000),
@@ -133,17 +138,40 @@ class EtcdClient:
             Aborted: etcd compacted the revision during the read.
             Corruption: A corrupt key makes it impossible to find the next page. The next read uses another member.
         """
-        start = self._prefix + prefix
-        end = prefix_end(start)
         found: list[KeyValue] = []
         revision = 0
-        while True:
-            request = rpc.RangeRequest(key=start, range_end=end, limit=page, revision=revision)
-            reply = await self.call(lambda stubs: stubs.kv.Range, request, deadline=deadline)
+        async for reply in self._pages(prefix, page, 0, deadline, None):
             revision = revision or int(reply.header.revision)
             found += map(self._key_value, reply.kvs)
+        return found, revision
+
+    async def revision(self) -> int:
+        """Return etcd's current revision, using a linearizable read."""
+        reply = await self.call(lambda stubs: stubs.kv.Range, rpc.RangeRequest(key=self._prefix + b"revision"))
+        return int(reply.header.revision)
+
+    async def scan(self, prefix: bytes, revision: int) -> AsyncIterator[list[tuple[bytes, bytes]]]:
+        """Yield the keys and values under `prefix` at `revision` in key order, in batches. For errors see `get_prefix`.
+
+        This suits millions of keys: only one page is in memory, and other tasks run between the batches.
+        """
+        skipped = len(self._prefix)
+        async for reply in self._pages(prefix, _SCAN_PAGE, revision, 2 * _SCAN_SECONDS, _SCAN_SECONDS):
+            async for batch in batches(reply.kvs):
+                yield [(kv.key[skipped:], kv.value) for kv in batch]
+
+    async def _pages(
+        self, prefix: bytes, page: int, revision: int, deadline: float | None, attempt: float | None
+    ) -> AsyncIterator[Any]:
+        start = self._prefix + prefix
+        end = prefix_end(start)
+        while True:
+            request = rpc.RangeRequest(key=start, range_end=end, limit=page, revision=revision)
+            reply = await self.call(lambda stubs: stubs.kv.Range, request, deadline=deadline, attempt=attempt)
+            revision = revision or int(reply.header.revision)
+            yield reply
             if not reply.more:
-                return found, revision
+                return
             last = bytes(reply.kvs[-1].key)
             if last < start:
                 where = f"etcd {self._targets[self._current][0]}"
@@ -436,6 +464,8 @@ def _translate(error: aio.AioRpcError, address: str) -> CurveError:
         return Overloaded(details, where=where, todo="Retry in a moment")
     if error.code() is grpc.StatusCode.OUT_OF_RANGE and "compacted" in details:
         return Aborted("etcd compacted the revision that was being read", where=where, todo="Read again")
+    if error.code() is grpc.StatusCode.OUT_OF_RANGE and "future revision" in details:
+        return Aborted("etcd was restored from a backup while it was being read", where=where, todo="Read again")
     return from_rpc_error(error, where)
 
 

@@ -2,7 +2,8 @@
 
 Every MDS always responds on its gRPC port; followers return the address of the leader. A leadership term ends when the
 etcd lease is lost, when the outcome of a transaction is unknown, or on SIGTERM. In each case the election key is
-released first, so that the next term, in this or another process, starts from the contents of etcd.
+released first, so that the next term, in this or another process, starts from the contents of etcd. A standby keeps
+its copy of them current; see `state.standby`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from curve_storage.mds.copyset_transport import WireTransport
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.state.etcd_store import EtcdStore
+from curve_storage.mds.state.standby import StandbyTables
 from curve_storage.mds.view.cluster_time import ClusterClock
 from curve_storage.proto.backups_pb2_grpc import add_BackupLocatorServicer_to_server
 from curve_storage.proto.filesystems_pb2_grpc import add_FilesystemsServicer_to_server
@@ -72,6 +74,8 @@ class MdsDaemon:
         self._metrics = MdsMetrics(
             lambda: self._term if self._election.is_leader() else None, lambda: not self._etcd_error
         )
+        self._standby = StandbyTables(self._etcd)
+        self._is_loading = False
         self._term: LeaderTerm | None = None
         self._known_leader: Candidate | None = None
         self._candidates: list[Candidate] = []
@@ -114,6 +118,8 @@ class MdsDaemon:
             return self._etcd_error
         if self._load_error:
             return self._load_error
+        if self._is_loading:
+            return "loading the metadata"
         if self._known_leader is None:
             return "no leader is elected yet"
         if self._known_leader.value == self._config.advertise and self._term is None:
@@ -136,7 +142,9 @@ class MdsDaemon:
     async def run(self) -> None:
         """Serve until `stop` is called. Raise Unavailable if a port cannot be bound."""
         config = self._config
-        endpoint = HttpEndpoint(*split_address(config.http), metrics.registry(), lambda: None, self.ready)
+        endpoint = HttpEndpoint(
+            *split_address(config.http), metrics.registry(), lambda: None, self.ready, self._metrics
+        )
         server = create_server(
             interceptors=[AuthorizationInterceptor(require_role=config.require_role)] if config.tls else []
         )
@@ -156,7 +164,6 @@ class MdsDaemon:
             advertise=config.advertise,
             http=config.http,
         )
-        metrics.registry().register(self._metrics)
         tasks = [asyncio.create_task(work) for work in (self._lead(), self._watch_candidates())]
         stopping = asyncio.create_task(self._stopping.wait())
         try:
@@ -166,7 +173,6 @@ class MdsDaemon:
                     # These tasks exit only because of a bug. Propagate the exception.
                     task.result()
         finally:
-            metrics.registry().unregister(self._metrics)
             await self._shut_down(tasks)
             await asyncio.gather(
                 server.stop(0.2), endpoint.stop(), self._transport.close(), self._etcd.close(), relay.close()
@@ -191,28 +197,15 @@ class MdsDaemon:
     async def _lead(self) -> None:
         """Campaign for leadership, serve for one term, and repeat until the process stops."""
         while not self._stopping.is_set():
-            await self._election.campaign()
-            term = LeaderTerm(
-                self._config,
-                self._clock,
-                EtcdStore(self._etcd, FencedStore(self._etcd, self._election)),
-                self._keyring,
-                self._transport,
-                on_event=self._event,
-                members=lambda: {each.name: each.level for each in self._candidates},
-                wait_for_leadership=self._election.wait_while_in_doubt,
-            )
-            self._election.on_resumed = term.resume
-            started = self._clock.monotonic()
+            # Load before campaigning, so that a standby that is already current wins instead.
+            self._is_loading = True
+            await self._standby.refresh()
+            self._is_loading = False
             try:
-                records = await term.start()
-                # The watch can lag behind the election. A first pool that is created before the MDSs are known would
-                # leave a new cluster at the lowest feature level.
-                self._candidates = self._candidates or await self._election.candidates()
+                await self._take_over()
             except CurveError as error:
-                term.close()
                 # Only a later term clears this error, so an outage of etcd would leave a standby unready forever.
-                is_transient = isinstance(error, (Unavailable, Aborted, DeadlineExceeded))
+                is_transient = isinstance(error, (Unavailable, Aborted, DeadlineExceeded, NotLeader))
                 self._load_error = "" if is_transient else f"cannot lead: {error}"
                 log.error(
                     "elected as leader but failed to load the metadata; resigning and retrying",
@@ -222,27 +215,65 @@ class MdsDaemon:
                 await self._election.resign()
                 await asyncio.sleep(RETRY_PAUSE)
                 continue
-            self._load_error = ""
-            self._term = term
-            self._known_leader = Candidate(self._config.name, self._config.advertise, self._election.term)
-            self._metrics.became_leader()
-            took = round(self._clock.monotonic() - started, 3)
-            log.info(
-                "this MDS loaded the metadata and is now the leader",
-                term=self._election.term,
-                records=records,
-                load_seconds=took,
-            )
-            lost = asyncio.create_task(self._election.wait_lost())
-            ended = asyncio.create_task(term.ended.wait())
-            try:
-                await asyncio.wait([lost, ended], return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                reason = lost.result() if lost.done() and not lost.cancelled() else term.reason
-                lost.cancel()
-                ended.cancel()
-                self._end_term(reason)
+            await self._serve_term()
             await self._election.resign()
+
+    async def _take_over(self) -> None:
+        """Wait as a standby until this MDS is elected, and start its term."""
+        guarded = FencedStore(self._etcd, self._election)
+        following = asyncio.create_task(self._standby.follow())
+        try:
+            await self._election.campaign()
+            started = self._clock.monotonic()
+            tables = await self._standby.take(guarded.commit)
+        finally:
+            following.cancel()
+        term = LeaderTerm(
+            self._config,
+            self._clock,
+            EtcdStore(self._etcd, guarded),
+            self._keyring,
+            self._transport,
+            on_event=self._event,
+            members=lambda: {each.name: each.level for each in self._candidates},
+            wait_for_leadership=self._election.wait_while_in_doubt,
+            tables=tables,
+        )
+        self._election.on_resumed = term.resume
+        try:
+            await term.start()
+            # The watch can lag behind the election. A first pool that is created before the MDSs are known would
+            # leave a new cluster at the lowest feature level.
+            self._candidates = self._candidates or await self._election.candidates()
+        except CurveError:
+            term.close()
+            raise
+        self._load_error = ""
+        self._term = term
+        self._known_leader = Candidate(self._config.name, self._config.advertise, self._election.term)
+        self._metrics.became_leader()
+        log.info(
+            "this MDS loaded the metadata and is now the leader",
+            term=self._election.term,
+            was_current=tables is not None,
+            load_seconds=round(self._clock.monotonic() - started, 3),
+        )
+
+    async def _serve_term(self) -> None:
+        """Wait until the term that `_take_over` has started must end, and end it."""
+        term = self._term
+        assert term is not None
+        lost = asyncio.create_task(self._election.wait_lost())
+        ended = asyncio.create_task(term.ended.wait())
+        try:
+            await asyncio.wait([lost, ended], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            reason = lost.result() if lost.done() and not lost.cancelled() else term.reason
+            lost.cancel()
+            ended.cancel()
+            self._end_term(reason)
+            # The callback would keep the term's tables in memory while this MDS is a standby.
+            self._election.on_resumed = lambda seconds: None
 
     def _end_term(self, reason: str) -> None:
         term, self._term = self._term, None

@@ -27,7 +27,7 @@ from curve_storage.mds.snapshots.flushes import Flushes
 from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.state.records import ClusterRecord
 from curve_storage.mds.state.store import Store
-from curve_storage.mds.state.tables import ClusterState, CopysetKey
+from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
 from curve_storage.mds.topology import isolated_leaders
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, MetadataVersionGuard
@@ -57,7 +57,8 @@ class LeaderTerm:
     """Creates the services of a leadership term and runs their background tasks.
 
     `wait_for_leadership` blocks while it is uncertain whether this MDS is still the leader. No heartbeats or renewals
-    are accepted then, so background work must not start either.
+    are accepted then, so background work must not start either. `tables` are the current records, if this MDS
+    already has them.
 
     Attributes:
         ended: Set when this MDS must resign.
@@ -76,13 +77,14 @@ class LeaderTerm:
         on_event: Callable[[str, dict[str, object]], None] | None = None,
         members: Callable[[], Mapping[str, int]] = dict,
         wait_for_leadership: Callable[[], Awaitable[None]] | None = None,
+        tables: Tables | None = None,
     ) -> None:
         self._wait_for_leadership = wait_for_leadership
         self.ended = asyncio.Event()
         self.reason = ""
         self._closed = False
         self._tasks = TaskSet()
-        state = ClusterState(store, self._abandoned)
+        state = ClusterState(store, self._abandoned, tables)
         self.context = MdsContext(config, clock, state, signer, rng or random.SystemRandom())
         if on_event is not None:
             self.context.on_event = on_event
@@ -129,7 +131,7 @@ class LeaderTerm:
         )
 
     async def start(self, *, background: bool = True) -> int:
-        """Load the records, start the background tasks, and return the number of records.
+        """Load the records, start the background tasks, and return the number of records that were read.
 
         Raises:
             CurveError: The records are corrupt or too new, etcd is unavailable, or leadership was lost.

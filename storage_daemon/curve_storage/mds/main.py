@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import signal
 import sys
 from contextlib import suppress
@@ -43,6 +44,8 @@ def main(argv: list[str] | None = None) -> int:
 
 async def _serve(config: MdsConfig, path: Path) -> None:
     daemon = MdsDaemon(config, SystemClock())
+    # Modules live as long as the process. Without them, a full garbage collection takes a fraction of the time.
+    gc.freeze()
     loop = asyncio.get_running_loop()
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, daemon.stop)

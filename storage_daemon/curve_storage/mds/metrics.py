@@ -123,27 +123,28 @@ class MdsMetrics(ScrapeCollector):
             self._operations.labels(name.removeprefix("operator_")).inc()
 
     def samples(self) -> Iterator[Sample]:
+        """Yield the samples. The records may change between two of them."""
         term = self._leading_term()
         yield _LEADER.sample(term is not None)
         yield _ETCD_UP.sample(self._is_etcd_up())
         if term is None:
             return
         context = term.context
-        yield from _sample_health(context)
+        samples = list(_sample_health(context))
         # The records may be inconsistent with each other during a restore.
         if context.restore_status:
+            yield from samples
             return
         now = context.clock.monotonic()
         view = build_view(context.tables, context.monitor, {}, now=now, per_node=1)
-        yield from _sample_totals(term)
-        yield from _sample_snapshots(term)
-        yield from _sample_disks(context, view, now)
+        samples += [*_sample_totals(term), *_sample_snapshots(term), *_sample_disks(context, view, now)]
+        healthy_replicas = {}
         # Before the disks have reported to a new leader, all pools would look empty and all replicas lost.
-        has_reports = not context.monitor.in_grace(list(view.nodes), now)
-        yield from _sample_volumes(context, _count_healthy_replicas(context, view) if has_reports else {})
-        if has_reports:
-            yield from _sample_pools(context)
-            yield _REBUILD.sample(_estimate_rebuild_bytes(view))
+        if not context.monitor.in_grace(list(view.nodes), now):
+            samples += [*_sample_pools(context), _REBUILD.sample(_estimate_rebuild_bytes(view))]
+            healthy_replicas = _count_healthy_replicas(context, view)
+        yield from samples
+        yield from _sample_volumes(context, healthy_replicas)
 
 
 def _sample_health(context: MdsContext) -> Iterator[Sample]:
@@ -223,11 +224,13 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
     volumes = [entry for entry in tables.entries.values() if not entry.directory and not entry.deleted_ms]
     yield _VOLUMES.sample(len(volumes))
     yield _SHARED.sample(sum(1 for entry in volumes if entry.shared))
-    for entry in volumes:
+    for listed in volumes:
+        if (entry := tables.entries.get(listed.id)) is None:
+            continue
         labels = entry.id, tables.path(entry), *claims.claim_of(entry.labels)
         yield _VOLUME_SIZE.sample(entry.size, *labels)
         yield _VOLUME_SNAPSHOTS.sample(tables.count_snapshots(entry.id), *labels)
-        if healthy_replicas and (copysets := tables.volume_copysets.get(entry.id)):
+        if healthy_replicas and (copysets := tables.segments_of(entry.id).copysets()):
             yield _VOLUME_REPLICAS.sample(min(healthy_replicas.get(key, 0) for key in copysets), *labels)
         if entry.iops:
             yield _VOLUME_IOPS.sample(entry.iops, *labels)

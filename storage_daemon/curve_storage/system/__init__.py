@@ -3,6 +3,7 @@
 - `allocator`: settings of the memory allocator.
 - `atomic_file`: atomic and durable replacement of small files, with optional checksums.
 - `imports`: hides an optional dependency from a library.
+- `collector_pauses`: short pauses of the garbage collector in a process with large tables.
 - `kernel`: the features of a kernel release.
 - `mirrored_file`: JSON documents that are stored twice, to survive the corruption of one copy.
 - `mountinfo`: the kernel's mount table.

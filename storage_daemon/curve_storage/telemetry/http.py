@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
 from prometheus_client import CollectorRegistry
@@ -18,6 +18,7 @@ from curve_storage.errors import Unavailable
 from curve_storage.system.network import join_address, listen_arguments
 from curve_storage.telemetry import logs
 from curve_storage.telemetry.loop_lag import LoopLagMonitor
+from curve_storage.telemetry.scraped import ScrapeCollector
 
 _MAX_REQUEST_BYTES = 16 * 1024
 _TIMEOUT = 10.0
@@ -32,7 +33,7 @@ _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _TEXT_TYPE = "text/plain; charset=utf-8"
 
 Probe = Callable[[], str | None]
-Page = Callable[[], tuple[int, str, bytes]]
+Page = Callable[[], Awaitable[tuple[int, str, bytes]]]
 
 log = logs.get("telemetry.http")
 
@@ -42,12 +43,24 @@ class HttpEndpoint:
 
     The `health` and `ready` callbacks return None on success. Otherwise they return the reason for the failure, which
     is sent with status 503. The lag of the event loop is measured for as long as the endpoint runs.
+
+    `large` is a collector outside the registry that has too many series to render without serving other work.
     """
 
-    def __init__(self, host: str, port: int, registry: CollectorRegistry, health: Probe, ready: Probe) -> None:
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        registry: CollectorRegistry,
+        health: Probe,
+        ready: Probe,
+        large: ScrapeCollector | None = None,
+    ) -> None:
         self._host = host
         self._port = port
         self._registry = registry
+        self._large = large
+        self._rendering = asyncio.Lock()
         self._server: asyncio.Server | None = None
         self._loop_lag = LoopLagMonitor()
         self._open_connections = 0
@@ -135,21 +148,22 @@ class HttpEndpoint:
             text = "not found; available paths: " + ", ".join(self._pages) + "\n"
             return 404, _TEXT_TYPE, text.encode(), method == b"HEAD"
         try:
-            status, kind, body = page()
+            status, kind, body = await page()
         except Exception as error:
             log.exception("HTTP handler failed; responding with status 500", path=target)
             status, kind, body = 500, _TEXT_TYPE, f"{type(error).__name__}: {error}\n".encode()
         return status, kind, body, method == b"HEAD"
 
-    def _metrics(self) -> tuple[int, str, bytes]:
-        now = time.monotonic()
-        if now - self._page_rendered_at >= _METRICS_CACHE_SECONDS:
-            self._page = generate_latest(self._registry)
-            self._page_rendered_at = now
+    async def _metrics(self) -> tuple[int, str, bytes]:
+        async with self._rendering:
+            if time.monotonic() - self._page_rendered_at >= _METRICS_CACHE_SECONDS:
+                large = await self._large.render() if self._large is not None else b""
+                self._page = generate_latest(self._registry) + large
+                self._page_rendered_at = time.monotonic()
         return 200, _METRICS_TYPE, self._page
 
 
-def _probe(probe: Probe) -> tuple[int, str, bytes]:
+async def _probe(probe: Probe) -> tuple[int, str, bytes]:
     reason = probe()
     if reason is None:
         return 200, _TEXT_TYPE, b"ok\n"

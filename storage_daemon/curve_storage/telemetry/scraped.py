@@ -12,10 +12,13 @@ from itertools import accumulate
 from typing import Any, NamedTuple
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
+from curve_storage.aio.pacing import batches
 from curve_storage.telemetry.metrics import LATENCY_BUCKETS
 
+_SAMPLES_PER_SLICE = 100
 _BOUNDS = (*map(str, LATENCY_BUCKETS), "+Inf")
 _Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 
@@ -66,12 +69,40 @@ class ScrapeCollector(Collector):
         """Yield the current samples in any order. This runs on the event loop, so it must not block."""
 
     def collect(self) -> Iterable[Metric]:
-        families: dict[ScrapedMetric, _Family] = {}
-        for metric, labels, values in self.samples():
-            if metric not in families:
-                families[metric] = metric.family(metric.name, metric.documentation, labels=metric.labels)
-            families[metric].add_metric([printable(each) for each in labels], *values)
-        return families.values()
+        return _to_families(self.samples())
+
+    async def render(self) -> bytes:
+        """Return the samples in Prometheus's text format. Other tasks run in between, which `samples` must allow."""
+        by_metric: dict[ScrapedMetric, list[Sample]] = {}
+        async for batch in batches(self.samples(), _SAMPLES_PER_SLICE):
+            for sample in batch:
+                by_metric.setdefault(sample.metric, []).append(sample)
+        parts = []
+        for samples in by_metric.values():
+            is_first = True
+            async for batch in batches(samples, _SAMPLES_PER_SLICE):
+                text = generate_latest(_Collected(_to_families(batch)))
+                # The HELP and TYPE lines may appear only once.
+                parts.append(text if is_first else text.split(b"\n", 2)[2])
+                is_first = False
+        return b"".join(parts)
+
+
+@dataclass(frozen=True)
+class _Collected(Collector):
+    families: Iterable[Metric]
+
+    def collect(self) -> Iterable[Metric]:
+        return self.families
+
+
+def _to_families(samples: Iterable[Sample]) -> Iterable[Metric]:
+    families: dict[ScrapedMetric, _Family] = {}
+    for metric, labels, values in samples:
+        if metric not in families:
+            families[metric] = metric.family(metric.name, metric.documentation, labels=metric.labels)
+        families[metric].add_metric([printable(each) for each in labels], *values)
+    return families.values()
 
 
 def printable(label: object) -> str:

@@ -98,7 +98,7 @@ def etcd_rollback_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A restore does not look for segments that the backup lacks", CLUSTERS, "restores")
 def restore_skips_segment_discovery(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(survey, "chunk_predicate", lambda records: lambda chunk: True)
+    patch.setattr(survey, "positions_in", lambda chunks, segments: [])
 
 
 @mutation("A copyset without a majority pins the WAL that all other copysets share", CLUSTERS, "lost majority")

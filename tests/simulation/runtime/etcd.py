@@ -48,6 +48,8 @@ class Etcd:
         self._next_lease = 1000
         self._watches: list[tuple[SimStream, bytes, bytes]] = []
         self._events: list[tuple[int, str, bytes, _Value]] = []
+        self._undo: list[tuple[int, bytes, _Value | None]] = []
+        """For each change, its revision, the key and the previous value."""
         world.rpc.servers[ADDRESS] = (self.process, self._serve)
         world.rpc.streams[ADDRESS] = self._stream
 
@@ -75,7 +77,7 @@ class Etcd:
         """Replace etcd's data while it is stopped."""
         assert not self.process.alive
         self.revision, pairs, leases = state
-        self.pairs, self._leases, self._events = dict(pairs), dict(leases), []
+        self.pairs, self._leases, self._events, self._undo = dict(pairs), dict(leases), [], []
 
     def killed(self) -> None:
         watches, self._watches = self._watches, []
@@ -147,9 +149,18 @@ class Etcd:
         return sorted(each for each in self.pairs if key <= each < end)
 
     def _range(self, request: Any) -> Any:
-        keys = self._keys(request.key, request.range_end)
-        assert not request.limit or len(keys) <= request.limit, "pages are not simulated"
-        kvs = [self._pair(key, self.pairs[key]) for key in keys]
+        if request.revision > self.revision:
+            raise _Refused(grpc.StatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
+        pairs = {key: self.pairs[key] for key in self._keys(request.key, request.range_end)}
+        for revision, key, old in reversed(self._undo) if request.revision else ():
+            if revision <= request.revision:
+                break
+            if request.key <= key < request.range_end:
+                pairs.pop(key, None)
+                if old is not None:
+                    pairs[key] = old
+        assert not request.limit or len(pairs) <= request.limit, "pages are not simulated"
+        kvs = [self._pair(key, pairs[key]) for key in sorted(pairs)]
         return pb.RangeResponse(header=self._header(), kvs=kvs, count=len(kvs))
 
     def _txn(self, request: Any) -> Any:
@@ -190,11 +201,13 @@ class Etcd:
 
     def _put(self, put: Any) -> None:
         old = self.pairs.get(put.key)
+        self._undo.append((self.revision, put.key, old))
         created, version = (old.created, old.version + 1) if old else (self.revision, 1)
         value = self.pairs[put.key] = _Value(put.value, created, self.revision, version, put.lease)
         self._changed("put", put.key, value)
 
     def _delete(self, key: bytes) -> None:
+        self._undo.append((self.revision, key, self.pairs[key]))
         del self.pairs[key]
         self._changed("delete", key, _Value(b"", 0, self.revision, 0, 0))
 
@@ -221,8 +234,8 @@ class Etcd:
                     self._tell(stream, kind, key, value)
 
     def _changed(self, kind: str, key: bytes, value: _Value) -> None:
-        if b"leader/" not in key:
-            # The product watches only the keys of the leader election.
+        if b"leader/" not in key and b"state" not in key:
+            # The product watches only the keys of the leader election and the records of the MDS.
             return
         self._events.append((self.revision, kind, key, value))
         for stream, start, end in self._watches:

@@ -62,7 +62,7 @@ async def test_forced_attach_fences_every_copyset_before_returning(pooled: Clust
     await attach(pooled, "/a", "n1")
     opened = await open_(pooled, "/a")
     await allocate(pooled, opened)
-    used = set(pooled.term.context.tables.volume_copysets[made.id])
+    used = set(pooled.term.context.tables.segments[made.id].copysets())
     # The first epoch has no earlier writer to fence.
     assert len(used) == 6 and not pooled.fences()
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import gc
+
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.daemon import ChunkServer
 from curve_storage.replica_server import entrypoint
+from curve_storage.system.collector_pauses import PauseLimiter
 
 
 def main() -> None:
+    # Each chunk of a volume with snapshots takes several objects, and a large disk has a million chunks.
+    gc.callbacks.append(PauseLimiter())
     entrypoint.run("chunkserver", "Serves one disk of a Curve cluster", ChunkServerConfig, ChunkServer)
 
 

@@ -131,10 +131,9 @@ class SnapshotService:
 
 def survey(copyset: Copyset, volume: int) -> layer_commands.Survey:
     """List the chunks that may have data of a volume. The table of layers must already track the volume's changes."""
-    files = sorted({*copyset.chunks.ids(), *copyset.deferred.chunks()})
-    return layer_commands.Survey(
-        volume, [file for file in files if not is_layer(file) and not copyset.allocations.is_foreign(file, volume)]
-    )
+    owner_of = copyset.allocations.volumes.get
+    files = {file for file in (*copyset.chunks.ids(), *copyset.deferred.chunks()) if owner_of(file, volume) == volume}
+    return layer_commands.Survey(volume, sorted(file for file in files if not is_layer(file)))
 
 
 def chunk_changes(copyset: Copyset, chunk: int, volume: int, base: int | None, snapshot: int) -> ChunkChanges:

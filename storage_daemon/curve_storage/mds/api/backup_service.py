@@ -7,9 +7,12 @@ from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from curve_storage.aio.pacing import batches
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument
 from curve_storage.mds.api.base import Context, Leadership, Service
 from curve_storage.mds.api.filesystem_service import build_access
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.restore import load_backup
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import PREFIX, RestoreRecord
@@ -21,7 +24,7 @@ from curve_storage.units import MiB
 
 _PIECE_BYTES = MiB
 _TRANSFER_TTL = 600.0
-"""Seconds after its start at which a transfer is discarded, because its client may have disappeared."""
+"""Seconds after its last request at which a transfer is discarded, because its client may have disappeared."""
 
 
 @dataclass(slots=True)
@@ -32,6 +35,13 @@ class _Backup:
     offset: int = 0
     piece: bytes = b""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+async def _free(pairs: dict[str, bytes]) -> None:
+    """Empty a dictionary in slices, because freeing millions of objects at once would stall the event loop."""
+    async for batch in batches(range(len(pairs)), 5000):
+        for _ in batch:
+            pairs.popitem()
 
 
 class MetadataService(Service, rpc.MetadataServicer):
@@ -45,7 +55,22 @@ class MetadataService(Service, rpc.MetadataServicer):
         self._snapshot = snapshot
         self._backups: dict[int, _Backup] = {}
         self._staged: dict[int, dict[str, bytes]] = {}
+        self._expiries: dict[int, asyncio.TimerHandle] = {}
+        self._cleanups = TaskSet()
         self._loading = asyncio.Lock()
+
+    def _keep(self, transfer: int) -> None:
+        """Restart the time after which a transfer is discarded."""
+        if transfer in self._expiries:
+            self._expiries[transfer].cancel()
+        self._expiries[transfer] = asyncio.get_running_loop().call_later(_TRANSFER_TTL, self._discard, transfer)
+
+    def _discard(self, transfer: int) -> None:
+        if transfer in self._expiries:
+            self._expiries.pop(transfer).cancel()
+        self._backups.pop(transfer, None)
+        if transfer in self._staged:
+            self._cleanups.spawn(_free(self._staged.pop(transfer)))
 
     async def Backup(self, request: pb.BackupRequest, context: Context[Any, Any]) -> pb.BackupPiece:
         """Return the next piece of a metadata backup, which is an etcd snapshot.
@@ -58,9 +83,9 @@ class MetadataService(Service, rpc.MetadataServicer):
         backup = self._backups.get(request.id)
         if backup is None and not request.offset:
             backup = self._backups[request.id] = _Backup(self._snapshot())
-            asyncio.get_running_loop().call_later(_TRANSFER_TTL, self._backups.pop, request.id, None)
         if backup is None:
             raise Aborted("the backup has expired, or was started on another MDS", todo="Retry the backup")
+        self._keep(request.id)
         async with backup.lock:
             if request.offset == backup.offset + len(backup.piece):
                 await self._advance(request.id, backup)
@@ -83,8 +108,7 @@ class MetadataService(Service, rpc.MetadataServicer):
         self._leadership.term()
         if any(not pair.key.startswith(PREFIX) for pair in request.pairs):
             raise InvalidArgument(f"cannot restore a key that does not begin with {PREFIX}")
-        if request.id not in self._staged:
-            asyncio.get_running_loop().call_later(_TRANSFER_TTL, self._staged.pop, request.id, None)
+        self._keep(request.id)
         self._staged.setdefault(request.id, {}).update((pair.key, pair.value) for pair in request.pairs)
         return pb.Empty()
 
@@ -106,19 +130,28 @@ class MetadataService(Service, rpc.MetadataServicer):
                 raise FailedPrecondition(
                     "cannot restore in place: etcd holds no complete metadata", todo="Specify a backup file"
                 )
-            cluster = (
-                mds_context.tables.cluster
-                if pairs is None
-                else await asyncio.to_thread(load_backup.verify_backup, pairs)
-            )
-            assert cluster is not None
-            load_backup.check_restorable(
-                mds_context, cluster.cluster_id, await term.version_guard.clusters_of_disks(), force=request.force
-            )
-            marker = RestoreRecord(id=request.id, skip_unreachable=request.skip_unreachable)
-            await load_backup.load(mds_context, cluster, pairs, marker)
+            # Neither the expiry nor a delayed `Stage` may change the pairs while they are in use.
             self._staged.pop(request.id, None)
+            try:
+                await self._load(term, pairs, request)
+            except BaseException:
+                if pairs is not None:
+                    self._staged[request.id] = pairs
+                    self._keep(request.id)
+                raise
+            self._cleanups.spawn(_free(pairs or {}))
             return pb.Empty()
+
+    async def _load(self, term: LeaderTerm, pairs: dict[str, bytes] | None, request: pb.RestoreRequest) -> None:
+        cluster = (
+            term.context.tables.cluster if pairs is None else await asyncio.to_thread(load_backup.verify_backup, pairs)
+        )
+        assert cluster is not None
+        load_backup.check_restorable(
+            term.context, cluster.cluster_id, await term.version_guard.clusters_of_disks(), force=request.force
+        )
+        marker = RestoreRecord(id=request.id, skip_unreachable=request.skip_unreachable)
+        await load_backup.load(term.context, cluster, pairs, marker)
 
     async def GetState(self, request: pb.Empty, context: Context[Any, Any]) -> pb.State:
         mds_context = self._leadership.term().context

@@ -124,22 +124,14 @@ class TopologyService(Service, rpc.TopologyServicer):
             ]
         else:
             keys = sorted(key for key in mds_context.tables.copysets if key[0] == request.pool_id)
-        return pb.GetCopysetsReply(
-            copysets=[convert.copyset(mds_context, mds_context.tables.copysets[key]) for key in keys]
-        )
+        return await convert.copysets(mds_context, keys)
 
     async def ListCopysets(self, request: pb.ListCopysetsRequest, context: Context[Any, Any]) -> pb.GetCopysetsReply:
         mds_context = self._leadership.term().context
-        found = []
-        for key, record in sorted(mds_context.tables.copysets.items()):
-            if request.pool_id not in (0, key[0]) or (
-                request.chunkserver_id and request.chunkserver_id not in record.members
-            ):
-                continue
-            message = convert.copyset(mds_context, record)
-            if not (request.only_unhealthy and message.healthy):
-                found.append(message)
-        return pb.GetCopysetsReply(copysets=found)
+        tables = mds_context.tables
+        keys = tables.copysets_of.get(request.chunkserver_id, ()) if request.chunkserver_id else tables.copysets
+        wanted = sorted(key for key in keys if request.pool_id in (0, key[0]))
+        return await convert.copysets(mds_context, wanted, only_unhealthy=request.only_unhealthy)
 
     async def GetPlacement(self, request: pb.Empty, context: Context[Any, Any]) -> pb.PlacementReply:
         return await describe_placement(self._leadership.term().context)

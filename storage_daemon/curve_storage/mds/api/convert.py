@@ -6,6 +6,7 @@ from collections import Counter as Tally
 from collections.abc import Iterable
 from typing import cast
 
+from curve_storage.aio.pacing import batches
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import (
@@ -30,12 +31,12 @@ from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 
-def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord) -> pb.Volume:
+def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: str = "") -> pb.Volume:
     origin = entry.origin
     flattened, total = context.flatten_progress.get(entry.id, (0, 1))
     return pb.Volume(
         id=entry.id,
-        path=context.tables.path(entry) or "/",
+        path=path or context.tables.path(entry) or "/",
         owner=entry.owner,
         size=entry.size,
         status=cast("pb.VolumeStatus.ValueType", entry.status),
@@ -72,6 +73,15 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord) -> pb.Vo
             for node, each in sorted(entry.shared.items())
         ],
     )
+
+
+async def listing(context: MdsContext, sessions: Sessions, entries: list[EntryRecord]) -> pb.ListDirectoryReply:
+    """Describe any number of volumes and directories. Other calls are served in between."""
+    reply = pb.ListDirectoryReply()
+    # The paths are determined first, because a directory may be renamed or removed in the meantime.
+    async for batch in batches([(entry, context.tables.path(entry)) for entry in entries], 100):
+        reply.entries.extend(volume(context, sessions, entry, path) for entry, path in batch)
+    return reply
 
 
 def segment(record: SegmentRecord) -> pb.Segment:
@@ -162,6 +172,15 @@ def _pool(context: MdsContext, record: PoolRecord, unhealthy: int) -> pb.Pool:
         copysets_crowded=sum(pool == record.id for pool, _ in context.tables.zone_violations),
         kind=cast("pb.PoolKind.ValueType", record.kind),
     )
+
+
+async def copysets(context: MdsContext, keys: list[CopysetKey], *, only_unhealthy: bool = False) -> pb.GetCopysetsReply:
+    """Describe those of the copysets that exist. Other calls are served in between."""
+    reply, records = pb.GetCopysetsReply(), context.tables.copysets
+    async for batch in batches(keys, 100):
+        described = (copyset(context, records[key]) for key in batch if key in records)
+        reply.copysets.extend(each for each in described if not (only_unhealthy and each.healthy))
+    return reply
 
 
 def copyset(context: MdsContext, record: CopysetRecord) -> pb.Copyset:

@@ -26,8 +26,8 @@ async def describe_placement(context: MdsContext) -> pb.PlacementReply:
 
     for filesystem in context.tables.filesystems.values():
         reply.filesystems[filesystem.id] = to_bitmap(filesystem.partitions)
-    for volume, copysets in list(context.tables.volume_copysets.items()):
-        reply.volumes[volume] = to_bitmap(copysets)
+    for volume, segments in list(context.tables.segments.items()):
+        reply.volumes[volume] = to_bitmap(segments.copysets())
         await asyncio.sleep(0)
     return reply
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from curve_storage.aio.pacing import batches
 from curve_storage.errors import NotFound
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Service, calling_node, time_left
@@ -95,7 +96,10 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
             group=request.group,
             include_hidden=request.include_hidden,
         )
-        return pb.SnapshotList(snapshots=[_describe(term, each) for each in found])
+        reply = pb.SnapshotList()
+        async for batch in batches(found, 100):
+            reply.snapshots.extend(_describe(term, each) for each in batch if term.context.tables.find(each))
+        return reply
 
     async def Delete(self, request: pb.DeleteRequest, context: Context[Any, Any]) -> mds_pb2.Empty:
         term = await self._term_for_client(context)

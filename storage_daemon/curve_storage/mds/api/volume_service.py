@@ -77,9 +77,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         entries, more = term.namespace.list_directory(
             request.path or "/", recursive=request.recursive, limit=request.limit, start_after=request.start_after
         )
-        return pb.ListDirectoryReply(
-            entries=[convert.volume(term.context, term.sessions, entry) for entry in entries], more=more
-        )
+        reply = await convert.listing(term.context, term.sessions, entries)
+        reply.more = more
+        return reply
 
     async def DeleteVolume(self, request: pb.DeleteVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
         await self._run(
@@ -128,7 +128,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         # A purged volume that remains only for its snapshots or clones is shown by `Snapshots.List` instead.
         shown = (entry for entry in tables.recycled() if entry.status != DELETING or tables.is_removable(entry))
         entries = sorted(shown, key=lambda entry: (entry.deleted_ms, entry.id))
-        return pb.ListDirectoryReply(entries=[convert.volume(term.context, term.sessions, e) for e in entries])
+        return await convert.listing(term.context, term.sessions, entries)
 
     async def PurgeRecycleBin(
         self, request: pb.PurgeRecycleBinRequest, context: Context[Any, Any]

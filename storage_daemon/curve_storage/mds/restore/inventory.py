@@ -6,13 +6,16 @@ import asyncio
 from array import array
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import repeat
+from operator import floordiv
 
 import msgspec
 
+from curve_storage.aio.pacing import Turnstile, batches
 from curve_storage.errors import CurveError
-from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.copyset_rpc import MAX_CONCURRENT_CALLS, CopysetCaller
 from curve_storage.mds.state.records import FreedSegmentRecord, SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.units import CHUNKS_PER_SEGMENT
@@ -103,34 +106,41 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
 
     A copyset that does not respond is listed in `inventory.unreached` instead.
     """
-    known = chunk_predicate(
-        [
-            *(s for volume_segments in tables.segments.values() for s in volume_segments.values()),
-            *tables.freed.values(),
-            *(segment for volume in tables.held for segment in tables.held_segments(volume)),
-        ]
-    )
+    known = await _recorded_segments(tables)
+    # Only the replies that are being processed are in memory. Those of a PiB have 1.5 GiB.
+    slots, turnstile = asyncio.Semaphore(MAX_CONCURRENT_CALLS), Turnstile()
+
+    async def limited(key: CopysetKey) -> None:
+        async with slots:
+            await one(key)
 
     async def one(key: CopysetKey) -> None:
         try:
-            held = await _request_inventory(caller, key, [])
-            chunks = [chunk for chunk in array("Q", held.chunks) if not known(chunk)]
+            held = await _request_inventory(caller, key, [], turnstile)
+            written = array("Q", held.chunks)
+            occupied = _segments_of(written)
+            chunks = [written[at] for at in positions_in(written, occupied - known)]
             owners: list[int] = []
             for start in range(0, len(chunks), _MAX_OWNER_LOOKUPS):
-                owners += (await _request_inventory(caller, key, chunks[start : start + _MAX_OWNER_LOOKUPS])).owners
+                lookups = chunks[start : start + _MAX_OWNER_LOOKUPS]
+                owners += (await _request_inventory(caller, key, lookups, turnstile)).owners
         except CurveError as error:
             inventory.unreached[key] = error.what
             return
         inventory.unreached.pop(key, None)
-        inventory.occupied.update(chunk // CHUNKS_PER_SEGMENT for chunk in array("Q", held.chunks))
+        inventory.occupied.update(occupied)
         inventory.level = max(inventory.level, held.level)
-        pairs = zip(array("Q", held.allocated_chunks), array("Q", held.allocated_volumes), strict=True)
-        inventory.allocated.update({(key, chunk): volume for chunk, volume in pairs if not known(chunk)})
+        allocated, volumes = array("Q", held.allocated_chunks), array("Q", held.allocated_volumes)
+        for at in positions_in(allocated, _segments_of(allocated) - known):
+            inventory.allocated[key, allocated[at]] = volumes[at]
         inventory.partitions += [(key, partition) for partition in held.partitions]
         for chunk, owner in zip(chunks, owners, strict=True):
             inventory.volumes[owner].chunks[chunk] = key
         for cut in held.cuts:
-            inventory.volumes[cut.volume].cuts[key] = cut
+            cuts = inventory.volumes[cut.volume].cuts
+            # Most copysets report the same cut. Sharing it saves the garbage collector a million objects.
+            first = next(iter(cuts.values()), cut)
+            cuts[key] = first if first == cut else cut
         for clone in held.clones:
             inventory.volumes[clone.volume].clones.append(clone)
             inventory.volumes[clone.source_volume].cloned_snapshots.add(clone.snapshot)
@@ -142,16 +152,40 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
                 traces.written = max(traces.written, (writer.epoch, writer.generation))
                 traces.newest = max(traces.newest, (writer.fence, 0), traces.written)
 
-    await asyncio.gather(*map(one, keys))
+    await asyncio.gather(*map(limited, keys))
     _find_owners(inventory)
-    for (key, chunk), volume in inventory.allocated.items():
-        if volume in inventory.volumes:
-            inventory.volumes[volume].allocated[chunk] = key
+    async for batch in batches(inventory.allocated.items(), 5000):
+        for (key, chunk), volume in batch:
+            if volume in inventory.volumes:
+                inventory.volumes[volume].allocated[chunk] = key
 
 
-async def _request_inventory(caller: CopysetCaller, key: CopysetKey, owners: list[int]) -> Inventory:
+async def _recorded_segments(tables: Tables) -> set[int]:
+    """Return the numbers of all segments in the metadata. A segment's number is any of its chunk IDs divided by 64."""
+    known = _segments_of(each.first_chunk for each in tables.freed.values())
+    async for volumes in batches(list({*tables.segments, *tables.held}), 10):
+        for volume in volumes:
+            known |= _segments_of([*tables.segments_of(volume).first_chunks(), *tables.held.get(volume, ())])
+    return known
+
+
+def _segments_of(chunks: Iterable[int]) -> set[int]:
+    # A PiB has 67 million chunks, so this must not run Python code for each.
+    return set(map(floordiv, chunks, repeat(CHUNKS_PER_SEGMENT)))
+
+
+def positions_in(chunks: Sequence[int], segments: set[int]) -> list[int]:
+    """Return the positions of the chunks that belong to the segments with these numbers."""
+    return [at for at, chunk in enumerate(chunks) if chunk // CHUNKS_PER_SEGMENT in segments] if segments else []
+
+
+async def _request_inventory(
+    caller: CopysetCaller, key: CopysetKey, owners: list[int], turnstile: Turnstile
+) -> Inventory:
     request = msgspec.msgpack.encode(InventoryRequest(group_id(*key), owners))
-    return msgspec.msgpack.decode(await caller.request(key, MessageType.INVENTORY, request, _TIMEOUT), type=Inventory)
+    reply = await caller.request(key, MessageType.INVENTORY, request, _TIMEOUT)
+    await turnstile.wait()
+    return msgspec.msgpack.decode(reply, type=Inventory)
 
 
 def _find_owners(inventory: ClusterInventory) -> None:

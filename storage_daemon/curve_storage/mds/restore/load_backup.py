@@ -6,10 +6,11 @@ MDS that becomes leader in between serves nothing and reports that the restore m
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
+from curve_storage.aio.pacing import batches
 from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument, NewerVersion, Unavailable
 from curve_storage.feature_level import LEVEL, OLDEST
 from curve_storage.mds.context import MdsContext
@@ -24,6 +25,11 @@ from curve_storage.mds.state.records import (
     encode,
 )
 from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.units import MiB
+
+_MAX_TRANSACTION_BYTES = MiB
+"""etcd rejects requests above 1.5 MiB by default."""
+_PAIRS_PER_SLICE = 5000
 
 
 def interrupted_error() -> Unavailable:
@@ -109,20 +115,39 @@ async def load(
     store = await state.surrender(interrupted_error())
     try:
         if pairs is not None:
-            desired = {**pairs, **{record.key: encode(record) for record in _records_to_keep(context, pairs, cluster)}}
-            desired.pop(marker.key, None)
-            first = {marker.key: encode(replace(marker, loading=True)), cluster.key: desired.pop(cluster.key)}
+            missing: dict[str, bytes] = {}
+            async for batch in batches(pairs.items(), _PAIRS_PER_SLICE):
+                missing.update(batch)
+            missing.update({record.key: encode(record) for record in _records_to_keep(context, pairs, cluster)})
+            missing.pop(marker.key, None)
+            first = {marker.key: encode(replace(marker, loading=True)), cluster.key: missing.pop(cluster.key)}
             await store.commit(first, ())
-            present = {key: value async for key, value in store.load(PREFIX) if key not in first}
-            surplus = [key for key in present if key not in desired]
+            surplus = []
+            async for key, value in store.load(PREFIX):
+                if missing.get(key) == value:
+                    del missing[key]
+                elif key not in missing and key not in first:
+                    surplus.append(key)
             for start in range(0, len(surplus), MAX_CHANGES):
                 await store.commit({}, surplus[start : start + MAX_CHANGES])
-            changed = [(key, value) for key, value in desired.items() if present.get(key) != value]
-            for start in range(0, len(changed), MAX_CHANGES):
-                await store.commit(dict(changed[start : start + MAX_CHANGES]), ())
+            for puts in _split_into_transactions(missing):
+                await store.commit(puts, ())
         await store.commit({marker.key: encode(marker)}, ())
     finally:
         state.abandon(Unavailable("a metadata backup was loaded into etcd"))
+
+
+def _split_into_transactions(pairs: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
+    puts: dict[str, bytes] = {}
+    size = 0
+    for key, value in pairs.items():
+        if puts and (len(puts) == MAX_CHANGES or size + len(value) > _MAX_TRANSACTION_BYTES):
+            yield puts
+            puts, size = {}, 0
+        puts[key] = value
+        size += len(value)
+    if puts:
+        yield puts
 
 
 def _records_to_keep(context: MdsContext, pairs: Mapping[str, bytes], cluster: ClusterRecord) -> list[EtcdRecord]:

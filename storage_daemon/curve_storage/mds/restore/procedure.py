@@ -3,8 +3,8 @@
 1. Wait for chunkserver reports. Unknown chunkservers are registered, and leaders report the current members.
 2. Collect the inventory of every copyset, and advance the counters past every ID that may have been issued since the
    backup.
-3. Accept claims for one session TTL. In a claim, a client describes the volume that it has open, including its
-   segments. Each claimed volume is served immediately.
+3. Accept claims for one session TTL, and for as long as they keep arriving. In a claim, a client describes the volume
+   that it has open, including its segments. Each claimed volume is served immediately.
 4. Give each volume that was in use but was not claimed a new epoch, and fence it in every copyset. Only then is the
    inventory of its chunks final.
 5. Delete the `RestoreRecord`.
@@ -20,6 +20,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from curve_storage.aio.pacing import Turnstile
 from curve_storage.errors import CurveError, Fenced, InvalidArgument, NotFound, NotLeader, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
@@ -90,6 +91,7 @@ class RestoreProcedure:
         """The IDs of the volumes whose metadata is fully recovered, so that they can be served during the restore."""
         self._naming = asyncio.Lock()
         self._claim_deadline = 0.0
+        self._turnstile = Turnstile()
 
     @property
     def running(self) -> bool:
@@ -252,6 +254,8 @@ class RestoreProcedure:
         if self.running and not self._inventory_ready.is_set():
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._inventory_ready.wait(), timeout)
+        # Thousands of claims may have waited for the inventory.
+        await self._turnstile.wait()
         async with context.locks.hold(session.volume):
             if not self.wants_claim(session.volume, session.id):
                 return
@@ -271,7 +275,11 @@ class RestoreProcedure:
                     where=claim.path,
                     todo="Reopen the volume on the node that should use it",
                 )
+            is_first = session.volume not in self._completed
             await self._apply_claim(entry, claim, traces)
+        # Thousands of claims take longer than a session TTL. The writers that are still waiting must not be fenced.
+        if is_first:
+            self._claim_deadline = max(self._claim_deadline, context.clock.monotonic() + context.config.session_ttl / 2)
         context.on_event("volume_claimed", {"volume": session.volume, "epoch": session.epoch})
 
     async def _owns_segments(self, claim: WriterClaim) -> bool:
@@ -304,7 +312,7 @@ class RestoreProcedure:
         # Store the segments first, because the client is not asked to claim again once its session is recorded.
         if not self.running:
             late = volumes.layout(context.tables, volume, traces, claim.segments)
-            await self._allocations.announce(late.segments, context.config.fence_timeout)
+            await self._allocations.announce(volume, late.segments, context.config.fence_timeout)
             await context.state.commit_in_batches([*late.freed, *late.segments])
         async with self._naming:
             more: list[EtcdRecord] = []
@@ -383,7 +391,7 @@ class RestoreProcedure:
         # The unwritten chunks of a segment that no writer has claimed may now be in other copysets than before.
         claimed = {segment.first_chunk for segment in claimed_segments}
         rebuilt = [segment for segment in layout.segments if segment.first_chunk not in claimed]
-        await self._allocations.announce(rebuilt, context.config.fence_timeout)
+        await self._allocations.announce(entry.id, rebuilt, context.config.fence_timeout)
         await context.state.commit_in_batches([*records, *layout.freed, *layout.held, *layout.segments])
         if entry.sn or traces.cuts:
             entry = context.tables.entries[entry.id]

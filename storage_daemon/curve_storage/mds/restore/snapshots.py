@@ -75,7 +75,7 @@ def _empty_segments(tables: Tables, entry: EntryRecord, inventory: ClusterInvent
         return []
     # An empty segment that has replaced another is the evidence of that rollback.
     rolled_back = {each.index for each in tables.held_segments(entry.id)}
-    present = tables.segments.get(entry.id, {}).values()
+    present = tables.segments_of(entry.id).values()
     return [each for each in present if each.index not in rolled_back and inventory.is_empty(each)]
 
 
@@ -159,7 +159,7 @@ def with_rollbacks(
     if is_still_pending(entry, traces):
         # The cleaner repeats the operation, with the same chunk IDs.
         return SegmentLayout([], [])
-    present = tables.segments.get(entry.id, {})
+    present = dict(tables.segments_of(entry.id))
     history, incomplete = _segment_history(tables, entry.id, traces, layout)
     undone = []
     if all_answered:
@@ -228,7 +228,7 @@ def _segment_history(
     tables: Tables, volume: int, traces: VolumeTraces, layout: SegmentLayout
 ) -> tuple[_History, set[int]]:
     """Return the segments of each index, oldest first, and the first chunks of those that are only partly allocated."""
-    recorded = {each.first_chunk: each for each in tables.segments.get(volume, {}).values()}
+    recorded = {each.first_chunk: each for each in tables.segments_of(volume).values()}
     found = {each.first_chunk: each for each in (*layout.replaced, *layout.segments)} | recorded
     oldest = {found[first].index: first for first in sorted(found, reverse=True)}
     allocated = {each - each % CHUNKS_PER_SEGMENT for each in traces.allocated}

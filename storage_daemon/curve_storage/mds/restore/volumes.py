@@ -110,7 +110,7 @@ def layout(
     volume's writer has reported. If several segments have the same index, the newest is kept, because a rollback
     must have replaced the older ones.
     """
-    present = tables.segments.get(volume, {})
+    present = dict(tables.segments_of(volume))
     freed = [each for each in tables.freed.values() if each.volume == volume]
     known = chunk_predicate([*present.values(), *freed, *tables.held_segments(volume), *claimed_segments])
     found = {chunk - chunk % CHUNKS_PER_SEGMENT for chunk in traces.chunks if not known(chunk)}
@@ -136,7 +136,7 @@ def rebuild_segment(volume: int, first: int, chunks: dict[int, CopysetKey]) -> S
 
 def unrecorded(tables: Tables, volume: int, claimed: Sequence[SegmentRecord]) -> list[SegmentRecord]:
     """Return those of the segments reported by a volume's writer that are missing from the restored metadata."""
-    present = {(each.index, each.first_chunk) for each in tables.segments.get(volume, {}).values()}
+    present = {(each.index, each.first_chunk) for each in tables.segments_of(volume).values()}
     return [each for each in claimed if (each.index, each.first_chunk) not in present]
 
 
@@ -159,7 +159,7 @@ def were_allocated(inventory: ClusterInventory, volume: int, segments: Sequence[
 
 def contradicts(tables: Tables, volume: int, claimed_segments: Sequence[SegmentRecord]) -> bool:
     """Return whether the segments that a client reports conflict with the metadata or with another volume's chunks."""
-    present = tables.segments.get(volume, {})
+    present = tables.segments_of(volume)
     new = []
     for segment in claimed_segments:
         other = present.get(segment.index)
@@ -177,5 +177,7 @@ def contradicts(tables: Tables, volume: int, claimed_segments: Sequence[SegmentR
         return True
     # Chunk IDs encode the segment index, so only segments with the same index can collide.
     indices = {each.index for each in new}
-    taken = chunk_predicate([of_one[index] for of_one in tables.segments.values() for index in of_one.keys() & indices])
+    oldest = min(each.first_chunk for each in new) - CHUNKS_PER_SEGMENT
+    recent = (of_one for of_one in tables.segments.values() if of_one.newest_chunk > oldest)
+    taken = chunk_predicate([of_one[index] for of_one in recent for index in indices if index in of_one])
     return any(taken(each.first_chunk) or taken(each.first_chunk + CHUNKS_PER_SEGMENT - 1) for each in new)

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-
 from msgspec.structs import replace
 
+from curve_storage.aio.pacing import batches
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.snapshots.clones import Clones
+from curve_storage.mds.snapshots.clones import SEGMENTS_PER_ROUND, Clones
 from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, RECYCLE_ID, EntryRecord, HeldSegmentRecord
-from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import RetireRequest
@@ -114,17 +114,17 @@ class SnapshotCleaner:
             entry = tables.entries.get(volume)
             if entry is None or tables.is_removable(entry):
                 return
-            await context.state.commit_in_batches([replace(each, retired=True) for each in new])
+            async for batch in batches(new, MAX_CHANGES):
+                await context.state.commit(*(replace(each, retired=True) for each in batch))
             # A copyset receives cuts only while it has a segment, so it must first learn of every deleted snapshot.
             if entry.sent_cut_version == entry.cut_version:
-                for held in list(tables.held[volume].values()):
-                    if held.retired and not any(map(held.belongs_to, tables.snapshots.get(volume, ()))):
-                        await context.state.commit(held.segment.as_freed(), delete=[held])
+                async for batch in batches(list(tables.held[volume].values()), MAX_CHANGES // 2):
+                    snapshots = tables.snapshots.get(volume, ())
+                    unused = [held for held in batch if held.retired and not any(map(held.belongs_to, snapshots))]
+                    await context.state.commit(*(held.segment.as_freed() for held in unused), delete=unused)
 
     async def _retire(self, volume: int, held: list[HeldSegmentRecord]) -> None:
-        chunks: defaultdict[CopysetKey, list[int]] = defaultdict(list)
-        for each in held:
-            for chunk, copyset in each.segment.chunks():
-                chunks[each.segment.pool, copyset].append(chunk)
-        requests = {key: RetireRequest(group_id(*key), volume, ids) for key, ids in chunks.items()}
-        await self._caller.request_all(MessageType.RETIRE, requests, _TIMEOUT_SECONDS)
+        async for batch in batches(held, SEGMENTS_PER_ROUND):
+            chunks = await chunks_by_copyset(each.segment for each in batch)
+            requests = {key: RetireRequest(group_id(*key), volume, ids.tolist()) for key, ids in chunks.items()}
+            await self._caller.request_all(MessageType.RETIRE, requests, _TIMEOUT_SECONDS)

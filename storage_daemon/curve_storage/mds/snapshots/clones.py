@@ -8,12 +8,14 @@ committed. The volume cannot be used until `Clones.complete` has carried it out,
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby
 
 from msgspec.structs import replace
 
+from curve_storage.aio.pacing import batches
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfRange
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
@@ -46,6 +48,8 @@ from curve_storage.wire.snapshots import CloneRequest
 
 STAGING_DIRECTORY = "clone"
 """The top-level directory that contains non-lazy clones until they are independent."""
+SEGMENTS_PER_ROUND = 256
+"""How many segments are cloned or retired at a time. This bounds the work of one command on a chunkserver."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,27 +227,33 @@ class Clones:
                 return
             entry = await self._attachments.fence(entry, timeout)
             sources = tables.segments_at(pending.volume, pending.sn)
-            await context.state.commit_in_batches(self._new_segments(volume, pending, sources))
-            segments, copysets = tables.segments.get(volume, {}), tables.copysets_with_layers(volume)
+            async for indices in batches(sorted({*tables.segments_of(volume), *sources})):
+                await context.state.commit_in_batches(self._new_segments(volume, pending, sources, indices))
+            segments, copysets = tables.segments_of(volume).copy(), tables.copysets_with_layers(volume)
             if entry.epoch > 1:
                 await self._caller.fence(volume, entry.epoch, copysets, timeout)
             await self._cuts.send(self._cuts.current(entry), copysets, timeout)
             # After a restore of the metadata, the clone may be complete already and its source deleted.
             if tables.snapshots[pending.volume][pending.sn].readable:
-                await self._caller.request_all(MessageType.CLONE, _clone_requests(volume, pending, sources), timeout)
-            empty = [each for index, each in segments.items() if index not in sources]
-            await self._allocations.announce(empty, timeout)
+                async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
+                    requests = _clone_requests(volume, pending, (sources[index] for index in indices))
+                    await self._caller.request_all(MessageType.CLONE, requests, timeout)
+            empty = (segments[index] for index in segments if index not in sources)
+            await self._allocations.announce(volume, empty, timeout)
             await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
 
-    def _new_segments(self, volume: int, pending: PendingClone, sources: dict[int, SegmentRecord]) -> list[EtcdRecord]:
-        """Return the records that are still missing, in an order in which any prefix can be committed.
+    def _new_segments(
+        self, volume: int, pending: PendingClone, sources: Mapping[int, SegmentRecord], indices: list[int]
+    ) -> list[EtcdRecord]:
+        """Return the missing records of these segments, in an order in which any prefix can be committed.
 
         A segment that the snapshot lacks is replaced by an empty one instead of being dropped, so that the copysets
         have evidence of the rollback if the metadata is restored from a backup.
         """
-        present, born = self._tables.segments.get(volume, {}), chunk_ids.birth_of(pending.serial)
+        present, born = self._tables.segments_of(volume), chunk_ids.birth_of(pending.serial)
         records: list[EtcdRecord] = []
-        for index, template in sorted((present | sources).items()):
+        for index in indices:
+            template = sources.get(index) or present[index]
             first = chunk_ids.first_chunk(pending.serial, index)
             if (old := present.get(index)) is not None:
                 if old.first_chunk == first:
@@ -266,7 +276,7 @@ class Clones:
     async def continue_flattening(self, entry: EntryRecord, timeout: float) -> None:
         """Have the copysets flatten the volume, and end its dependencies if they have all finished."""
         context = self._context
-        segments = dict(self._tables.segments.get(entry.id, {}))
+        segments = self._tables.segments_of(entry.id).copy()
         replies = await query_layers(self._tables, self._caller, entry.id, MessageType.FLATTEN, timeout)
         if left := sum(each.dependent_chunks for each in replies):
             total = max(left, context.flatten_progress.get(entry.id, (0, 0))[1])
@@ -275,7 +285,7 @@ class Clones:
         async with context.locks.hold(entry.id):
             now = self._tables.entries.get(entry.id)
             # The replies do not cover a rollback that began in the meantime.
-            if now is None or now.pending_clone or self._tables.segments.get(entry.id, {}) != segments:
+            if now is None or now.pending_clone or self._tables.segments_of(entry.id) != segments:
                 return
             await context.state.commit(replace(now, sources=(), flattening=False))
         context.flatten_progress.pop(entry.id, None)
@@ -293,11 +303,11 @@ class Clones:
 
 
 def _clone_requests(
-    volume: int, pending: PendingClone, sources: dict[int, SegmentRecord]
+    volume: int, pending: PendingClone, sources: Iterable[SegmentRecord]
 ) -> dict[CopysetKey, CloneRequest]:
     ranges: defaultdict[CopysetKey, list[tuple[int, int, int]]] = defaultdict(list)
-    for index, source in sorted(sources.items()):
-        first, position = chunk_ids.first_chunk(pending.serial, index), 0
+    for source in sources:
+        first, position = chunk_ids.first_chunk(pending.serial, source.index), 0
         for copyset, run in groupby(source.copyset_ids()):
             count = len(list(run))
             ranges[source.pool, copyset].append((first + position, count, source.first_chunk + position))

@@ -1,7 +1,8 @@
-"""The persistent state of the MDS: records in etcd, and their in-memory copy on the leader.
+"""The persistent state of the MDS: records in etcd, and their in-memory copy.
 
 `records` defines the record types and their checksummed encoding. `store` is the storage interface, which `etcd_store`
 implements. `tables` loads and indexes all records and provides `ClusterState.commit`, the only way to change them.
+`segment_table` holds the segments compactly, and `standby` keeps the tables current while an MDS is not the leader.
 `record_repair` repairs a record that is corrupt on one etcd member, `restore_findings` builds the records that report
 on a restore, and `locks` provides the per-volume locks.
 

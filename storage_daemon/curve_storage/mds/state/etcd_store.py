@@ -34,27 +34,9 @@ class EtcdStore:
             with suppress(NoSpace):
                 await self._guarded.commit()
             self._marked = True
-        pairs, revision = await self._client.get_prefix(prefix.encode())
-        counts = await self._client.count_on_each(prefix.encode(), revision, len(pairs))
-        if any(count != len(pairs) for count in counts.values()):
-            log.error(
-                "etcd members disagree on the number of metadata records; one of them may be corrupt",
-                read=len(pairs), counts=counts,
-                hint="Remove the etcd member that differs from the others and add it again with an empty data "
-"directory",
-            )  # fmt: skip
-            if not is_majority(len(pairs), counts.values()):
-                self.switch_member()
-                raise Corruption(
-                    f"cannot load the metadata: the etcd member that was read has {len(pairs)} records, but the "
-                    "others have a different number",
-                    where=", ".join(f"{member}: {count}" for member, count in counts.items()),
-                    todo="Remove the etcd member that differs from the others and add it again with an empty "
-                    "data directory",
-                )
-        for pair in pairs:
-            # A corrupt key may not be valid UTF-8.
-            yield pair.key.decode(errors="backslashreplace"), pair.value
+        async for pairs in read_records(self._client, prefix, await self._client.revision()):
+            for pair in pairs:
+                yield pair
 
     async def commit(self, puts: Mapping[str, bytes], deletes: Iterable[str]) -> None:
         await self._guarded.commit(
@@ -67,6 +49,37 @@ class EtcdStore:
 
     def switch_member(self) -> None:
         self._client.fail_over(self._client.current)
+
+
+async def read_records(client: EtcdClient, prefix: str, revision: int) -> AsyncIterator[list[tuple[str, bytes]]]:
+    """Yield the (key, value) pairs with the prefix at `revision`, in batches between which other tasks run.
+
+    Raises:
+        Corruption: The member that was read disagrees with the majority. This is raised after the last batch.
+    """
+    total = 0
+    async for pairs in client.scan(prefix.encode(), revision):
+        total += len(pairs)
+        # A corrupt key may not be valid UTF-8.
+        yield [(key.decode(errors="backslashreplace"), value) for key, value in pairs]
+    counts = await client.count_on_each(prefix.encode(), revision, total)
+    if all(count == total for count in counts.values()):
+        return
+    remedy = "Remove the etcd member that differs from the others and add it again with an empty data directory"
+    log.error(
+        "etcd members disagree on the number of metadata records; one of them may be corrupt",
+        read=total,
+        counts=counts,
+        hint=remedy,
+    )
+    if not is_majority(total, counts.values()):
+        client.fail_over(client.current)
+        raise Corruption(
+            f"cannot load the metadata: the etcd member that was read has {total} records, but the others have a "
+            "different number",
+            where=", ".join(f"{member}: {count}" for member, count in counts.items()),
+            todo=remedy,
+        )
 
 
 def is_majority(number: int, counts: Collection[int]) -> bool:

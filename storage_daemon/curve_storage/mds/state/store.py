@@ -23,7 +23,7 @@ class Store(Protocol):
     """A replicated key-value store that accepts writes only from the MDS leader."""
 
     def load(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
-        """Yield all (key, value) pairs with the prefix, in key order."""
+        """Yield all (key, value) pairs with the prefix, in key order. Other tasks run between batches of them."""
 
     async def commit(self, puts: Mapping[str, bytes], deletes: Iterable[str]) -> None:
         """Atomically and durably apply all puts and deletes, provided that the caller is the leader.

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter as Tally
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar
 
 from curve_storage.errors import (
@@ -52,11 +52,11 @@ from curve_storage.mds.state.records import (
     decode,
     encode,
 )
+from curve_storage.mds.state.segment_table import CopysetKey as CopysetKey
+from curve_storage.mds.state.segment_table import VolumeSegments, count_chunks
 from curve_storage.mds.state.store import MAX_CHANGES, Store
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
-CopysetKey = tuple[int, int]
-"""Identifies a copyset by (pool ID, copyset ID)."""
 K = TypeVar("K")
 V = TypeVar("V")
 
@@ -73,7 +73,7 @@ class Tables:
 
     entries: dict[int, EntryRecord] = field(default_factory=dict)
     children: dict[int, dict[str, int]] = field(default_factory=dict)
-    segments: dict[int, dict[int, SegmentRecord]] = field(default_factory=dict)
+    segments: dict[int, VolumeSegments] = field(default_factory=dict)
     freed: dict[tuple[int, int], FreedSegmentRecord] = field(default_factory=dict)
     # By volume ID and first chunk.
     held: dict[int, dict[int, HeldSegmentRecord]] = field(default_factory=dict)
@@ -111,7 +111,6 @@ class Tables:
     unestablished: set[CopysetKey] = field(default_factory=set)
     # Copysets that span fewer zones than their pool requires.
     zone_violations: set[CopysetKey] = field(default_factory=set)
-    volume_copysets: dict[int, Tally[CopysetKey]] = field(default_factory=dict)
     pool_segments: Tally[int] = field(default_factory=Tally)
     # The total size of the volumes outside the recycle bin, by poolset.
     live_bytes: Tally[str] = field(default_factory=Tally)
@@ -125,34 +124,42 @@ class Tables:
 
         Only record types that can be removed are supported.
         """
-        match record:
-            case EntryRecord():
-                return self.entries.get(record.id)
-            case SegmentRecord():
-                return self.segments.get(record.volume, {}).get(record.index)
-            case FreedSegmentRecord():
-                return self.freed.get((record.volume, record.first_chunk))
-            case HeldSegmentRecord():
-                return self.held.get(record.segment.volume, {}).get(record.segment.first_chunk)
-            case SnapshotRecord():
-                return self.snapshots.get(record.volume, {}).get(record.sn)
-            case SessionRecord():
-                return self.sessions.get(record.volume, {}).get(record.id)
-            case ChunkServerRecord():
-                return self.chunkservers.get(record.id)
-            case CopysetRecord():
-                return self.copysets.get((record.pool, record.id))
-            case FilesystemRecord():
-                return self.filesystems.get(record.id)
-            case MountRecord():
-                return self.mounts.get(record.id)
-            case RestoreRecord():
+        return self.find_key(record.key)
+
+    def find_key(self, key: str) -> EtcdRecord | None:
+        """Like `find`, for the record with this etcd key. Raise ValueError if an ID in the key is malformed."""
+        number = partial(int, base=16)
+        match key.removeprefix(PREFIX).split("/", 2):
+            case ["entry", entry]:
+                return self.entries.get(number(entry))
+            case ["segment", volume, index]:
+                return self.segments_of(number(volume)).get(number(index))
+            case ["freed", volume, first_chunk]:
+                return self.freed.get((number(volume), number(first_chunk)))
+            case ["held", volume, first_chunk]:
+                return self.held.get(number(volume), {}).get(number(first_chunk))
+            case ["snapshot", volume, sn]:
+                return self.snapshots.get(number(volume), {}).get(number(sn))
+            case ["session", volume, session]:
+                return self.sessions.get(number(volume), {}).get(session)
+            case ["chunkserver", chunkserver]:
+                return self.chunkservers.get(number(chunkserver))
+            case ["copyset", pool, copyset]:
+                return self.copysets.get((number(pool), number(copyset)))
+            case ["filesystem", filesystem]:
+                return self.filesystems.get(number(filesystem))
+            case ["mount", mount]:
+                return self.mounts.get(number(mount))
+            case ["restore", _]:
                 return self.restore
-            case FindingRecord():
-                return self.findings.get((record.kind, record.id))
+            case ["finding", kind, subject]:
+                return self.findings.get((kind, number(subject)))
         return None
 
     def put(self, record: EtcdRecord) -> None:
+        if isinstance(record, SegmentRecord):
+            self._put_segment(record)
+            return
         if isinstance(record, CopysetRecord):
             self._put_copyset(record)
             return
@@ -177,14 +184,6 @@ class Tables:
                 self.pool_segments[record.segment.pool] += 1
             case SnapshotRecord():
                 self.snapshots.setdefault(record.volume, {})[record.sn] = record
-            case SegmentRecord():
-                self.segments.setdefault(record.volume, {})[record.index] = record
-                self.pool_segments[record.pool] += 1
-                tally = self.volume_copysets.setdefault(record.volume, Tally())
-                for copyset in record.copyset_ids():
-                    tally[record.pool, copyset] += 1
-                    self.chunks_in[record.pool, copyset] += 1
-                self._count_chunks(record, 1)
             case FreedSegmentRecord():
                 self.freed[record.volume, record.first_chunk] = record
             case SessionRecord():
@@ -232,18 +231,10 @@ class Tables:
             case SnapshotRecord():
                 _remove_nested(self.snapshots, record.volume, record.sn)
             case SegmentRecord():
-                volume_segments = self.segments[record.volume]
-                del volume_segments[record.index]
-                self.pool_segments[record.pool] -= 1
-                tally = self.volume_copysets[record.volume]
-                for copyset in record.copyset_ids():
-                    for counts in (tally, self.chunks_in):
-                        counts[record.pool, copyset] -= 1
-                        if not counts[record.pool, copyset]:
-                            del counts[record.pool, copyset]
+                self.segments[record.volume].remove(record.index)
                 self._count_chunks(record, -1)
-                if not volume_segments:
-                    del self.segments[record.volume], self.volume_copysets[record.volume]
+                if not self.segments[record.volume]:
+                    del self.segments[record.volume]
             case FreedSegmentRecord():
                 del self.freed[record.volume, record.first_chunk]
             case SessionRecord():
@@ -270,6 +261,15 @@ class Tables:
                 self.restore = None
             case FindingRecord():
                 del self.findings[record.kind, record.id]
+
+    def _put_segment(self, record: SegmentRecord) -> None:
+        segments = self.segments.get(record.volume)
+        if segments is None:
+            segments = self.segments[record.volume] = VolumeSegments(record.volume)
+        elif record.index in segments:
+            self._count_chunks(segments[record.index], -1)
+        segments.put(record)
+        self._count_chunks(record, 1)
 
     def _put_chunkserver(self, record: ChunkServerRecord) -> None:
         old = self.chunkservers.get(record.id)
@@ -317,10 +317,15 @@ class Tables:
                 self.versions[member] += 1
 
     def _count_chunks(self, segment: SegmentRecord, delta: int) -> None:
-        for copyset in segment.copyset_ids():
-            record = self.copysets.get((segment.pool, copyset))
+        self.pool_segments[segment.pool] += delta
+        for key, count in count_chunks(segment.pool, segment.copysets):
+            change = delta * count
+            self.chunks_in[key] += change
+            if delta < 0 and not self.chunks_in[key]:
+                del self.chunks_in[key]
+            record = self.copysets.get(key)
             for member in record.members if record is not None else ():
-                self.chunks_on[member] += delta
+                self.chunks_on[member] += change
 
     def _check_members(self, key: CopysetKey, pool: PoolRecord) -> None:
         members = self.copysets[key].members
@@ -341,6 +346,10 @@ class Tables:
             names.append(above.name)
             parent = above.parent
         return "/" + "/".join(reversed(names))
+
+    def segments_of(self, volume: int) -> VolumeSegments:
+        """Return the segments of a volume, which may be none."""
+        return self.segments.get(volume) or VolumeSegments(volume)
 
     def allocated(self, volume: int) -> int:
         """Return the bytes of all segments that are allocated to a volume."""
@@ -387,38 +396,38 @@ class Tables:
         """Return the other volumes outside the recycle bin that share a snapshot's data."""
         return [e for e in self.dependants_of(snapshot) if e.id != snapshot.volume and e.parent != RECYCLE_ID]
 
-    def segments_at(self, volume: int, sn: int) -> dict[int, SegmentRecord]:
+    def segments_at(self, volume: int, sn: int) -> VolumeSegments:
         """Return the segments of a snapshot by index."""
-        held = (each.segment for each in self.held.get(volume, {}).values() if each.belongs_to(sn))
-        return {each.index: each for each in (*self.segments.get(volume, {}).values(), *held) if each.born <= sn}
+        segments = self.segments_of(volume).copy(born_by=sn)
+        for each in self.held.get(volume, {}).values():
+            if each.belongs_to(sn):
+                segments.put(each.segment)
+        return segments
 
     def held_segments(self, volume: int) -> list[SegmentRecord]:
         return [each.segment for each in self.held.get(volume, {}).values()]
 
     def copysets_with_layers(self, volume: int) -> list[CopysetKey]:
         """Return the copysets that hold a segment of the volume or of one of its snapshots."""
-        held = {(each.pool, copyset) for each in self.held_segments(volume) for copyset in each.copyset_ids()}
-        return sorted(held.union(self.volume_copysets.get(volume, ())))
+        held = {key for each in self.held_segments(volume) for key, _ in count_chunks(each.pool, each.copysets)}
+        return sorted(held.union(self.segments_of(volume).copysets()))
 
     def address_of(self, chunkserver: int) -> str:
         record = self.chunkservers.get(chunkserver)
         return record.address if record else ""
 
 
-def _drop_partial_backup(pairs: list[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
-    """Filter the key-value pairs read from etcd if the loading of a backup was interrupted.
+def is_partial_backup(restore: bytes) -> bool:
+    """Return whether an encoded `RestoreRecord` says that a backup has not been loaded completely.
 
-    Only the cluster-wide records are then kept. The others would be a mixture of the backup and the previous metadata,
-    and could be inconsistent with each other.
+    The other records are then a mixture of the backup and the previous metadata, and can contradict each other.
     """
-    marker = RestoreRecord(id=0).key
-    for key, value in (pair for pair in pairs if pair[0] == marker):
-        # If the restore record is corrupt, it is repaired later, like any other record.
-        with suppress(Corruption):
-            if isinstance(record := decode(key, value), RestoreRecord) and record.loading:
-                whole = (marker, f"{PREFIX}cluster/", f"{PREFIX}counter/", f"{PREFIX}level/")
-                return [pair for pair in pairs if pair[0].startswith(whole)]
-    return pairs
+    try:
+        record = decode(RestoreRecord(id=0).key, restore)
+    # A corrupt record is repaired when it is loaded, like any other.
+    except Corruption:
+        return False
+    return isinstance(record, RestoreRecord) and record.loading
 
 
 class ClusterState:
@@ -428,9 +437,12 @@ class ClusterState:
         refusal: The error with which requests fail because the records must not be served, or None.
         commits: The number of transactions committed in this term.
         surrendered: A restore has taken over the store in order to replace its contents.
+
+    Args:
+        current: Tables that are known to equal the store, so that `load` need not read it.
     """
 
-    def __init__(self, store: Store, on_abandoned: Callable[[CurveError], None]) -> None:
+    def __init__(self, store: Store, on_abandoned: Callable[[CurveError], None], current: Tables | None = None) -> None:
         self._store = store
         self._on_abandoned = on_abandoned
         self._abandoned: CurveError | None = None
@@ -441,24 +453,33 @@ class ClusterState:
         self._floored: set[str] = set()
         self._next: dict[str, int] = {}
         self._reserving = asyncio.Lock()
-        self.tables = Tables()
+        self._is_preloaded = current is not None
+        self.tables = current or Tables()
 
     async def load(self) -> int:
-        """Load all records and return their number, repairing any that are corrupt on one etcd member.
+        """Load all records and return how many were read, repairing any that are corrupt on one etcd member.
 
         Raises:
             Corruption: No member has an intact copy of a record.
             NewerVersion: A record needs a newer version of the MDS.
         """
-        count = 0
-        for key, value in _drop_partial_backup([pair async for pair in self._store.load(PREFIX)]):
-            try:
-                record = decode(key, value)
-            except (Corruption, NewerVersion) as damage:
-                record = await repair(self._store, key, damage)
-            self.tables.put(record)
-            count += 1
+        count = 0 if self._is_preloaded else await self._read_records()
         self._next = dict(self.tables.counters)
+        return count
+
+    async def _read_records(self) -> int:
+        marker, prefixes = RestoreRecord(id=0).key, [PREFIX]
+        if any([key == marker and is_partial_backup(value) async for key, value in self._store.load(marker)]):
+            prefixes = [f"{PREFIX}cluster/", f"{PREFIX}counter/", f"{PREFIX}level/", marker]
+        count = 0
+        for prefix in prefixes:
+            async for key, value in self._store.load(prefix):
+                try:
+                    record = decode(key, value)
+                except (Corruption, NewerVersion) as damage:
+                    record = await repair(self._store, key, damage)
+                self.tables.put(record)
+                count += 1
         return count
 
     async def matches_store(self, *records: EtcdRecord) -> bool:

@@ -240,7 +240,7 @@ class Attachments:
         """
         if entry.fenced_epoch >= entry.epoch:
             return entry
-        copysets = sorted(self._context.tables.volume_copysets.get(entry.id, ()))
+        copysets = sorted(self._context.tables.segments_of(entry.id).copysets())
         if copysets:
             if self._context.fencer is None:
                 raise Unavailable("this MDS cannot reach chunkservers", todo="Retry the request")

@@ -6,14 +6,17 @@ chunks. See docs/development/formats.md, "Chunk allocations".
 
 from __future__ import annotations
 
-import asyncio
+from array import array
 from collections import defaultdict
 from collections.abc import Iterable
+from itertools import groupby
 
 import msgspec
 
+from curve_storage.aio.pacing import Turnstile, batches
+from curve_storage.aio.tasks import gather_all
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.state.records import SegmentRecord
+from curve_storage.mds.state.records import FreedSegmentRecord, SegmentRecord, unpack_ids
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.wire.messages import MessageType, group_id
 
@@ -25,23 +28,33 @@ class ChunkAllocations:
 
     def __init__(self, caller: CopysetCaller) -> None:
         self._caller = caller
+        self._turnstile = Turnstile()
 
-    async def announce(self, segments: Iterable[SegmentRecord], timeout: float) -> None:
-        """Announce the chunks of new segments to their copysets. Call this before storing the segments in etcd.
+    async def announce(self, volume: int, segments: Iterable[SegmentRecord], timeout: float) -> None:
+        """Announce the chunks of a volume's new segments to their copysets. Call this before storing them in etcd.
 
         Raises:
             Unavailable: A copyset cannot be reached within `timeout` seconds.
         """
-        pairs = defaultdict[CopysetKey, list[tuple[int, int]]](list)
-        for segment in segments:
-            for chunk, copyset in segment.chunks():
-                pairs[segment.pool, copyset].append((chunk, segment.volume))
-        sends = (self._send(key, pairs[key], timeout) for key in sorted(pairs))
-        for error in await asyncio.gather(*sends, return_exceptions=True):
-            if error is not None:
-                raise error
+        by_copyset = await chunks_by_copyset(segments)
+        await gather_all([self._send(key, volume, chunks, timeout) for key, chunks in sorted(by_copyset.items())])
 
-    async def _send(self, key: CopysetKey, pairs: list[tuple[int, int]], timeout: float) -> None:
-        for start in range(0, len(pairs), _MAX_CHUNKS_PER_REQUEST):
-            meta = {"group": group_id(*key), "chunks": pairs[start : start + _MAX_CHUNKS_PER_REQUEST]}
-            await self._caller.request(key, MessageType.ALLOCATE, msgspec.msgpack.encode(meta), timeout)
+    async def _send(self, key: CopysetKey, volume: int, chunks: array[int], timeout: float) -> None:
+        for start in range(0, len(chunks), _MAX_CHUNKS_PER_REQUEST):
+            await self._turnstile.wait()
+            pairs = [(chunk, volume) for chunk in chunks[start : start + _MAX_CHUNKS_PER_REQUEST]]
+            meta = msgspec.msgpack.encode({"group": group_id(*key), "chunks": pairs})
+            await self._caller.request(key, MessageType.ALLOCATE, meta, timeout)
+
+
+async def chunks_by_copyset(segments: Iterable[SegmentRecord | FreedSegmentRecord]) -> dict[CopysetKey, array[int]]:
+    """Return the IDs of the segments' chunks in each copyset. Other tasks run in between."""
+    chunks: defaultdict[CopysetKey, array[int]] = defaultdict(lambda: array("Q"))
+    async for batch in batches(segments):
+        for segment in batch:
+            first = segment.first_chunk
+            for copyset, run in groupby(unpack_ids(segment.copysets)):
+                end = first + len(list(run))
+                chunks[segment.pool, copyset].extend(range(first, end))
+                first = end
+    return chunks

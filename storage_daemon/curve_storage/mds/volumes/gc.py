@@ -7,19 +7,24 @@ A volume is not removed while it has snapshots, or while another volume shares i
 
 from __future__ import annotations
 
-import asyncio
+from array import array
 from collections.abc import Awaitable, Iterable
+from itertools import chain
 
+from curve_storage.aio.pacing import Turnstile, batches
+from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.state.records import EntryRecord, FreedSegmentRecord, SegmentRecord, unpack_ids
+from curve_storage.mds.state.records import EntryRecord, FreedSegmentRecord, SegmentRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
 from curve_storage.mds.volumes.namespace import Namespace
 
 CALL_TIMEOUT = 5.0
 """Seconds to wait for a copyset to delete one batch of chunks."""
-CHUNKS_PER_CALL = 50_000
+CHUNKS_PER_CALL = 10_000
+"""A chunkserver handles the chunks of one call without serving other requests."""
 MAX_RECENTLY_REMOVED = 1000
 """The number of recently removed volume IDs that are included in heartbeat replies."""
 
@@ -30,6 +35,7 @@ class VolumeGarbageCollector:
     def __init__(self, context: MdsContext, namespace: Namespace) -> None:
         self._context = context
         self._namespace = namespace
+        self._turnstile = Turnstile()
         # Volumes removed in this term. Heartbeat replies list them, so that chunkservers can drop their state.
         self.removed: list[int] = []
         # The error that blocks each pending removal, by volume ID.
@@ -62,12 +68,12 @@ class VolumeGarbageCollector:
         tables = self._context.tables
         # The lock waits for the snapshot cleaner, which may be changing these records.
         async with self._context.locks.hold(entry.id):
-            segments = list(tables.segments.get(entry.id, {}).values())
+            segments = tables.segments_of(entry.id).copy()
             freed = [f for f in tables.freed.values() if f.volume == entry.id]
-        await self._delete_chunks(entry.id, [*segments, *freed, *tables.held_segments(entry.id)])
-        records = [*segments, *freed, *tables.held.get(entry.id, {}).values(), *tables.snapshots_of(entry.id)]
-        for start in range(0, len(records), MAX_CHANGES):
-            await self._context.state.commit(delete=records[start : start + MAX_CHANGES])
+        await self._delete_chunks(entry.id, chain(segments.values(), freed, tables.held_segments(entry.id)))
+        others = [*freed, *tables.held.get(entry.id, {}).values(), *tables.snapshots_of(entry.id)]
+        async for records in batches(chain(segments.values(), others), MAX_CHANGES):
+            await self._context.state.commit(delete=records)
         async with self._context.locks.hold(entry.id):
             present = self._context.tables.entries.get(entry.id)
             if present is not None:
@@ -78,17 +84,14 @@ class VolumeGarbageCollector:
         self._context.on_event("volume_removed", {"volume": entry.id, "path": entry.original_path})
 
     async def _delete_chunks(self, volume: int, owners: Iterable[SegmentRecord | FreedSegmentRecord]) -> None:
-        chunks: dict[CopysetKey, list[int]] = {}
-        for owner in owners:
-            for index, copyset in enumerate(unpack_ids(owner.copysets)):
-                chunks.setdefault((owner.pool, copyset), []).append(owner.first_chunk + index)
         fencer = self._context.fencer
-        if fencer is None or not chunks:
+        if fencer is None:
             return
-        await asyncio.gather(
-            *(
-                fencer.delete(volume, key, ids[start : start + CHUNKS_PER_CALL], CALL_TIMEOUT)
-                for key, ids in sorted(chunks.items())
-                for start in range(0, len(ids), CHUNKS_PER_CALL)
-            )
-        )
+
+        async def delete_from(key: CopysetKey, chunks: array[int]) -> None:
+            for start in range(0, len(chunks), CHUNKS_PER_CALL):
+                await self._turnstile.wait()
+                await fencer.delete(volume, key, chunks[start : start + CHUNKS_PER_CALL].tolist(), CALL_TIMEOUT)
+
+        by_copyset = await chunks_by_copyset(owners)
+        await gather_all([delete_from(key, chunks) for key, chunks in sorted(by_copyset.items())])

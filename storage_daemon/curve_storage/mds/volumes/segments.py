@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter as Tally
-
 from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
@@ -53,7 +51,7 @@ class Segments:
         entry = self._namespace.find_volume("", volume)
         check_node(entry, node)
         self._check_offset(entry, offset)
-        return self._context.tables.segments.get(volume, {}).get(offset // SEGMENT_SIZE)
+        return self._context.tables.segments_of(volume).get(offset // SEGMENT_SIZE)
 
     async def allocate(
         self, volume: int, offset: int, *, session: str, epoch: int, timeout: float, node: str = ""
@@ -65,7 +63,7 @@ class Segments:
             self._check_offset(entry, offset)
             await self._check_writer(entry, session, epoch, node)
             index = offset // SEGMENT_SIZE
-            present = self._context.tables.segments.get(volume, {}).get(index)
+            present = self._context.tables.segments_of(volume).get(index)
             if present is not None:
                 return present
             entry = await self._attachments.fence(entry, timeout)
@@ -83,7 +81,7 @@ class Segments:
                     copysets=pack_ids([copyset for _, copyset in copysets]),
                     born=entry.sn,
                 )
-                await self._allocations.announce([segment], min(timeout, self._context.config.fence_timeout))
+                await self._allocations.announce(volume, [segment], min(timeout, self._context.config.fence_timeout))
                 await self._context.state.commit(segment)
             return segment
 
@@ -119,7 +117,7 @@ class Segments:
         """
         if entry.epoch <= 1:
             return
-        known = self._context.tables.volume_copysets.get(entry.id, Tally())
+        known = self._context.tables.segments_of(entry.id).copysets()
         new = [key for key in copysets if key not in known]
         if new:
             if self._context.fencer is None:

@@ -62,6 +62,7 @@ class LayerTable:
         candidates: The chunks that may have blocks to move, as an ordered set. It is not replicated.
         size: The bytes in all layer files.
         file_count: The number of layer files.
+        dependent_chunks: The number of cloned chunks that still read from their source.
     """
 
     def __init__(self) -> None:
@@ -70,6 +71,8 @@ class LayerTable:
         self.candidates: dict[int, None] = {}
         self.size = 0
         self.file_count = 0
+        self.dependent_chunks = 0
+        self._by_volume: dict[int, dict[int, LayerStack]] = {}
         self._last_file = NEW_LAYER
         # For each source chunk, the snapshot from which each dependent chunk was cloned.
         self._clones: dict[int, dict[int, int]] = {}
@@ -86,7 +89,7 @@ class LayerTable:
         return stack
 
     def stacks_of(self, volume: int) -> list[LayerStack]:
-        return [stack for stack in self.stacks.values() if stack.volume == volume]
+        return list(self._by_volume.get(volume, {}).values())
 
     def has_view(self, volume: int, view: int) -> bool:
         cuts = self.volumes.get(volume)
@@ -98,11 +101,6 @@ class LayerTable:
             stack.origin is not None and stack.origin.volume == volume and stack.volume != volume
             for stack in self.stacks.values()
         )
-
-    @property
-    def dependent_chunks(self) -> int:
-        """The number of cloned chunks that still read from their source."""
-        return sum([len(clones) for clones in self._clones.values()])
 
     def locate(self, chunk: int, volume: int, view: int, blocks: int) -> list[tuple[int, int]]:
         """Return the (file, mask) pairs from which a view of a chunk reads `blocks`. All other blocks are zeros."""
@@ -259,11 +257,13 @@ class LayerTable:
                 files.delete_files((stack.chunk,))
                 del self.stacks[stack.chunk]
                 self.candidates.pop(stack.chunk, None)
+            self._by_volume.pop(volume, None)
 
     def _prepare_change(self, stack: LayerStack) -> int:
         """Record a change to the present view, and return the position of the layer for it, adding one if needed."""
         sn, snapshots = self.volumes[stack.volume].sn, self._retained(stack)
-        self.stacks[stack.chunk] = stack
+        if stack.chunk not in self.stacks:
+            self._add(stack)
         stack.record_change(sn, snapshots)
         position = stack.writable(snapshots)
         if position >= 0:
@@ -310,13 +310,16 @@ class LayerTable:
 
     def _add(self, stack: LayerStack) -> None:
         self.stacks[stack.chunk] = stack
+        self._by_volume.setdefault(stack.volume, {})[stack.chunk] = stack
         if stack.origin is not None:
+            self.dependent_chunks += 1
             self._clones.setdefault(stack.origin.chunk, {})[stack.chunk] = stack.origin.snapshot
 
     def _detach(self, stack: LayerStack) -> None:
         """End a chunk's dependency on its origin, whose layers may then be merged."""
         origin, stack.origin = stack.origin, None
         if origin is not None:
+            self.dependent_chunks -= 1
             del self._clones[origin.chunk][stack.chunk]
             if not self._clones[origin.chunk]:
                 del self._clones[origin.chunk]
@@ -344,6 +347,7 @@ class LayerTable:
         self.volumes = decode_volumes(state["volumes"]) if state else {}
         self._last_file = state.get("last_file", NEW_LAYER)
         self.stacks, self.candidates, self._clones = {}, {}, {}
+        self._by_volume, self.dependent_chunks = {}, 0
         for encoded in state.get("stacks", ()):
             stack = decode_stack(encoded)
             self._add(stack)

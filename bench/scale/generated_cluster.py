@@ -1,0 +1,183 @@
+"""The metadata of a large cluster, and simulated chunkservers and writers that behave as if it were real."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from array import array
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from curve_storage.errors import CurveError
+from curve_storage.feature_level import LEVEL
+from curve_storage.mds.state import records
+from curve_storage.mds.volumes import chunk_ids
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, TiB
+from curve_storage.wire.inventory import Inventory, InventoryRequest, VolumeWriter
+from curve_storage.wire.messages import MessageType, split_group
+from curve_storage.wire.server import Request, Server
+from curve_storage.wire.snapshots import LayerStatus
+from curve_storage.wire.token import CLUSTER_SCOPE, Keyring, TokenVerifier
+
+POOL = 1
+ZONES = 3
+DISK_BYTES = 16 * TiB
+COPYSETS_PER_DISK = 24
+FIRST_VOLUME = 100
+HEARTBEAT_SECONDS = 2.0
+
+
+class GeneratedCluster:
+    """A pool that is at most 80% full of completely written volumes.
+
+    The first volume has 1/64 of the data, which is 16 TiB of a PiB, and is not attached. The next `sessions` are.
+    """
+
+    def __init__(self, allocated: int, volumes: int, sessions: int) -> None:
+        self.per_zone = math.ceil(allocated * 5 / 4 / DISK_BYTES)
+        self.disks = range(1, ZONES * self.per_zone + 1)
+        self.copysets = range(1, self.per_zone * COPYSETS_PER_DISK + 1)
+        total = allocated // SEGMENT_SIZE
+        large = total // 64
+        starts = [0, *(large + (total - large) * number // volumes for number in range(volumes + 1))]
+        self.segments = {FIRST_VOLUME + at: range(starts[at], starts[at + 1]) for at in range(volumes + 1)}
+        """The segments of each volume. They are numbered through the whole cluster."""
+        self.attached = range(FIRST_VOLUME + 1, FIRST_VOLUME + 1 + min(sessions, volumes))
+        self.addresses: dict[int, str] = {}
+        self._owners = array("I", (volume for volume, numbers in self.segments.items() for _ in numbers))
+
+    def members(self, copyset: int) -> tuple[int, ...]:
+        shift, place = divmod(copyset - 1, self.per_zone)
+        return tuple(zone * self.per_zone + (place + zone * shift) % self.per_zone + 1 for zone in range(ZONES))
+
+    def leader(self, copyset: int) -> int:
+        return self.members(copyset)[(copyset - 1) // self.per_zone % ZONES]
+
+    def place(self, number: int) -> tuple[int, int, int]:
+        """Return a segment's index in its volume, its first chunk and its copyset."""
+        index = number - self.segments[self._owners[number]].start
+        return index, chunk_ids.first_chunk(number + 1, index), number % len(self.copysets) + 1
+
+    def records(self) -> Iterator[records.EtcdRecord]:
+        for disk in self.disks:
+            yield records.ChunkServerRecord(
+                id=disk, uuid=f"disk-{disk}", secret=secret_of(disk), address=self.addresses[disk],
+                server=f"server-{disk}", zone=f"zone-{(disk - 1) // self.per_zone}", physical_pool="default",
+                poolset="default", capacity=DISK_BYTES, version="1", level=LEVEL, confirmed=True,
+            )  # fmt: skip
+        yield records.PoolRecord(
+            id=POOL, name="default", physical_pool="default", poolset="default", replicas=ZONES,
+            copysets=len(self.copysets), scatter_width=0, zones=ZONES, complete=True,
+        )  # fmt: skip
+        for copyset in self.copysets:
+            yield records.CopysetRecord(pool=POOL, id=copyset, members=self.members(copyset), established=True)
+        yield records.CounterRecord(name="entry", reserved=FIRST_VOLUME + len(self.segments))
+        yield records.CounterRecord(name=chunk_ids.SERIAL, reserved=len(self._owners) + 1)
+        for volume, numbers in self.segments.items():
+            yield records.EntryRecord(
+                id=volume, parent=records.ROOT_ID, name=f"pvc-{volume:036}", size=len(numbers) * SEGMENT_SIZE,
+                poolset="default", generation=1, attached_node=f"node-{volume % 500}" * (volume in self.attached),
+                labels={"namespace": "production", "claim": f"data-{volume}"},
+            )  # fmt: skip
+            if volume in self.attached:
+                yield records.SessionRecord(id=session_of(volume), volume=volume, write=True, epoch=1, generation=1)
+            for index, first, copyset in map(self.place, numbers):
+                copysets = records.pack_ids([copyset]) * CHUNKS_PER_SEGMENT
+                yield records.SegmentRecord(volume=volume, index=index, pool=POOL, first_chunk=first, copysets=copysets)
+
+    def inventory(self, copyset: int) -> Inventory:
+        chunks, owners = array("Q"), array("Q")
+        for number in range(copyset - 1, len(self._owners), len(self.copysets)):
+            first = self.place(number)[1]
+            chunks.extend(range(first, first + CHUNKS_PER_SEGMENT))
+            owners.extend(array("Q", [self._owners[number]]) * CHUNKS_PER_SEGMENT)
+        writers = [VolumeWriter(volume, 1, 1, 1) for volume in set(owners[::CHUNKS_PER_SEGMENT])]
+        packed = chunks.tobytes()
+        return Inventory(packed, writers=writers, allocated_chunks=packed, allocated_volumes=owners.tobytes())
+
+
+def secret_of(disk: int) -> str:
+    return f"{disk:032x}"
+
+
+def session_of(volume: int) -> str:
+    return f"w.1.1.{volume:016x}"
+
+
+class SimulatedChunkserver:
+    """Sends heartbeats, reports the inventory of its copysets, and confirms every other request of the MDS."""
+
+    def __init__(self, cluster: GeneratedCluster, disk: int, keyring: Keyring) -> None:
+        self._cluster = cluster
+        self._disk = disk
+        self._asked = asyncio.Event()
+        self.server = Server(verifier=TokenVerifier(keyring))
+        handle = partial(self.server.handle, scope=CLUSTER_SCOPE)
+        for kind in ("FENCE", "ALLOCATE", "CUT", "CLONE", "RETIRE", "DELETE_VOLUME"):
+            handle(MessageType[kind], lambda request: request.reply())
+        for kind in ("LAYER_STATUS", "FLATTEN"):
+            handle(MessageType[kind], lambda request: request.reply(b"", msgspec.msgpack.encode(LayerStatus())))
+        handle(MessageType.INVENTORY, self._send_inventory)
+        handle(MessageType.REPORT, self._report_now)
+
+    def _send_inventory(self, request: Request) -> None:
+        _, copyset = split_group(msgspec.msgpack.decode(request.meta, type=InventoryRequest).group)
+        request.reply(b"", msgspec.msgpack.encode(self._cluster.inventory(copyset)))
+
+    def _report_now(self, request: Request) -> None:
+        self._asked.set()
+        request.reply()
+
+    async def send_heartbeats(self, mds: MdsClient) -> None:
+        cluster, disk = self._cluster, self._disk
+        replicas = [
+            pb.CopysetReport(
+                pool_id=POOL, copyset_id=each, leader=cluster.leader(each) == disk, term=1, epoch=1, voters=members
+            )
+            for each in cluster.copysets
+            if disk in (members := cluster.members(each))
+        ]
+        full, mark = True, pb.MetadataMark()
+        await asyncio.sleep(random.random() * HEARTBEAT_SECONDS)
+        while True:
+            self._asked.clear()
+            request = pb.HeartbeatRequest(
+                chunkserver_id=disk, secret=secret_of(disk), address=cluster.addresses[disk], full=full, mark=mark,
+                copysets=replicas if full else [], capacity=DISK_BYTES, used=DISK_BYTES * 4 // 5, format_percent=100,
+                version="1", level=LEVEL,
+            )  # fmt: skip
+            try:
+                reply = await mds.heartbeat.Report(request, timeout=5)
+            except CurveError:
+                full = True
+            else:
+                full, mark = reply.want_full, reply.mark if reply.mark.term else mark
+                if full:
+                    continue
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._asked.wait(), HEARTBEAT_SECONDS)
+
+
+async def keep_session(cluster: GeneratedCluster, volume: int, mds: MdsClient, renewed: set[int]) -> None:
+    """Renew a volume's session every 10 seconds, and claim the volume after a restore. Add it to `renewed`."""
+    last = pb.RefreshSessionReply()
+    await asyncio.sleep(random.uniform(0, 10))
+    while True:
+        with suppress(CurveError):
+            request = pb.RefreshSessionRequest(volume_id=volume, session=session_of(volume))
+            reply = await mds.namespace.RefreshSession(request, timeout=5)
+            if reply.claim_wanted:
+                claim = pb.ClaimVolumeRequest(volume=last.volume, session=session_of(volume), token=last.token)
+                for index, first, copyset in map(cluster.place, cluster.segments[volume]):
+                    copysets = [copyset] * CHUNKS_PER_SEGMENT
+                    claim.segments.add(index=index, pool_id=POOL, first_chunk=first, copyset_ids=copysets)
+                reply = await mds.namespace.ClaimVolume(claim, timeout=5)
+            last = reply
+            renewed.add(volume)
+        await asyncio.sleep(10)

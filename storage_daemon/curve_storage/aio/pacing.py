@@ -1,0 +1,38 @@
+"""Split long computations into slices, between which the event loop serves other work.
+
+Slices are counted in items and not in time, so that simulations stay deterministic. Aim for a few milliseconds: a gRPC
+call needs about ten iterations of the loop, and waits for one slice in each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from itertools import islice
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+async def batches(items: Iterable[T], size: int = 200) -> AsyncIterator[list[T]]:
+    """Yield the items in lists of up to `size`, and let other tasks run after each full list.
+
+    Pass a copy of a collection that other tasks may change.
+    """
+    remaining = iter(items)
+    while batch := list(islice(remaining, size)):
+        yield batch
+        if len(batch) == size:
+            await asyncio.sleep(0)
+
+
+class Turnstile:
+    """Lets waiting tasks continue one at a time, so that many that become ready together do not stall the loop."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+
+    async def wait(self) -> None:
+        """Return in an iteration of the event loop in which no other caller returns."""
+        async with self._lock:
+            await asyncio.sleep(0)

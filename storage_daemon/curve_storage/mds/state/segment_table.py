@@ -1,0 +1,126 @@
+"""The segments of a volume in a compact form. A PiB has a million of them.
+
+Each segment is one short `bytes` object, which the garbage collector does not track. Its record is rebuilt on access.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+
+import msgspec
+
+from curve_storage.mds.state.records import SegmentRecord, unpack_ids
+
+CopysetKey = tuple[int, int]
+"""Identifies a copyset by (pool ID, copyset ID)."""
+
+# A packed segment is its identity followed by its placement.
+_IDENTITY = struct.Struct("<QQ")
+"""The first chunk and `born`."""
+_PLACEMENT = struct.Struct("<II")
+"""The pool, and how often the pattern of copyset IDs that follows is repeated."""
+_CACHED_PLACEMENTS = 1 << 14
+
+
+@lru_cache(_CACHED_PLACEMENTS)
+def _pack_placement(pool: int, copysets: bytes) -> bytes:
+    period = (copysets + copysets).find(copysets, 1) if copysets else 1
+    return _PLACEMENT.pack(pool, len(copysets) // period) + copysets[:period]
+
+
+@lru_cache(_CACHED_PLACEMENTS)
+def _unpack_placement(placement: bytes) -> tuple[int, bytes]:
+    pool, repeats = _PLACEMENT.unpack_from(placement)
+    return pool, placement[_PLACEMENT.size :] * repeats
+
+
+@lru_cache(_CACHED_PLACEMENTS)
+def count_chunks(pool: int, copysets: bytes) -> tuple[tuple[CopysetKey, int], ...]:
+    """Return each copyset of a segment with the number of its chunks there, given the fields of its record."""
+    return tuple(((pool, copyset), count) for copyset, count in Counter(unpack_ids(copysets)).items())
+
+
+class VolumeSegments(Mapping[int, SegmentRecord]):
+    """The segments of one volume, by index.
+
+    Attributes:
+        newest_chunk: No segment has a higher first chunk.
+    """
+
+    __slots__ = ("_copysets", "_newer", "_packed", "_volume", "newest_chunk")
+
+    def __init__(self, volume: int) -> None:
+        self._volume = volume
+        self._packed: dict[int, bytes] = {}
+        self._newer: dict[int, SegmentRecord] = {}
+        """The records with fields from a newer version, which the packed form cannot hold."""
+        self._copysets: tuple[CopysetKey, ...] | None = None
+        self.newest_chunk = 0
+
+    def __len__(self) -> int:
+        return len(self._packed)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._packed)
+
+    def __contains__(self, index: object) -> bool:
+        return index in self._packed
+
+    def __getitem__(self, index: int) -> SegmentRecord:
+        if index in self._newer:
+            return self._newer[index]
+        packed = self._packed[index]
+        first_chunk, born = _IDENTITY.unpack_from(packed)
+        pool, copysets = _unpack_placement(packed[_IDENTITY.size :])
+        return SegmentRecord(
+            volume=self._volume, index=index, pool=pool, first_chunk=first_chunk, copysets=copysets, born=born
+        )
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, VolumeSegments):
+            return (self._volume, self._packed) == (other._volume, other._packed)
+        return super().__eq__(other)
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def put(self, record: SegmentRecord) -> None:
+        placement = _pack_placement(record.pool, record.copysets)
+        self._packed[record.index] = _IDENTITY.pack(record.first_chunk, record.born) + placement
+        if record.newer is not msgspec.UNSET:
+            self._newer[record.index] = record
+        elif self._newer:
+            self._newer.pop(record.index, None)
+        if record.first_chunk > self.newest_chunk:
+            self.newest_chunk = record.first_chunk
+        self._copysets = None
+
+    def remove(self, index: int) -> None:
+        del self._packed[index]
+        self._newer.pop(index, None)
+        self._copysets = None
+
+    def copy(self, *, born_by: int | None = None) -> VolumeSegments:
+        """Return a copy, optionally without the segments that were created after the snapshot number `born_by`."""
+        result = VolumeSegments(self._volume)
+        result._packed = {
+            index: packed
+            for index, packed in self._packed.items()
+            if born_by is None or _IDENTITY.unpack_from(packed)[1] <= born_by
+        }
+        result._newer = {index: record for index, record in self._newer.items() if index in result._packed}
+        result.newest_chunk = self.newest_chunk
+        return result
+
+    def first_chunks(self) -> list[int]:
+        """Return the ID of the first chunk of each segment."""
+        return [_IDENTITY.unpack_from(packed)[0] for packed in self._packed.values()]
+
+    def copysets(self) -> tuple[CopysetKey, ...]:
+        """Return the copysets that hold a chunk of any segment, in no particular order."""
+        if self._copysets is None:
+            placements = dict.fromkeys(packed[_IDENTITY.size :] for packed in self._packed.values())
+            self._copysets = tuple({key for each in placements for key, _ in count_chunks(*_unpack_placement(each))})
+        return self._copysets
