@@ -13,6 +13,8 @@ from __future__ import annotations
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 
 from setuptools import setup
 from setuptools.command.build_ext import build_ext
@@ -46,6 +48,19 @@ HOT = {
     "telemetry": "latencies",
     "wire": "channel connection frame messages server",
 }
+MEMORY_PER_COMPILER = 1 << 30
+
+
+def compiler_count():
+    """Return how many compilers fit into the cores and the memory of the machine, or of the build's container."""
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    for limit in ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"):
+        # The file is missing, or contains "max", if there is no limit.
+        with suppress(OSError, ValueError):
+            memory = min(memory, int(Path(limit).read_text()))
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    # The process that generated the C files keeps about as much memory as a compiler.
+    return max(1, min(cores, memory // MEMORY_PER_COMPILER - 1))
 
 
 class ParallelBuildExt(build_ext):
@@ -55,7 +70,7 @@ class ParallelBuildExt(build_ext):
         compile_files = self.compiler.compile
 
         def compile_concurrently(files, **options):
-            with ThreadPoolExecutor(os.cpu_count()) as pool:
+            with ThreadPoolExecutor(compiler_count()) as pool:
                 return list(pool.map(lambda file: compile_files([file], **options)[0], files))
 
         self.compiler.compile = compile_concurrently

@@ -647,7 +647,7 @@ spec:
                       type: string
                   nodeSelector:
                     type: object
-                    description: Use every node that has these labels and whose taints are tolerated. {} selects
+                    description: Use every Linux node that has these labels and whose taints are tolerated. {} selects
                       all nodes
                     additionalProperties:
                       type: string
@@ -704,7 +704,8 @@ spec:
                                 maximum: 100
                                 minimum: 1
                                 type: integer
-                                description: Percentage of the free space to preallocate, instead of a size
+                                description: Percentage of the free space at the first start to preallocate, instead
+                                  of a size. If the file system holds other data, at least a fifth of it stays free
                             type: object
                             x-kubernetes-validations:
                             - &id006
@@ -757,7 +758,8 @@ spec:
                           maximum: 100
                           minimum: 1
                           type: integer
-                          description: Percentage of the free space to preallocate, instead of a size
+                          description: Percentage of the free space at the first start to preallocate, instead of
+                            a size. If the file system holds other data, at least a fifth of it stays free
                       type: object
                       x-kubernetes-validations:
                       - *id006

@@ -6,6 +6,8 @@ image:
   tag: ""  # Defaults to the chart's appVersion.
   digest: ""  # Pins the image, as in sha256:0123...
   pullPolicy: IfNotPresent
+  # If the image was built for one architecture, such as amd64, name it here. Curve then uses only such nodes.
+  architecture: ""
 # A mirror that holds all images, including etcd and the CSI sidecars. For Curve's image, image.registry overrides it.
 imageRegistry: ""
 imagePullSecrets: []
@@ -23,8 +25,8 @@ priorityClassQuota: auto
 
 # Open each port only to the pods that need it: the daemons, the operator, and the CSI drivers in this namespace.
 networkPolicy:
-  enabled: false
-  # The operator's namespace. The default is that of the operator that already manages the cluster, if Helm can look it
+  enabled: true
+  # The operator's namespace. The default is that of the operator that is installed, if Helm can look it
   # up, and otherwise the release's namespace.
   operatorNamespace: ""
   # Additional peers that may use volumes and file systems, in the format of a NetworkPolicy's `from`.
@@ -32,6 +34,7 @@ networkPolicy:
   # The peers that may use the snapshotclone service's REST interface, in the format of a NetworkPolicy's `from`.
   restFrom: []
   # The peers that may connect to the dashboard, such as an Ingress controller. `kubectl curve dashboard` needs none.
+  # If the list is empty and cluster.dashboardIngress.host is set, everyone may connect.
   dashboardFrom: []
   # The peers that may read metrics, in the format of a NetworkPolicy's `from`. An empty list allows none.
   metricsFrom:
@@ -114,9 +117,9 @@ cluster:
   # endpoint and secretRef in snapShotClone.s3. To run the web dashboard, set dashboard.enabled.
   spec:
     storage:
-      # All nodes are used unless you set nodeSelector, nodes or volumeClaimSets.
-      # If you name no storage, each node uses half of the free space in /var/lib/curve/<namespace>_<name>/disk0. In
-      # production, list your own devices instead.
+      # All Linux nodes are used unless you set nodeSelector, nodes or volumeClaimSets.
+      # If you name no storage, each node uses half of the free space in /var/lib/curve/<namespace>_<name>/disk0, but
+      # leaves at least a fifth of that disk free. In production, list your own devices instead.
       directories: []
 
   labels: {}
@@ -317,7 +320,7 @@ csi:
     updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
     # Each mount's cache of file contents, which is stored below dataDir. The keys are:
     #   size: the size limit (10Gi)
-    #   free: the fraction of the disk to leave free (0.1)
+    #   free: the fraction of the disk to leave free (0.2)
     #   passthrough: which cached files the kernel reads directly (never, unwritable or always)
     #   entry_timeout, attribute_timeout: seconds for which the kernel caches names and attributes (0 to 1; default 1)
     fileCache: {}

@@ -31,7 +31,7 @@ CLUSTER: dict[str, Any] = {
     "metaserver": _daemon("160m", {"cache_size": "96Mi"}, port=6810, httpPort=6811),
 }
 CHANGES: tuple[dict[str, Any], ...] = (
-    {"operator": {"logLevel": "warning", "httpPort": 8081}, "networkPolicy": {"enabled": True}},
+    {"operator": {"logLevel": "warning", "httpPort": 8081}, "networkPolicy": {"metricsFrom": []}},
     {"cluster": {"spec": CLUSTER, "filesystem": {"spec": {"quota": {"size": "900Mi", "files": 100000}}}}},
     {"cluster": {"spec": {"etcd": {"count": 3}, "mds": {"count": 3}}}},
     {

@@ -66,6 +66,8 @@ def values(names: dict[str, str], nodes: Sequence[str], disk: int = DISK) -> dic
     """Return the Helm values. `names` maps short image names to references (`catalog.references`)."""
     return {
         "image": split_image_reference(names["curve"]),
+        # The forwarded port of `open_dashboard` connects from outside the pod's node.
+        "networkPolicy": {"dashboardFrom": [{"ipBlock": {"cidr": "0.0.0.0/0"}}]},
         "cluster": {
             "name": CLUSTER,
             "spec": {

@@ -9,7 +9,7 @@ cluster:
     tlsSecretName: curve-example-com
     className: traefik
 networkPolicy:
-  # This applies if you have enabled the network policies.
+  # Without this list, every pod could connect to the dashboard.
   dashboardFrom:
   - namespaceSelector:
       matchLabels: {kubernetes.io/metadata.name: traefik}

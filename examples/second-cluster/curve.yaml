@@ -1,6 +1,9 @@
 # Values of the chart curve for a second cluster on the same nodes. See docs/how-to/multiple-clusters.md.
 operator:
   enabled: false
+networkPolicy:
+  # Helm finds this out by itself, but Argo CD does not.
+  operatorNamespace: curve-system
 cluster:
   spec:
     storage:

@@ -158,7 +158,7 @@ def _check_node(node: str, facts: NodeFacts, reference_offset: float, reference_
         remedy = f"Run `mount --make-rshared` for the mount that contains {directory} at every boot"
         yield check("mount propagation", facts.is_shared, "failed", "shared" if facts.is_shared else "private", remedy)
     enforcing = facts.is_selinux_enforcing
-    remedy = "Make sure that the container runtime does not confine containers with SELinux"
+    remedy = "Curve is untested with SELinux. The node's policy must have the container type spc_t"
     yield check("SELinux", not enforcing, "warning", "enforcing" if enforcing else "not enforcing", remedy)
     remedy = "Give Curve a blank disk, or a directory with more space"
     yield check("free space", facts.free_bytes >= _MIN_FREE_BYTES, "warning", format_size(facts.free_bytes), remedy)

@@ -37,6 +37,7 @@ def base_spec(kubectl: Kubectl, image: str, pull_secrets: Sequence[str]) -> dict
         references = references or pods[0]["spec"].get("imagePullSecrets", [])
     return {
         "restartPolicy": "Never",
+        "nodeSelector": {"kubernetes.io/os": "linux"},
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": 1,
         "imagePullSecrets": references,

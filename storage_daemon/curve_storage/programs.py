@@ -1,4 +1,4 @@
-"""Start the daemons, or explain that the packages of the extra `server` are missing.
+"""Start the daemons with a raised limit of open files, or explain that the extra `server` is missing.
 
 Curve can be installed without that extra, which is enough for `kubectl curve` and for most `curve` commands.
 """
@@ -10,10 +10,15 @@ import importlib.metadata
 import importlib.util
 import os
 import re
+import resource
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 
 from curve_storage.errors import CurveError
+
+_MAX_OPEN_FILES = 1 << 20
+"""Some container runtimes allow a billion, and some programs close or allocate something for each possible file."""
 
 
 def server_packages() -> list[str]:
@@ -40,10 +45,27 @@ def check_server_extra() -> None:
             raise missing_package_error(package)
 
 
+def raise_open_file_limit() -> None:
+    """Raise the soft limit of open files as far as is allowed. Child processes inherit it.
+
+    systemd and containerd 2 start programs with a limit of 1,024, but a daemon needs a connection for each client.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)
+    if 0 <= soft < wanted:
+        # macOS refuses a value above a limit of its own.
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
 def launcher(module: str) -> Callable[[], None]:
-    """Return a console script that checks the installation before it imports `module` and calls its `main`."""
+    """Return a console script that checks the installation before it imports `module` and calls its `main`.
+
+    Every daemon starts here, also with `python -m`.
+    """
 
     def launch() -> None:
+        raise_open_file_limit()
         try:
             check_server_extra()
         except CurveError as error:

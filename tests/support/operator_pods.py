@@ -22,7 +22,7 @@ from curve_operator.model.settings import ClusterSettings
 from curve_storage.feature_level import LEVEL
 
 Manifest = dict[str, Any]
-NODES = [Node(f"n{index}", {}) for index in range(3)]
+NODES = [Node(f"n{index}", {"kubernetes.io/arch": "arm64"}) for index in range(3)]
 MDS = MdsView(cluster_id="c-1", health="healthy", level=LEVEL)
 TEMPLATES = {"backup", "dashboard", "elected", "etcd", "fs-worker", "objectserver", "replicas"}
 """The templates that contain pods. `workloads` must cover all of them."""

@@ -10,7 +10,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 enableServiceLinks: false
 terminationGracePeriodSeconds: 120
 imagePullSecrets: {{ toJson $values.imagePullSecrets }}
-nodeSelector: {{ toJson $values.nodeSelector }}
+nodeSelector: {{ mergeOverwrite (dict "kubernetes.io/os" "linux") ($values.nodeSelector | default dict) | toJson }}
 tolerations: {{ toJson $values.tolerations }}
 securityContext:
   runAsNonRoot: true

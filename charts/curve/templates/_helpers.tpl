@@ -8,6 +8,13 @@ curve-{{ .Chart.Version | replace "+" "_" }}
 {{- $image.repository }}:{{ $image.tag | default .Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
+{{- /* The node selector of a pod as JSON. Takes the root context and the labels that the values ask for. */}}
+{{- define "curve.nodeSelector" -}}
+{{- $labels := dict "kubernetes.io/os" "linux" }}
+{{- with (first .).Values.image.architecture }}{{ $_ := set $labels "kubernetes.io/arch" . }}{{ end }}
+{{- mergeOverwrite $labels (last . | default dict) | toJson }}
+{{- end }}
+
 {{- /* The NetworkPolicy rule for metrics. It is omitted for an empty list, because an empty `from` would admit
        everyone. */}}
 {{- define "curve.scrapers" -}}
@@ -90,7 +97,7 @@ spec:
       restartPolicy: Never
       enableServiceLinks: false
       imagePullSecrets: {{ toJson $values.imagePullSecrets }}
-      nodeSelector: {{ toJson $values.operator.nodeSelector }}
+      nodeSelector: {{ include "curve.nodeSelector" (list .root $values.operator.nodeSelector) }}
       tolerations: {{ toJson $values.operator.tolerations }}
       securityContext:
         runAsNonRoot: true

@@ -231,7 +231,11 @@ class Directory(ApiModel):
     )
     size: QUANTITY | None = Field(default=None, description="Space to preallocate as chunk files")
     percentage: int | None = Field(
-        default=None, ge=1, le=100, description="Percentage of the free space to preallocate, instead of a size"
+        default=None,
+        ge=1,
+        le=100,
+        description="Percentage of the free space at the first start to preallocate, instead of a size. If the "
+        "file system holds other data, at least a fifth of it stays free",
     )
 
 
@@ -313,7 +317,7 @@ class Storage(Daemon):
     )
     node_selector: dict[str, str] | None = Field(
         default=None,
-        description="Use every node that has these labels and whose taints are tolerated. {} selects all nodes",
+        description="Use every Linux node that has these labels and whose taints are tolerated. {} selects all nodes",
     )
     nodes: list[StorageNode] | None = Field(
         default=None,

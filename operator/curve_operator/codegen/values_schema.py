@@ -84,7 +84,7 @@ CLASS = {
 
 def render() -> str:
     values = _closed(
-        image=_closed(**IMAGE, tag=STRING, pullPolicy=PULL_POLICY),
+        image=_closed(**IMAGE, tag=STRING, pullPolicy=PULL_POLICY, architecture=STRING),
         imageRegistry=STRING,
         imagePullSecrets=_list(_closed("name", name=STRING)),
         deletionProtection=_switch(),

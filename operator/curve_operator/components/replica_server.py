@@ -113,7 +113,7 @@ class ReplicaServers:
             serve = ["curve-operator", "disk", "serve", "--device", slot.disk.path, "--mount", DATA_PATH, "--", *serve]
             mounts.append({"name": "dev", "mountPath": "/dev"})
         # Mounting a device requires a privileged container. A directory requires only root's file access.
-        security = {"privileged": True} if device else manifests.HOST_PATH_SECURITY_CONTEXT
+        security = manifests.DATA_SECURITY_CONTEXT if slot.disk.claim else manifests.HOST_PATH_SECURITY_CONTEXT
         owner = {"name": slot.name, "items": [{"key": manifests.OWNER_FILE, "path": manifests.OWNER_FILE}]}
         pods, affinity = self._scheduling(slot)
         return manifests.render(
@@ -138,7 +138,7 @@ class ReplicaServers:
             affinity=affinity,
             prepare=prepare,
             command=serve,
-            security=security,
+            security={"privileged": True} if device else security,
             mounts=mounts,
             resources=self.pods.resources or self.resources,
             port=self.port,

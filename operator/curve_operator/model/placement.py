@@ -13,6 +13,7 @@ from curve_operator.api.cluster_spec import ChunkserverClaimSet, VolumeClaimSet
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
+OS_LABEL = "kubernetes.io/os"
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,11 @@ class Node:
     ready: bool = True
     ready_since: datetime | None = None
     kernel: str = ""
+
+    @property
+    def is_linux(self) -> bool:
+        """Whether Curve's pods can run on the node's operating system."""
+        return self.labels.get(OS_LABEL, "linux") == "linux"
 
 
 @dataclass(frozen=True)
@@ -240,7 +246,7 @@ def _requests(settings: ClusterSettings, nodes: Sequence[Node], in_use: set[str]
     requests = list(storage.requests)
     if storage.node_selector is not None:
         named = {request.node for request in requests}
-        for node in sorted(nodes, key=lambda item: item.name):
+        for node in sorted((each for each in nodes if each.is_linux), key=lambda item: item.name):
             if node.name in named or any(node.labels.get(key) != text for key, text in storage.node_selector.items()):
                 continue
             # A node that is already in use stays selected while it is cordoned or unreachable.

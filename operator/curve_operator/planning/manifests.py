@@ -23,13 +23,15 @@ Manifest = dict[str, Any]
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 OWNER_FILE = "owner.json"
-HOST_PATH_SECURITY_CONTEXT: Manifest = {
+DATA_SECURITY_CONTEXT: Manifest = {
     "allowPrivilegeEscalation": False,
     "readOnlyRootFilesystem": True,
     "capabilities": {"drop": ["ALL"], "add": ["DAC_OVERRIDE", "FOWNER"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
-"""The securityContext of a container that must access a host directory regardless of who owns it."""
+"""The securityContext of a container that must access a directory regardless of who owns it."""
+HOST_PATH_SECURITY_CONTEXT: Manifest = {**DATA_SECURITY_CONTEXT, "seLinuxOptions": {"type": "spc_t"}}
+"""The same for a host directory, to which SELinux denies other container types access."""
 TOLERATION_SECONDS = 30
 """Seconds before a pod that can run on any node is evicted from a failed one."""
 _NODE_FAILURE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")

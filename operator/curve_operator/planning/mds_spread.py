@@ -84,6 +84,7 @@ def can_schedule(node: Node, pods: PodOptions) -> bool:
     """Return whether the node can accept a pod with these options now, ignoring node affinity."""
     return (
         node.ready
+        and node.is_linux
         and not node.unschedulable
         and pods.node_selector.items() <= node.labels.items()
         and tolerates_taints(node, pods.tolerations)

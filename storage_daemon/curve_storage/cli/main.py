@@ -45,6 +45,7 @@ from curve_storage.cli.commands import (
     volume,
     warmup,
 )
+from curve_storage.programs import raise_open_file_limit
 from curve_storage.telemetry import logs
 
 app = typer.Typer(
@@ -99,6 +100,7 @@ def main() -> None:
     """Run the command and exit with its status. Typer itself reports wrong usage, with status 2."""
     # By default, the client libraries would log to standard output and corrupt JSON results and backups.
     logs.configure("warning")
+    raise_open_file_limit()
     exits.run_program(app)
 
 

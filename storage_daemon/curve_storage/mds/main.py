@@ -17,6 +17,7 @@ from curve_storage.config import load
 from curve_storage.errors import CurveError
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.daemon import MdsDaemon
+from curve_storage.programs import launcher
 from curve_storage.telemetry import logs
 
 EXIT_FAILED = 1
@@ -79,4 +80,4 @@ async def _reload_etcd_endpoints(daemon: MdsDaemon, path: Path) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    launcher(__name__)()

@@ -310,7 +310,8 @@ class PlaygroundLayout:
             "node": NODE,
             "client": str(self.directory / "config" / "client.yaml"),
             "http": self.address("volumehost.http"),
-            "file_cache": self.state.file_cache,
+            # No kubelet watches a playground's disk, so the caches also work on one that is fairly full.
+            "file_cache": {"free": 0.1, **self.state.file_cache},
         }
 
     def _yaml(self, name: str, data: dict[str, Any]) -> None:

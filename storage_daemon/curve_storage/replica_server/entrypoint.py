@@ -10,7 +10,6 @@ import argparse
 import asyncio
 import gc
 import os
-import resource
 import signal
 import sys
 from collections.abc import Callable
@@ -52,7 +51,6 @@ def run(name: str, description: str, model: type[DaemonConfig], create_server: C
     try:
         config = load(model, arguments.config)
         logs.configure(config.log_level, name, config.name)
-        _raise_file_limit()
         sys.exit(uvloop.run(_run(name, config, create_server)))
     except ConfigError as error:
         _print_error(name, error)
@@ -112,8 +110,3 @@ def _exit_immediately(name: str, server: ReplicaServer, error: CurveError) -> No
 
 def _print_error(name: str, error: CurveError) -> None:
     print(f"curve-{name}: {error}", file=sys.stderr)
-
-
-def _raise_file_limit() -> None:
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -9,6 +9,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.config import load
 from curve_storage.entrypoint import run_daemon
 from curve_storage.errors import CurveError
+from curve_storage.programs import launcher
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.daemon import SnapshotCloneDaemon
 from curve_storage.telemetry import logs
@@ -38,4 +39,4 @@ async def _serve(path: Path, stop: asyncio.Event) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    launcher(__name__)()

@@ -2,6 +2,7 @@
 
 - `allocator`: settings of the memory allocator.
 - `atomic_file`: atomic and durable replacement of small files, with optional checksums.
+- `headroom`: the space that Curve leaves free on a node's own disk.
 - `imports`: hides an optional dependency from a library.
 - `collector_pauses`: short pauses of the garbage collector in a process with large tables.
 - `kernel`: the features of a kernel release.

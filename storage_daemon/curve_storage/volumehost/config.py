@@ -9,6 +9,7 @@ from pydantic import Field
 
 from curve_storage.config import ConfigModel, Size
 from curve_storage.fs.protocol.requests.sessions import DEFAULT_LATE_WRITE_LIMIT
+from curve_storage.system.headroom import KEEP_FREE
 from curve_storage.units import GiB
 
 
@@ -24,7 +25,7 @@ class FileCacheConfig(ConfigModel):
     keep: float = Field(
         default=7 * 86400.0, ge=0, description="Seconds for which a cache is retained after its unmount"
     )
-    free: float = Field(default=0.1, ge=0, le=1, description="Fraction of the disk that the caches leave free")
+    free: float = Field(default=KEEP_FREE, ge=0, le=1, description="Fraction of the disk that the caches leave free")
     passthrough: Literal["never", "unwritable", "always"] = Field(
         default="unwritable",
         description="Which cached files the kernel reads directly (FUSE passthrough). `unwritable`: files without "

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import resource
 from pathlib import Path
 from typing import Any, get_args
 
@@ -50,9 +49,6 @@ class FilesystemProcess(Worker):
 
     async def _open(self) -> None:
         arguments = self._arguments
-        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        # Each file that is being written needs a descriptor.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         requested = filesystems_pb2.Mount(
             id=arguments.mount, node=arguments.node, path=arguments.path, read_only=arguments.read_only
         )

@@ -32,6 +32,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
+from curve_storage.programs import launcher
 from curve_storage.volumehost.ipc import packet
 
 _MAX_CLIENTS = 256
@@ -206,4 +207,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    launcher(__name__)()

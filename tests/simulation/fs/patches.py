@@ -31,6 +31,7 @@ from curve_storage.fs.metaserver import (
 )
 from curve_storage.fs.mount import mount  # noqa: F401
 from curve_storage.fs.protocol.requests import read_leases as read_requests
+from curve_storage.system import headroom
 from tests.simulation.fs import database
 from tests.simulation.fs.object_servers import patch_servers
 from tests.simulation.fs.store import RecordedRemoteStore
@@ -165,6 +166,7 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(SimPath, "open", _opened(SimPath.open))
         patch.setattr(shutil, "rmtree", _remove_tree)
         patch.setattr(shutil, "disk_usage", _disk_usage)
+        patch.setattr(headroom, "is_node_disk", lambda path: False)
         patch.setattr(kv_store, "Rdict", database.Database)
         patch.setattr(kv_store, "WriteBatch", database.Batch)
         patch.setattr(kv_store, "ReadOptions", database.Bounds)

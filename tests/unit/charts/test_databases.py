@@ -81,7 +81,8 @@ def test_passwords_come_from_a_generated_or_an_existing_secret(chart: str) -> No
 @pytest.mark.parametrize("chart", BOTH)
 def test_pods_are_unprivileged_and_get_the_common_values(chart: str) -> None:
     for pod in pod_templates(changed(chart)):
-        assert all(pod["spec"][key] == COMMON[key] for key in ("imagePullSecrets", "nodeSelector", "tolerations"))
+        assert all(pod["spec"][key] == COMMON[key] for key in ("imagePullSecrets", "tolerations"))
+        assert pod["spec"]["nodeSelector"] == {"kubernetes.io/os": "linux", **COMMON["nodeSelector"]}
         assert pod["spec"]["securityContext"]["runAsNonRoot"]
         for container in pod["spec"]["containers"]:
             assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}

@@ -365,7 +365,8 @@ def test_shared_filesystem_is_rendered_by_default_and_can_be_disabled() -> None:
     assert found["fs.csi.curve.io"]["metadata"]["name"] == "fast-fs"
     assert "fs.csi.curve.io" not in parts("cluster.filesystem.storageClass.enabled=false")
     found = parts("cluster.filesystem.enabled=false")
-    assert set(found) == {"CurveCluster", "block.csi.curve.io"} and "metaserver" not in found["CurveCluster"]["spec"]
+    assert set(found) == {"CurveCluster", "NetworkPolicy", "block.csi.curve.io"}
+    assert "metaserver" not in found["CurveCluster"]["spec"]
 
 
 @pytest.mark.parametrize("part", PARTS)

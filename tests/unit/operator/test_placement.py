@@ -89,6 +89,11 @@ def test_node_selector_restricts_storage_nodes() -> None:
     assert {slot.node for slot in place(nodes, storage=storage).slots} == {"s"}
 
 
+def test_windows_nodes_are_not_selected() -> None:
+    nodes = [Node(system, {"kubernetes.io/os": system}) for system in ("linux", "windows")]
+    assert {slot.node for slot in place(nodes).slots} == set(place(nodes).etcd_nodes) == {"linux"}
+
+
 def test_missing_nodes_are_reported_and_get_no_chunkservers() -> None:
     found = place(plain(1), storage={"nodes": [{"name": "n0"}, {"name": "gone"}], "directories": [{"path": "/d0"}]})
     assert found.missing_nodes == ("gone",)

@@ -221,7 +221,8 @@ def test_draining_disk_gets_new_settings_but_keeps_node_and_path(make_world: Any
         pod = world.objects["StatefulSet", name]["spec"]["template"]["spec"]
         config = world.observed().configuration(name, "chunkserver")
         assert (config["log_level"], config["pool"]["size"]) == ("debug", size)
-        assert not pod.get("nodeSelector") and "--wipe" not in pod["initContainers"][0]["command"]
+        assert pod["nodeSelector"] == {"kubernetes.io/os": "linux"}
+        assert "--wipe" not in pod["initContainers"][0]["command"]
         assert ("--device" in pod["initContainers"][0]["command"]) == (name == device)
 
 

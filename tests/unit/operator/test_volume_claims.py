@@ -12,7 +12,7 @@ from curve_operator import names
 from curve_operator.controllers.cluster.path_conflicts import path_claims
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.model.observed import NO_MDS
-from curve_operator.model.placement import ZONE_LABEL
+from curve_operator.model.placement import OS_LABEL, ZONE_LABEL
 from tests.unit.operator import test_metaservers
 from tests.unit.operator.plan_view import applied
 from tests.unit.operator.test_budgets import budget, cordon
@@ -58,7 +58,7 @@ def test_each_chunkserver_gets_a_claim_and_stays_in_its_zone(four: Any) -> None:
             {"storage": "100Gi"},
         )
         pod = pod_spec(four, daemon)
-        assert pod["nodeSelector"] == {ZONE_LABEL: zone} and "nodeAffinity" not in pod["affinity"]
+        assert pod["nodeSelector"] == {OS_LABEL: "linux", ZONE_LABEL: zone} and "nodeAffinity" not in pod["affinity"]
         assert [volume["name"] for volume in pod["volumes"]] == ["tmp", "config"]
         config = yaml.safe_load(four.objects["ConfigMap", daemon]["data"]["chunkserver.yaml"])
         assert (config["zone"], config["server"], config["pool"]) == (zone, daemon, {"size": "90%"})
@@ -190,7 +190,7 @@ def test_cluster_with_metaservers_on_claims_uses_no_host_directory(make_world: A
     assert world.metaservers() == METASERVERS
     for daemon, zone in zip(METASERVERS, ZONES, strict=True):
         assert world.objects["StatefulSet", daemon]["spec"]["volumeClaimTemplates"]
-        assert pod_spec(world, daemon)["nodeSelector"] == {ZONE_LABEL: zone}
+        assert pod_spec(world, daemon)["nodeSelector"] == {OS_LABEL: "linux", ZONE_LABEL: zone}
         config = yaml.safe_load(world.objects["ConfigMap", daemon]["data"]["metaserver.yaml"])
         assert (config["zone"], config["server"]) == (zone, daemon) and "pool" not in config
     assert world.step().actions == [] and world.status().phase == "Ready"

@@ -172,6 +172,15 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- else if and (hasKey $spec "storage") (not $disks) }}
 {{- fail "cluster.spec.storage has no disks, because directories is null and nothing replaces the default directory. Set devices, directories or volumeClaimSets (see docs/how-to/choose-disks.md), or remove the null" }}
 {{- end }}
+{{- with .Values.image.architecture }}
+{{- /* A daemon's own placement replaces that of the cluster, so each of them needs the label. */}}
+{{- $selector := dict "nodeSelector" (dict "kubernetes.io/arch" .) }}
+{{- $_ := set $spec "placement" (merge ($spec.placement | default dict) (deepCopy $selector)) }}
+{{- range append (values $spec) ($spec.metaserver).worker }}
+{{- if and (kindIs "map" .) .placement }}{{ $_ := merge .placement (deepCopy $selector) }}{{ end }}
+{{- end }}
+{{- if hasKey $storage "nodeSelector" }}{{ $_ := merge $storage (deepCopy $selector) }}{{ end }}
+{{- end }}
 {{- toYaml $spec }}
 {{- end }}
 

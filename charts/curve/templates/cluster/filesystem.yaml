@@ -16,6 +16,9 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if and .Values.image.architecture ($spec.objectServer).placement }}
+{{- $_ := merge $spec.objectServer.placement (dict "nodeSelector" (dict "kubernetes.io/arch" .Values.image.architecture)) }}
+{{- end }}
 apiVersion: operator.curve.io/v1
 kind: CurveFilesystem
 metadata:

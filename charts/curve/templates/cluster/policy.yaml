@@ -5,8 +5,17 @@
 {{- $found := lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.cluster.name }}
 {{- $namespace = dig "metadata" "annotations" "operator.curve.io/operator" "" $found | splitList "/" | first }}
 {{- end }}
+{{- /* No operator has claimed a new cluster yet. Only administrators can create the bindings that reveal where they run. */}}
+{{- $namespaces := list $namespace | compact }}
+{{- if not (or $namespace .Values.operator.enabled) }}
+{{- range (lookup "rbac.authorization.k8s.io/v1" "ClusterRoleBinding" "" "").items }}
+{{- if eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "curve-operator" }}
+{{- range .subjects }}{{ $namespaces = append $namespaces .namespace | compact | uniq }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- /* Anyone who can create pods can give them any label, so each peer is also restricted to a namespace. */}}
-{{- $place := dict "matchLabels" (dict "kubernetes.io/metadata.name" ($namespace | default .Release.Namespace)) }}
+{{- $place := dict "matchExpressions" (list (dict "key" "kubernetes.io/metadata.name" "operator" "In" "values" ($namespaces | default (list .Release.Namespace)))) }}
 {{- $operator := dict "namespaceSelector" $place "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-operator")) }}
 {{- $driver := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-csi")) }}
 {{- $clients := concat (list $operator $driver) (.Values.networkPolicy.clientsFrom | default list) }}
@@ -41,6 +50,11 @@ spec:
   {{- with .Values.networkPolicy.dashboardFrom }}
   - ports: [{port: web}]
     from: {{- toYaml . | nindent 4 }}
+  {{- else }}
+  {{- if .Values.cluster.dashboardIngress.host }}
+  # The Ingress controller may run anywhere, also in a node's network. The dashboard authenticates its users.
+  - ports: [{port: web}]
+  {{- end }}
   {{- end }}
   # The etcd client port is closed to the CSI pods and to the pods that run on storage disks.
   - ports: [{port: client}]

@@ -24,9 +24,7 @@ imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- with .part.priorityClassName }}
 priorityClassName: {{ . }}
 {{- end }}
-{{- with .part.nodeSelector }}
-nodeSelector: {{- toYaml . | nindent 2 }}
-{{- end }}
+nodeSelector: {{ include "curve.nodeSelector" (list .root .part.nodeSelector) }}
 {{- with .part.tolerations }}
 tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}

@@ -119,7 +119,12 @@ spec:
       {{- $snapshotter := list "--extra-create-metadata" "--kube-api-qps=50" "--kube-api-burst=100" $groups }}
       {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "snapshotter" "args" $snapshotter) | nindent 6 }}
       {{- end }}
-      {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
+      {{- $resizer := list "--handle-volume-inuse-error=false" }}
+      {{- if semverCompare "<1.32-0" $.Capabilities.KubeVersion.Version }}
+      {{- /* Older API servers and kubelets lack the fields of a PVC's status that this feature uses. */}}
+      {{- $resizer = append $resizer "--feature-gates=RecoverVolumeExpansionFailure=false" }}
+      {{- end }}
+      {{- include "curve.csi.sidecar" (dict "root" $ "prefix" $prefix "name" "resizer" "args" $resizer) | nindent 6 }}
       {{- end }}
       {{- if $snapshots.metadata }}
       {{- $metadata := $.Values.csi.snapshots.metadata }}

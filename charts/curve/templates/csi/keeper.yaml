@@ -36,6 +36,8 @@ spec:
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
           seccompProfile: {type: RuntimeDefault}
+          # SELinux denies other container types access to a host directory.
+          seLinuxOptions: {type: spc_t}
         volumeMounts:
         - {name: sockets, mountPath: "{{ include "curve.csi.dataDir" $ }}/volumehost"}
       volumes:

@@ -86,9 +86,7 @@ spec:
       - name: tmp
         emptyDir: {medium: Memory, sizeLimit: 16Mi}
       {{- with .Values.operator.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}
-      {{- with .Values.operator.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      nodeSelector: {{ include "curve.nodeSelector" (list . .Values.operator.nodeSelector) }}
       {{- with .Values.operator.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}

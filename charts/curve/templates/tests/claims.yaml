@@ -12,7 +12,7 @@ spec:
   enableServiceLinks: false
   terminationGracePeriodSeconds: 1
   imagePullSecrets: {{ toJson $.Values.imagePullSecrets }}
-  nodeSelector: {{ toJson $.Values.csi.node.nodeSelector }}
+  nodeSelector: {{ include "curve.nodeSelector" (list $ $.Values.csi.node.nodeSelector) }}
   tolerations: {{ toJson $.Values.csi.controller.tolerations }}
   containers:
   - name: test

@@ -246,6 +246,13 @@ def detach(
         return
     _cancel_autoclear(device)
     if is_bound(device):
+        if holders := _holders(device):
+            raise InUse(
+                f"the device is held open by {', '.join(holders)}",
+                where=str(device.path),
+                todo="On the node, deactivate it with `vgchange -an`, `cryptsetup close` or `mdadm --stop`. To keep "
+                "the node's LVM away from volumes, exclude /dev/loop* in its global_filter",
+            )
         raise InUse("the device is mounted or held open", where=str(device.path), todo="Unmount it, then detach")
 
 
@@ -260,6 +267,17 @@ def _clear(device: LoopDevice, flags: int) -> None:
         # The open call can block for a long time. While the device is open, its binding cannot change.
         if not has_ended(device):
             fcntl.ioctl(fd.number, _CLR_FD)
+
+
+def _holders(device: LoopDevice) -> list[str]:
+    """Return the names of the devices that are stacked on the device or its partitions, such as logical volumes."""
+    block, names = device.sys / "block" / device.path.name, set()
+    for holder in (*block.glob("holders/*"), *block.glob("loop*/holders/*")):
+        try:
+            names.add(f"/dev/mapper/{(holder / 'dm' / 'name').read_text().strip()}")
+        except OSError:
+            names.add(f"/dev/{holder.name}")
+    return sorted(names)
 
 
 def _try_detach(device: LoopDevice) -> bool:

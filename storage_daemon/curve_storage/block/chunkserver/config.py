@@ -14,7 +14,8 @@ class PoolConfig(ConfigModel):
 
     size: str | int = Field(
         default="auto",
-        description='Size of the pool: "auto" (80% of the file system), a percentage ("75%") or a quantity ("100Gi")',
+        description='Size of the pool: a quantity ("100Gi"), a percentage of the free space at the first start '
+        '("75%"), or "auto" (80%, less the log). The last two leave a fifth of a shared file system free',
     )
     first_batch: int = Field(
         default=8, ge=1, description="Number of chunk files that must exist before the chunkserver is ready"

@@ -6,6 +6,7 @@ import gc
 
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.daemon import ChunkServer
+from curve_storage.programs import launcher
 from curve_storage.replica_server import entrypoint
 from curve_storage.system.collector_pauses import PauseLimiter
 
@@ -17,4 +18,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    launcher(__name__)()

@@ -22,6 +22,7 @@ from curve_storage.errors import (
     FailedPrecondition,
     InvalidArgument,
     NewerVersion,
+    NoSpace,
     NotFound,
     Unavailable,
 )
@@ -42,6 +43,7 @@ from curve_storage.fs.protocol.snapshots import Snapshot
 from curve_storage.fs.protocol.store_table import StoreEntry, StorePhase, StoreTable
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.system import headroom
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import KiB, MiB
 
@@ -86,6 +88,16 @@ def temporary_store() -> Iterator[KvStore]:
             yield kv_store
         finally:
             kv_store.close()
+
+
+def check_headroom(kv_store: KvStore) -> None:
+    """Raise NoSpace if a temporary database may not grow any more, because it is on a node's own disk."""
+    if headroom.is_node_disk(kv_store.path) and not headroom.room_for_database(kv_store.path, kv_store.size()):
+        raise NoSpace(
+            f"failed to copy the file system's metadata: less than {headroom.MIN_FREE:.0%} of the disk would stay free",
+            where=str(kv_store.path.parent),
+            todo="Free space on this node, or set TMPDIR to a directory on another disk",
+        )
 
 
 async def save(cluster: Cluster, name: str, path: Path, keep_seconds: int = 0) -> int:

@@ -130,6 +130,7 @@ async def open_check(
     with dump.temporary_store() as kv_store:
         async for page in dump.export_pages(metadata, metadata.filesystem_id):
             kv_store.write(dict(page))
+            dump.check_headroom(kv_store)
         stores.update((await metadata.query(ROOT_INO, GetStores())).stores)
         yield FilesystemCheck(kv_store, metadata, stores, read_data)
 

@@ -3,7 +3,8 @@
 A staged write is acknowledged before the metaserver has seen it, so the mount first reserves quota for it (see
 `fs.metadata.ops.reservations`). Without a reservation the write is synchronous, and the application gets ENOSPC from
 write(2). Writes are also synchronous while a quota directory has MAX_STAGED_BYTES on the node's disk, or as much as its
-write budget, and for a while after the object store was found to be full.
+write budget, and for a while after the object store was found to be full. The limit is much lower while the node's disk
+lacks headroom (see `system.headroom`).
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.client.write_budget import WriteBudgets
@@ -24,6 +26,9 @@ RENEW_INTERVAL: Final = 0.5
 """Seconds between calls of `StagingAdmission.renew`. A command that recalls a reservation waits about this long."""
 MAX_STAGED_BYTES: Final = 256 * MiB
 """The limit for the staging files of one quota directory in one mount."""
+MIN_STAGED_BYTES: Final = 16 * MiB
+"""The limit for those staging files while the node's disk lacks headroom."""
+_HEADROOM_CHECK_SECONDS: Final = 0.1
 _VALID_SECONDS: Final = 2 * RENEW_INTERVAL
 _RECALL_COOLDOWN_SECONDS: Final = 1.0
 _FULL_COOLDOWN_SECONDS: Final = 10.0
@@ -58,6 +63,7 @@ class StagingAdmission:
     Args:
         files: The mount's open files by inode number.
         start_flush: Starts to flush a file in the background.
+        cache: The mount's cache, which knows how much of the disk must stay free.
     """
 
     def __init__(
@@ -66,7 +72,11 @@ class StagingAdmission:
         budgets: WriteBudgets,
         files: dict[int, OpenFile],
         start_flush: Callable[[OpenFile], None],
+        cache: DiskCache | None,
     ) -> None:
+        self._cache = cache
+        self._limit: int = MAX_STAGED_BYTES
+        self._limit_expires = float("-inf")
         self._metadata = metadata
         self._files = files
         self._budgets = budgets
@@ -116,9 +126,17 @@ class StagingAdmission:
                     active, account.active = account.active, False
                     await self._reserve(account, quota_dir, int(active))
 
+    def _disk_limit(self) -> int:
+        now = self._now()
+        if self._cache is not None and now >= self._limit_expires:
+            self._limit_expires = now + _HEADROOM_CHECK_SECONDS
+            with suppress(OSError):
+                self._limit = MAX_STAGED_BYTES if self._cache.has_room(0) else MIN_STAGED_BYTES
+        return self._limit
+
     def _take_disk_space(self, account: _Account, quota_dir: int, size: int) -> bool:
         size += _WRITE_OVERHEAD
-        limit = min(MAX_STAGED_BYTES, self._budgets.staging_limit(quota_dir))
+        limit = min(self._disk_limit(), self._budgets.staging_limit(quota_dir))
         if not size <= account.disk_bytes <= limit:
             files = self._staged_in(quota_dir)
             used = _FILE_OVERHEAD * len(files) + sum(

@@ -132,7 +132,7 @@ class Filesystem:
         self.open_unlinked: set[int] = set()
         """Unlinked files that count towards a quota until this mount reports that it has closed them."""
         self._budgets = WriteBudgets(metadata)
-        self.admission = StagingAdmission(metadata, self._budgets, self.files, self.start_flush)
+        self.admission = StagingAdmission(metadata, self._budgets, self.files, self.start_flush, cache)
         self._staged = directory / "staged"
         self._staged.mkdir(mode=0o700, exist_ok=True)
         self._written: OrderedDict[int, Inode] = OrderedDict()

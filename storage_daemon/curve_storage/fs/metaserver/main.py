@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.daemon import MetaServer
+from curve_storage.programs import launcher
 from curve_storage.replica_server import entrypoint
 
 
@@ -12,4 +13,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    launcher(__name__)()

@@ -18,6 +18,7 @@ from curve_storage.replica_server.copysets import Copysets
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.replica_server.disk.health import DiskHealth
 from curve_storage.replica_server.store import DiskUsage
+from curve_storage.system import headroom
 from curve_storage.system.atomic_file import TEMPORARY, fsync_directory
 
 
@@ -62,7 +63,10 @@ class MetadataReplicaFactory:
 class MetaStore:
     """The capacity and health of a metaserver's disk. Implements the protocol in `replica_server.store`.
 
-    The disk counts as full when fewer than `reserve` bytes are free.
+    The disk counts as full when fewer than `reserve` bytes are free, or when it lacks headroom.
+
+    Attributes:
+        lacks_headroom: Whether the disk is the node's own, and more metadata would bring it near the eviction of pods.
     """
 
     def __init__(
@@ -73,25 +77,27 @@ class MetaStore:
         self._disk = disk
         self._reserve = reserve
         self._clock = clock
+        self._is_node_disk = headroom.is_node_disk(data)
         self._measure()
 
     def _measure(self) -> None:
         """Update the usage. The disk may be shared, so the capacity is the replicas' size plus usable free space."""
+        self.used = sum(each.kv_store.size() for each in self._copysets.by_group.values())
         try:
             free = shutil.disk_usage(self._data).free
+            room = headroom.room_for_database(self._data, self.used) if self._is_node_disk else free
         except OSError as error:
             raise disk_failed(error, self._data) from error
-        self.full = free < self._reserve
-        self.used = sum(each.kv_store.size() for each in self._copysets.by_group.values())
-        self.capacity = self.used + max(0, free - self._reserve)
+        self.lacks_headroom = self._is_node_disk and not room
+        self.full = free < self._reserve or self.lacks_headroom
+        self.capacity = self.used + max(0, min(room, free - self._reserve))
 
     def usage(self) -> DiskUsage:
         state, message = self._disk.state()
         if self.full and state == mds_pb2.DISK_STATE_NORMAL:
-            state, message = (
-                mds_pb2.DISK_STATE_FULL,
-                "free space is below the reserve; requests that add metadata are refused",
-            )
+            limit = f"{headroom.MIN_FREE:.0%} of the node's disk" if self.lacks_headroom else "the reserve"
+            state = mds_pb2.DISK_STATE_FULL
+            message = f"free space is below {limit}; requests that add metadata are refused"
         # Round the capacity to 64 MiB, so that small fluctuations do not prevent unchanged heartbeats from being
         # skipped.
         return DiskUsage(state, message, self.capacity >> 26 << 26, self.used)

@@ -115,6 +115,7 @@ class MetaService:
         self._groups = groups
         self._store = store
         self._clock = clock
+        host.notice = lambda: int(store.lacks_headroom)
         self._recalls = LeaseRecalls()
         self.loading = True
         self.answered: Counter[tuple[int, int, str]] = Counter()
@@ -124,6 +125,13 @@ class MetaService:
         server.handle(META_OP, self._handle_command, scope=SCOPE)
         server.handle(META_READ, self._handle_query, scope=SCOPE)
         server.handle(MessageType.GET_LEADER, self._get_leader, scope="any")
+
+    def _is_full(self, group: int) -> bool:
+        """Return whether this disk is full, or another member's lacks headroom. A follower cannot refuse an entry."""
+        notices = self._host.notices
+        if self._store.full or not notices:
+            return self._store.full
+        return any(member in notices for member in self._host.status(group).membership.members)
 
     def _handle_command(self, request: Request) -> None:
         payload = bytes(request.payload)
@@ -136,11 +144,12 @@ class MetaService:
             )
         if isinstance(command, MaintenanceCommand) and _mount_of(request):
             raise PermissionDenied("a mount's token does not allow maintenance commands", todo="Use `curve fs`")
-        if self._store.full and isinstance(command, _GROWING_COMMANDS) and self._host.lease_valid(header.group):
+        is_full = self._is_full(header.group)
+        if is_full and isinstance(command, _GROWING_COMMANDS) and self._host.lease_valid(header.group):
             raise StoreReadOnly(
-                "the metaserver's disk is full", todo="Free space on the disk; deleting files still works"
+                "a metaserver's disk is full", todo="Free space on the disk; deleting files still works"
             )
-        if self._store.full and isinstance(command, AcquireLease | AcquireReadLease):
+        if is_full and isinstance(command, AcquireLease | AcquireReadLease):
             request.reply(b"", encode(Reply()))
             return
 
@@ -175,7 +184,7 @@ class MetaService:
             allowed()
             reply = self._machine(header.group).query(header, query)
             if isinstance(query, WatchLease):
-                self._watch(request, (header.filesystem, header.partition, query.lease))
+                self._watch(request, header.group, (header.filesystem, header.partition, query.lease))
                 return
             if isinstance(query, RecallLease) and isinstance(reply, RecallReply) and reply.still_held:
                 self._recalls.recall((header.filesystem, header.partition, query.lease), query.ino)
@@ -196,9 +205,9 @@ class MetaService:
             log.exception("a metadata query failed with an unexpected error", group=header.group)
             request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
 
-    def _watch(self, request: Request, name: LeaseKey) -> None:
+    def _watch(self, request: Request, group: int, name: LeaseKey) -> None:
         # A journal cannot be rejected for lack of space, so recall the lease to keep it from growing further.
-        if self._store.full:
+        if self._is_full(group):
             self._recalls.recall(name, 0)
         self._recalls.watch(name, lambda ino: request.reply(b"", encode(WatchReply(recalled_ino=ino))))
 

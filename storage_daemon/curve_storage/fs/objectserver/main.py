@@ -13,6 +13,7 @@ from curve_storage.config import load
 from curve_storage.entrypoint import run_daemon
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.objectserver.daemon import ObjectServer
+from curve_storage.programs import launcher
 from curve_storage.system import allocator
 from curve_storage.telemetry import logs
 
@@ -39,4 +40,4 @@ async def _serve(path: Path, stop: asyncio.Event) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    launcher(__name__)()

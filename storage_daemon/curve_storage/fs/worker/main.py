@@ -12,6 +12,7 @@ from curve_storage.config import load
 from curve_storage.entrypoint import run_daemon
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.fs.worker.daemon import Worker
+from curve_storage.programs import launcher
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import split_address
@@ -38,4 +39,4 @@ async def _serve(path: Path, stop: asyncio.Event) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    launcher(__name__)()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -33,7 +34,7 @@ _POLL_INTERVAL = 0.02
 # Seconds to wait for an NBD client that is just closing its connection.
 _DISCONNECT_GRACE_SECONDS = 1.0
 _LOG_LIMIT = 4 << 20
-"""Size in bytes above which the log file is rotated when a process starts."""
+"""Size in bytes above which the log file is rotated."""
 _LOG_TAIL = 2048
 """Bytes of the log file that are quoted when a process exits during startup."""
 
@@ -248,6 +249,7 @@ class DataProcess:
                 self.report = await self.call("ping", timeout=hang_timeout)
                 hang_timer, allowed = HangTimer(self.pid, self._clock), hang_timeout
                 observe(self.report)
+                await _rotate_log(self.control.parent / "process.log")
             except CurveError as error:
                 if hang_timer.seconds() >= allowed and self.alive:
                     _log.error(
@@ -340,6 +342,15 @@ def _last_lines(log: Path) -> str:
             return file.read(_LOG_TAIL).decode(errors="replace")
     except OSError:
         return ""
+
+
+async def _rotate_log(path: Path) -> None:
+    """Move the content of a long log to another file. The running process keeps appending to `path`."""
+    with suppress(OSError):
+        if path.stat().st_size > _LOG_LIMIT:
+            with suppress(OSError):
+                await asyncio.to_thread(shutil.copy, path, path.with_suffix(".log.old"))
+            os.truncate(path, 0)
 
 
 def _open_log(path: Path) -> int:

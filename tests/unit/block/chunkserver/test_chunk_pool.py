@@ -156,11 +156,6 @@ def test_a_full_file_system_stops_formatting_with_a_reason(tmp_path: Path, monke
 
 
 def test_pool_size_setting_is_parsed_and_validated(tmp_path: Path) -> None:
-    stat = os.statvfs(tmp_path)
-    total = stat.f_blocks * stat.f_frsize
-    for size, share in (("10%", 0.1), ("auto", 0.8)):
-        pool = ChunkPool(tmp_path / size, PoolConfig(size=size), lambda error: None)
-        assert pool.status().target == int(total * share) // FILE_SIZE
     with pytest.raises(ConfigError, match=r"pool\.size"):
         ChunkPool(tmp_path / "tiny", PoolConfig(size="1Mi"), lambda error: None)
     for wrong in ("120%", "many", "-3%"):

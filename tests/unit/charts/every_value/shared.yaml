@@ -1,10 +1,9 @@
 # Each YAML document is one test case. Together they set every value that is not below `operator`, `cluster` or `csi` to
 # something other than its default, and those values of a part that need one of them.
-image: {registry: own.example.com, repository: team/product, tag: "9.8.7", pullPolicy: Always}
+image: {registry: own.example.com, repository: team/product, tag: "9.8.7", pullPolicy: Always, architecture: arm64}
 imagePullSecrets: [{name: pull-secret}]
 priorityClassQuota: always
 networkPolicy:
-  enabled: true
   operatorNamespace: operators
   restFrom: [{ipBlock: {cidr: 198.51.100.0/24}}]
   dashboardFrom: [{ipBlock: {cidr: 198.51.100.0/24}}]
@@ -23,6 +22,7 @@ csi:
 image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"}
 imageRegistry: mirror.example.com
 deletionProtection: {enabled: false}
+networkPolicy: {enabled: false}
 ---
 cluster: {enabled: false}
 csi: {enabled: false}

@@ -14,6 +14,7 @@ import pytest
 
 from curve_storage.errors import NoSpace
 from curve_storage.fs.client import admission, open_file
+from curve_storage.fs.client.cache.disk_cache import CacheLimits
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, FileLock
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
@@ -124,9 +125,14 @@ async def test_quota_reservation_is_released_on_idle_expiry_or_unmount(world: An
     assert not state(world).reservations
 
 
-async def test_staged_bytes_are_limited_across_files(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "MAX_STAGED_BYTES", 2 * MiB)
+@pytest.mark.parametrize(("limit", "free"), [("MAX_STAGED_BYTES", 0), ("MIN_STAGED_BYTES", 2)])
+async def test_staged_bytes_are_limited_across_files(
+    world: Any, monkeypatch: pytest.MonkeyPatch, limit: str, free: float
+) -> None:
+    monkeypatch.setattr(admission, limit, 2 * MiB)
+    world.cache_size = MiB
     mount = world.mount(1)
+    mount.files.cache._limits = CacheLimits(0, free)
     for number in range(8):
         await write_to(world, mount, await another_file(world, mount, b"%d" % number), bytes(MiB // 2))
     staged = sum(path.stat().st_size for path in (world.folder / "mount1" / "staged").iterdir())

@@ -15,6 +15,10 @@ shows which blocks were written.
 Layer files, which hold what is written after a snapshot, are sparse, so they are created and deleted instead. They
 count against `pool.size` too: the pool gives up one free file for every 16 MiB in layers, and recreates it afterwards.
 
+A pool whose size is a percentage leaves headroom on a file system that it shares (see `pool_size`). It also holds the
+space that the WAL has yet to take in the file `log-space`, so that other pools and caches do not count on it.
+Preallocated files are the capacity that the MDS has promised to volumes, so they stay if others fill the disk.
+
 A worker thread preallocates ("formats") and cleans files, and recycles those that copysets have released. It also
 zero-fills new files as it stages them, so that the first writes do not split extents. Everything else runs on the event
 loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in its own thread.
@@ -31,15 +35,18 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.disk import pool_size
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX, ReleasedFiles
 from curve_storage.errors import ConfigError, CurveError, NoSpace
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
+from curve_storage.system import headroom
 from curve_storage.system.atomic_file import fsync_directory
+from curve_storage.telemetry import logs
 from curve_storage.units import MiB, format_size
 
 _FORMAT_BATCH = 8
@@ -48,6 +55,9 @@ _INLINE_STAGE_BATCH = 8
 """How many free chunk files the event loop moves to `ready` itself when the worker has left it empty."""
 # Seconds between attempts to preallocate files while the file system is full.
 _FORMAT_RETRY_SECONDS = 10.0
+_LOG_SPACE = "log-space"
+
+_log = logs.get("disk")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,12 +107,17 @@ class ChunkPool:
             directory.mkdir(parents=True, exist_ok=True)
         self._root = root
         self._log_size = log_size
-        self._target = self._target_files(log_size)
+        # The number of files that `pool.size` allows. `scan` calculates it for a percentage.
+        self._size = 0 if isinstance(config.size, str) else self._files_for(config.size)
+        # The size that was calculated for a percentage, until preallocation has finished and it is stored.
+        self._provisional: pool_size.PoolSize | None = None
+        self._is_shared = False
+        # The size of the file `log-space`.
+        self._log_space = 0
         self.layer_share = 0
         """The number of files by which the pool is smaller because layers use their space."""
         # The bytes that layers may grow by before the file system's free space is checked again.
         self._layer_credit = 0
-        self._reserve = config.reserve if config.reserve is not None else min(16, self._target // 16)
         self._new: deque[str] = deque()
         self._clean: deque[str] = deque()
         self._ready: deque[str] = deque()
@@ -121,27 +136,30 @@ class ChunkPool:
         self._stopping = False
         self._worker: threading.Thread | None = None
 
-    def _target_files(self, log_size: int) -> int:
-        size = self._config.size
-        if isinstance(size, str):
-            percent = 80.0 if size == "auto" else float(size[:-1])
-            fs = os.statvfs(self._root)
-            available = int(fs.f_blocks * fs.f_frsize * percent / 100) - (log_size if size == "auto" else 0)
-        else:
-            available = size
-        files = available // FILE_SIZE
-        if files < 2:
+    def _files_for(self, size: int) -> int:
+        if size // FILE_SIZE < pool_size.MIN_FILES:
             raise ConfigError(
-                f"pool.size: {size!r} gives {format_size(max(0, available))}, too little for two chunks of 16 MiB",
+                f"pool.size: {format_size(size)} is too little for two chunks of 16 MiB",
                 where=str(self._root),
-                todo="Use a larger disk, or set pool.size to at least 64Mi",
+                todo="Set pool.size to at least 64Mi",
             )
-        return files
+        return size // FILE_SIZE
+
+    @property
+    def _target(self) -> int:
+        return self._size - self.layer_share
+
+    @property
+    def _reserve(self) -> int:
+        return self._config.reserve if self._config.reserve is not None else min(16, self._size // 16)
 
     # ---- Lifecycle and status
 
     def scan(self, used: int) -> None:
-        """Find the pool's files at startup. `used` is the number in copysets and the trash. May raise OSError."""
+        """Find the pool's files at startup. `used` is the number in copysets and the trash.
+
+        Raises OSError, or ConfigError if a percentage leaves no space for chunks.
+        """
         self._used = used
         highest = 0
         for name, queue in (("new", self._new), ("clean", self._clean), ("ready", self._dirty), ("dirty", self._dirty)):
@@ -160,6 +178,18 @@ class ChunkPool:
                 path.unlink()
                 self._new.remove(entry)
         self._total = used + len(self._new) + len(self._clean) + len(self._ready) + len(self._dirty)
+        if (self._root / _LOG_SPACE).exists():
+            self._log_space = (self._root / _LOG_SPACE).stat().st_size
+        if isinstance(self._config.size, str):
+            self._resolve_percentage(self._config.size)
+
+    def _resolve_percentage(self, setting: str) -> None:
+        size = pool_size.load(self._root)
+        if size is None or size.setting != setting:
+            log_bytes = self._log_size - self._log_growth() + self._log_space
+            size = pool_size.calculate(self._root, setting, size, self._total, log_bytes, self._log_size)
+            self._provisional = size
+        self._size, self._is_shared = size.files, size.is_shared
 
     def start(self) -> None:
         """Start the worker thread. Call `scan` first."""
@@ -232,7 +262,7 @@ class ChunkPool:
         Use this for committed data. The space comes from the margin that preallocation leaves for checkpoints.
 
         Raises:
-            NoSpace: Less than 1 / `share` of the margin would remain.
+            NoSpace: Less than 1 / `share` of the margin, or too little of a shared file system, would remain.
         """
         if destination.name.startswith(LAYER_PREFIX):
             self._create_layer(destination, DATA_START)
@@ -243,7 +273,9 @@ class ChunkPool:
         except NoSpace:
             path = self._directories["new"] / self._new_name()
             try:
-                self._check_margin(share, self._log_growth())
+                log_growth = max(0, self._log_growth() - self._log_space)
+                self._check_margin(share, log_growth)
+                self._check_headroom(log_growth)
                 # The next checkpoint syncs the file.
                 self._allocate(path, sync=False)
                 try:
@@ -357,9 +389,8 @@ class ChunkPool:
 
     def set_layer_bytes(self, size: int) -> None:
         """Resize the pool to leave `size` bytes of `pool.size` to layers. Call it regularly. May raise DiskFailed."""
-        files = self._target + self.layer_share
-        before, self.layer_share = self.layer_share, min(size // FILE_SIZE, files - 1)
-        self._target, self._layer_credit = files - self.layer_share, 0
+        before, self.layer_share = self.layer_share, min(size // FILE_SIZE, self._size - 1)
+        self._layer_credit = 0
         if self.layer_share < before:
             self._retry_at = 0.0
             self._wake.set()
@@ -387,6 +418,7 @@ class ChunkPool:
     def _has_margin(self) -> bool:
         try:
             self._check_margin()
+            self._check_headroom()
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
@@ -435,6 +467,7 @@ class ChunkPool:
 
         May raise OSError.
         """
+        self._adjust_log_space()
         return (
             (self.is_recycling and self._stage_one(self._config.ready // 2))
             or self._clean_batch()
@@ -510,12 +543,15 @@ class ChunkPool:
         if missing <= 0:
             if not first:
                 self._message = ""
+                self._store_size()
             return False
         if time.monotonic() < self._retry_at:
             return False
-        created = []
+        created: list[str] = []
         try:
             for _ in range(missing):
+                if self._stop_at_headroom(total + len(created)):
+                    break
                 self._check_margin()
                 name = self._new_name()
                 self._allocate(self._directories["new"] / name)
@@ -533,7 +569,44 @@ class ChunkPool:
             # Keep this a single statement without calls, because the event loop's thread updates the counter too.
             self._total += count
             self._new.extend(created)
-        return bool(created)
+        return bool(created) or self._total >= self._target
+
+    def _stop_at_headroom(self, files: int) -> bool:
+        """Settle for `files` chunk files if others have taken the space since the size was calculated.
+
+        Returns whether it did. May raise OSError.
+        """
+        if not (self._provisional and self._is_shared) or files < pool_size.MIN_FILES:
+            return False
+        if pool_size.spare_bytes(self._root) >= FILE_SIZE:
+            return False
+        self._size = files + self.layer_share
+        _log.warning(
+            "the chunk pool is smaller than planned, so that enough of the shared file system stays free",
+            size=format_size(self._size * FILE_SIZE),
+            planned=format_size(self._provisional.files * FILE_SIZE),
+            hint="To enlarge it, free space and change the percentage",
+        )
+        return True
+
+    def _store_size(self) -> None:
+        if self._provisional is not None:
+            pool_size.store(self._root, replace(self._provisional, files=self._size))
+            self._provisional = None
+
+    def _adjust_log_space(self) -> None:
+        """Allocate the WAL's future space for a new pool on a shared file system, and release it as the WAL grows."""
+        allocate = self._provisional is not None and self._is_shared and not self._config.sparse
+        if not (allocate or self._log_space):
+            return
+        needed = self._log_growth()
+        if needed < self._log_space:
+            os.truncate(self._root / _LOG_SPACE, needed)
+            self._log_space = needed
+        elif allocate and 0 < needed - self._log_space <= pool_size.spare_bytes(self._root):
+            with open(self._root / _LOG_SPACE, "ab") as file:
+                os.posix_fallocate(file.fileno(), 0, needed)
+            self._log_space = needed
 
     def _log_growth(self) -> int:
         """Return the bytes by which the WAL may still grow. Its segments are created on demand."""
@@ -553,6 +626,11 @@ class ChunkPool:
         fs = os.statvfs(self._root)
         margin = min(1024 * MiB, fs.f_blocks * fs.f_frsize // 50) // share
         if fs.f_bavail * fs.f_frsize < FILE_SIZE + margin + extra:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._root))
+
+    def _check_headroom(self, extra: int = 0) -> None:
+        """Raise OSError (ENOSPC) if a shared file system has no room for another chunk file and `extra` bytes."""
+        if self._is_shared and headroom.spare_bytes(self._root, headroom.MIN_FREE) < FILE_SIZE + extra:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._root))
 
     def _allocate(self, path: Path, *, sync: bool = True) -> None:

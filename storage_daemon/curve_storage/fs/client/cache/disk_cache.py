@@ -29,6 +29,7 @@ from weakref import WeakValueDictionary
 from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX, CachedFile, CacheOwner, ContentStamp, ReadRange
 from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode, Slice
 from curve_storage.fuse.ops import Buffer
+from curve_storage.system.headroom import KEEP_FREE, MIN_FREE
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB
 
@@ -156,6 +157,13 @@ class DiskCache:
         """Return the bytes that the cache may occupy, given its limits and the disk's free space. Raises OSError."""
         return max(0, min(self._limits.size, self.used - self._shortfall(0, self._limits.free)[0]))
 
+    def has_room(self, size: int) -> bool:
+        """Return whether the disk has room for `size` bytes that a request needs. Raises OSError.
+
+        Such data may use a part of the space that the cache leaves free (see `system.headroom`).
+        """
+        return self._shortfall(size, self._limits.free * MIN_FREE / KEEP_FREE)[0] <= 0
+
     def _submit_if_idle(self, ino: int, size: int, work: Callable[[], object]) -> None:
         def done(_: object) -> None:
             self._pending_bytes -= size
@@ -257,11 +265,11 @@ class DiskCache:
     async def modify_pinned(self, ino: int, file: CachedFile, size: int, work: Callable[[], T]) -> T:
         """Run `work`, which grows a pinned file by at most `size` bytes, in the cache's thread.
 
-        The file may exceed the cache's size limit and use half of the space that is normally left free. Raises OSError.
+        The file may exceed the cache's size limit and use some of the space that is normally left free. Raises OSError.
         """
 
         def change() -> T:
-            if size and not self._make_space(size, ino) and self._shortfall(size, self._limits.free / 2)[0] > 0:
+            if size and not self._make_space(size, ino) and not self.has_room(size):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._directory))
             try:
                 return work()

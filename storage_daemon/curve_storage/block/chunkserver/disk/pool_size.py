@@ -1,0 +1,94 @@
+"""Turn a `pool.size` that is a percentage of the free space into a number of chunk files, and remember the result.
+
+The free space changes with everything else on the file system, whereas the MDS relies on the capacity of a disk. The
+size is therefore stored when preallocation has finished, and calculated again only if the setting changes.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final
+
+from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
+from curve_storage.errors import ConfigError
+from curve_storage.system import headroom, mirrored_file
+from curve_storage.system.atomic_file import write_atomic
+from curve_storage.units import GiB, format_size
+
+MIN_FILES: Final = 2
+_FILE: Final = "size"
+_AUTO_PERCENT: Final = 80.0
+_OTHER_DAEMONS_BYTES: Final = GiB
+"""The bytes that a pool leaves on a shared file system for etcd, a metaserver's log and the logs of the processes."""
+_MAX_FOREIGN_FRACTION: Final = 0.1
+"""A file system counts as shared if other data takes more than this fraction of it."""
+
+
+@dataclass(frozen=True)
+class PoolSize:
+    """The size of a pool.
+
+    Attributes:
+        setting: The value of `pool.size` from which it was calculated.
+        files: The number of chunk files.
+        is_shared: Whether the pool must leave headroom on its file system (see `system.headroom`).
+    """
+
+    setting: str
+    files: int
+    is_shared: bool
+
+
+def load(root: Path) -> PoolSize | None:
+    """Return the size that is stored in the pool's directory, or None if it is missing or corrupt. Raises OSError."""
+    try:
+        return PoolSize(**mirrored_file.decode((root / _FILE).read_bytes()))
+    except (FileNotFoundError, ValueError):
+        return None
+
+
+def store(root: Path, size: PoolSize) -> None:
+    """Store the size in the pool's directory. Raises OSError."""
+    write_atomic(root / _FILE, mirrored_file.encode(asdict(size)))
+
+
+def spare_bytes(root: Path) -> int:
+    """Return the bytes that may still be preallocated on a shared file system, or less than 0. Raises OSError."""
+    return headroom.spare_bytes(root, headroom.KEEP_FREE) - _OTHER_DAEMONS_BYTES
+
+
+def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log_bytes: int, log_size: int) -> PoolSize:
+    """Return the size of a pool for a percentage or "auto". The space that the pool has taken counts as free.
+
+    Args:
+        before: The stored size for another setting, if there is one. Without it, the pool never shrinks.
+        files: The number of chunk files that the pool has.
+        log_bytes: The space that the WAL has taken so far.
+        log_size: The size to which the WAL may grow.
+
+    Raises:
+        ConfigError: There is not enough space for the smallest pool.
+        OSError: The file system cannot be examined.
+    """
+    disk = os.statvfs(root)
+    free, own = disk.f_bavail * disk.f_frsize, max(files, before.files if before else 0) * FILE_SIZE
+    foreign = (disk.f_blocks - disk.f_bfree) * disk.f_frsize - own - log_bytes
+    total = disk.f_blocks * disk.f_frsize
+    shared = before.is_shared if before else headroom.is_node_disk(root) or foreign > total * _MAX_FOREIGN_FRACTION
+    percent = _AUTO_PERCENT if setting == "auto" else float(setting[:-1])
+    size = int((free + own + log_bytes) * percent / 100) - (log_size if setting == "auto" else 0)
+    if shared:
+        size = min(size, own + max(0, spare_bytes(root) - max(0, log_size - log_bytes)))
+    if before is None:
+        size = max(size, own)
+    if size // FILE_SIZE < MIN_FILES:
+        kept = f", of which {headroom.KEEP_FREE:.0%} must stay free because other programs use it" if shared else ""
+        raise ConfigError(
+            f"pool.size: {setting!r} leaves no space for chunks: {format_size(free)} is free on a file system of "
+            f"{format_size(total)}{kept}",
+            where=str(root),
+            todo="Free space, use another disk, or give the pool a size instead of a percentage",
+        )
+    return PoolSize(setting, size // FILE_SIZE, shared)

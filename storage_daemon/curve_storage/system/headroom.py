@@ -1,0 +1,55 @@
+"""Keep a node's own disk away from the thresholds at which the kubelet evicts pods.
+
+By default, the kubelet evicts pods when less than 15% of the bytes or 5% of the inodes are available. Curve stops
+earlier, at one of two levels:
+
+- What can do without space leaves `KEEP_FREE`: the preallocation of chunk files, and caches.
+- What a request needs may go on to `MIN_FREE`: metadata, layers, staged writes and temporary databases. Caches make
+  room for it meanwhile.
+
+Write-ahead logs, checkpoints and etcd are never refused space, because freeing space depends on them.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+KEEP_FREE: Final = 0.2
+"""The fraction of a node's disk that preallocation and caches leave free."""
+MIN_FREE: Final = 0.17
+"""The fraction of a node's disk that all other growth leaves free."""
+_ALLOWANCE: Final = 0.01
+"""The fraction of a node's disk that a database may always use.
+
+The kubelet lets unused images fill a disk up to its threshold. That alone must not stop a small file system.
+"""
+_SYSTEM_FILES: Final = ("/etc/hosts", "/etc/hostname")
+"""Files on the node's own disks. In a pod, the kubelet supplies the first and the container runtime the second."""
+
+
+def is_node_disk(path: Path) -> bool:
+    """Return whether `path` is on the file system of the kubelet, the container runtime or the operating system."""
+    for file in _SYSTEM_FILES:
+        with suppress(OSError):
+            if os.stat(file).st_dev == os.stat(str(path)).st_dev:
+                return True
+    return False
+
+
+def spare_bytes(path: Path, fraction: float) -> int:
+    """Return how many bytes can be written to the file system of `path` before less than `fraction` of it is free.
+
+    The result is negative if less is free already, and at most 0 if that is true of the inodes. Raises OSError.
+    """
+    disk = os.statvfs(path)
+    spare = int((disk.f_bavail - disk.f_blocks * fraction) * disk.f_frsize)
+    return min(spare, 0) if disk.f_favail < disk.f_files * fraction else spare
+
+
+def room_for_database(path: Path, size: int) -> int:
+    """Return the bytes by which a database of `size` bytes may grow on a node's disk. Raises OSError."""
+    disk = os.statvfs(path)
+    return max(0, spare_bytes(path, MIN_FREE), int(disk.f_blocks * disk.f_frsize * _ALLOWANCE) - size)

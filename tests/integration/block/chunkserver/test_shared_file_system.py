@@ -1,0 +1,141 @@
+"""Tests that pools whose size is a percentage stay away from the kubelet's eviction thresholds, on real ext4."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
+from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.errors import ConfigError, NoSpace
+from curve_storage.system import headroom
+from curve_storage.units import GiB, MiB
+
+LOG_SIZE = 512 * MiB
+
+
+@pytest.fixture
+def disk(tmp_path: Path, real: SimpleNamespace) -> Iterator[Path]:
+    """Provide an empty file system of 10 GiB. Its image stays sparse, because files are only allocated."""
+    if not real.root:
+        pytest.fail("this test mounts a file system: run it as root", pytrace=False)
+    image, root = tmp_path / "image", tmp_path / "disk"
+    root.mkdir()
+    subprocess.run(["mkfs.ext4", "-q", "-m0", "-O", "^has_journal", image, "10G"], check=True, capture_output=True)
+    subprocess.run(["mount", "-o", "loop,noinit_itable,nobarrier", image, root], check=True)
+    yield root
+    subprocess.run(["umount", root], check=True)
+    image.unlink()
+
+
+def available(disk: Path) -> float:
+    """Return the fraction that the kubelet compares with its thresholds."""
+    status = os.statvfs(disk)
+    return status.f_bavail / status.f_blocks
+
+
+def allocate(path: Path, size: int) -> None:
+    path.parent.mkdir(exist_ok=True)
+    with open(path, "ab") as file:
+        os.posix_fallocate(file.fileno(), file.tell(), size)
+
+
+def fill(disk: Path, left: float) -> None:
+    """Take space as another program would, until the fraction `left` is available."""
+    allocate(disk / "images", headroom.spare_bytes(disk, left))
+
+
+def open_pool(disk: Path, size: str, name: str = "disk0") -> ChunkPool:
+    config = PoolConfig(size=size, ready=1)
+    pool = ChunkPool(disk / name / "pool", config, lambda error: None, log_size=LOG_SIZE)
+    pool.scan(0)
+    return pool
+
+
+def settle(*pools: ChunkPool) -> None:
+    while any([pool.step() for pool in pools]):
+        pass
+
+
+def grow_log(disk: Path, pool: ChunkPool, name: str = "disk0") -> None:
+    for number in range(8):
+        allocate(disk / name / "log" / str(number), LOG_SIZE // 8)
+        settle(pool)
+
+
+def test_percentage_refers_to_the_free_space_at_the_first_start(disk: Path) -> None:
+    fill(disk, 0.8)
+    expected = headroom.spare_bytes(disk, 0) // 2 // FILE_SIZE
+    open_pool(disk, "50%").step()
+    settle(pool := open_pool(disk, "50%"))
+    assert pool.status().total == pool.status().target == pytest.approx(expected, abs=1)
+    fill(disk, 0.16)
+    assert open_pool(disk, "50%").status().usable == pool.status().usable
+    (disk / "images").unlink()
+    assert open_pool(disk, "50%").status().usable == pool.status().usable
+    assert open_pool(disk, "51%").status().usable > 1.2 * pool.status().usable
+
+
+@pytest.mark.parametrize(("left", "size"), [(0.65, "50%"), (0.45, "50%"), (0.8, "95%"), (0.8, "auto")])
+def test_pool_and_log_leave_a_fifth_of_a_shared_disk(disk: Path, left: float, size: str) -> None:
+    fill(disk, left)
+    pool = open_pool(disk, size)
+    promised = pool.status().usable
+    settle(pool)
+    grow_log(disk, pool)
+    assert pool.status().usable == pytest.approx(promised, abs=1) and not pool.status().message
+    assert 0 < headroom.spare_bytes(disk, 0.2) < GiB + 2 * FILE_SIZE
+
+
+def test_several_pools_share_the_space_and_report_what_they_got(disk: Path) -> None:
+    fill(disk, 0.8)
+    pools = {name: open_pool(disk, "50%", name) for name in "abc"}
+    settle(*pools.values())
+    for name, pool in pools.items():
+        grow_log(disk, pool, name)
+        status = pool.status()
+        assert status.free == status.target == open_pool(disk, "50%", name).status().target > 50
+    assert headroom.spare_bytes(disk, 0.2) > GiB - 2 * FILE_SIZE
+
+
+def test_nearly_full_disk_is_refused(disk: Path) -> None:
+    fill(disk, 0.25)
+    with pytest.raises(ConfigError, match="20% must stay free"):
+        open_pool(disk, "50%")
+
+
+def test_growth_beyond_the_pool_stops_before_eviction(disk: Path) -> None:
+    fill(disk, 0.4)
+    settle(pool := open_pool(disk, "50%"))
+    fill(disk, 0.19)
+    size = pool.status().total
+    with pytest.raises(NoSpace):
+        for number in range(1000):
+            pool.take_or_allocate(disk / f"chunk{number}")
+    assert pool.status().total > size and available(disk) > 0.165
+    assert not pool.reserve_for_layer(MiB)
+
+
+def test_pool_regains_the_space_of_layers_on_a_disk_that_others_have_filled(disk: Path) -> None:
+    fill(disk, 0.4)
+    settle(pool := open_pool(disk, "50%"))
+    before = pool.status().usable
+    fill(disk, 0.16)
+    for layers in (10 * FILE_SIZE, 0):
+        pool.set_layer_bytes(layers)
+        settle(pool)
+    assert pool.status().usable == before and available(disk) > 0.159
+
+
+def test_dedicated_disk_is_used_in_full_unless_it_is_the_nodes_own(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(headroom, "_SYSTEM_FILES", (str(disk),))
+        assert open_pool(disk, "95%").status().target * FILE_SIZE < 7 * GiB
+    settle(open_pool(disk, "95%"))
+    assert available(disk) < 0.06
