@@ -837,6 +837,12 @@ spec:
                     description: Format devices that hold other data. THAT DATA IS LOST. By default such devices
                       are refused
                     type: boolean
+                  rebuildBytesPerSecond:
+                    maxLength: 32
+                    pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
+                    type: string
+                    description: Limit on the data that each chunkserver sends to rebuild or move replicas. At least
+                      1Mi. Defaults to 200Mi
                   pool:
                     description: The pool in which block volumes are stored.
                     properties:
@@ -859,7 +865,7 @@ spec:
                         maximum: 100000
                         minimum: 1
                         type: integer
-                        description: Total number of copysets. By default the MDS chooses it
+                        description: Fixed total number of copysets. By default it grows with the disks
                       scatterWidth:
                         maximum: 100
                         minimum: 0
@@ -1014,7 +1020,7 @@ spec:
                         maximum: 1000
                         minimum: 1
                         type: integer
-                        description: Total number of copysets. By default the MDS chooses it
+                        description: Fixed total number of copysets. By default it grows with the metaservers
                     type: object
                     default: {}
                   worker:

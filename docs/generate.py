@@ -120,10 +120,10 @@ TEXTS: dict[str, dict[str, str]] = {
         "schedulers.interval": "Seconds between scheduler passes",
         "schedulers.recover": "Replaces replicas on lost or failed chunkservers",
         "schedulers.replica": "Adds missing and removes surplus replicas",
-        "schedulers.copyset": "Evens out copysets over chunkservers, and empties drained ones",
+        "schedulers.copyset": "Adds copysets, evens out data over chunkservers, and empties drained ones",
         "schedulers.leader": "Evens out leaders over chunkservers",
         "schedulers.transfer_timeout": "Seconds until a leadership transfer times out",
-        "schedulers.change_timeout": "Seconds until a membership change times out",
+        "schedulers.change_timeout": "Seconds without progress until a membership change times out",
     },
     "chunkserver": {
         "name": "Name in logs",

@@ -27,7 +27,9 @@ CLUSTER: dict[str, Any] = {
     "placement": _PLACEMENT,
     "etcd": _daemon("30m", {"snapshot-count": "5000"}, count=5, replaceAfter=900),
     "mds": _daemon("40m", {"heartbeat.offline_after": "900"}, count=2, httpPort=7001),
-    "storage": _daemon("150m", {"open_chunks": "999"}, port=8300, httpPort=8301, wipeDevices=True),
+    "storage": _daemon(
+        "150m", {"open_chunks": "999"}, port=8300, httpPort=8301, wipeDevices=True, rebuildBytesPerSecond="300Mi"
+    ),
     "metaserver": _daemon("160m", {"cache_size": "96Mi"}, port=6810, httpPort=6811),
 }
 CHANGES: tuple[dict[str, Any], ...] = (

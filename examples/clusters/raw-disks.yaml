@@ -7,6 +7,7 @@ metadata:
 spec:
   metaserver: {}  # Needed only for shared file systems.
   storage:
+    rebuildBytesPerSecond: 500Mi  # For each disk. The default is 200Mi.
     nodes:
     - name: node-1
       zone: rack-1

@@ -108,6 +108,7 @@ EDITS = (
         storage__placement=PLACEMENT,
         storage__config={"open_chunks": "99"},
         storage__httpPort=8301,
+        storage__rebuildBytesPerSecond="300Mi",
         metaserver__resources={"requests": {"cpu": "1"}},
         metaserver__placement=PLACEMENT,
         metaserver__config={"cache_size": "1Gi"},

@@ -307,8 +307,8 @@ spec:
                 minimum: 1
                 type: integer
                 description: Number of metadata partitions over which new PersistentVolumeClaims are spread. Defaults
-                  to the number of metaservers, but at most the cluster's metaserver.pool.copysets, or 6. Partitions
-                  are never removed
+                  to the number of metaservers, but at most the number of copysets in their pool. Partitions are
+                  never removed
               quota:
                 description: Quota of the whole file system. PersistentVolumeClaims in it also have their own quotas
                 properties:

@@ -294,7 +294,7 @@ class Pool(ApiModel):
         default=None, ge=1, le=7, description="Number of distinct zones that each copyset spans. Defaults to replicas"
     )
     copysets: int | None = Field(
-        default=None, ge=1, le=100000, description="Total number of copysets. By default the MDS chooses it"
+        default=None, ge=1, le=100000, description="Fixed total number of copysets. By default it grows with the disks"
     )
     scatter_width: int | None = Field(default=None, ge=0, le=100)
 
@@ -339,6 +339,11 @@ class Storage(Daemon):
         default=False,
         description="Format devices that hold other data. THAT DATA IS LOST. By default such devices are refused",
     )
+    rebuild_bytes_per_second: QUANTITY | None = Field(
+        default=None,
+        description="Limit on the data that each chunkserver sends to rebuild or move replicas. At least 1Mi. Defaults "
+        "to 200Mi",
+    )
     pool: Pool = Pool()
 
 
@@ -353,7 +358,10 @@ class MetaPool(ApiModel):
     )
     zones: int | None = Field(default=None, ge=1, le=7, description="Number of distinct zones that each copyset spans")
     copysets: int | None = Field(
-        default=None, ge=1, le=1000, description="Total number of copysets. By default the MDS chooses it"
+        default=None,
+        ge=1,
+        le=1000,
+        description="Fixed total number of copysets. By default it grows with the metaservers",
     )
 
 

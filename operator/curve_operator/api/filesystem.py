@@ -129,7 +129,7 @@ class FilesystemSpec(ApiModel):
         ge=1,
         le=MAX_PARTITIONS,
         description="Number of metadata partitions over which new PersistentVolumeClaims are spread. Defaults to the "
-        "number of metaservers, but at most the cluster's metaserver.pool.copysets, or 6. Partitions are never removed",
+        "number of metaservers, but at most the number of copysets in their pool. Partitions are never removed",
     )
     quota: Quota | None = Field(
         default=None,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping
+from typing import Any
 
 from curve_operator.api.cluster_spec import Device, Directory, Storage
 from curve_operator.api.cluster_status import DaemonCount
@@ -15,6 +16,7 @@ from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequ
 from curve_operator.model.spec_reader import SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.scale_in import DiskSet, plan_scale_in
+from curve_storage.units import MiB, parse_size
 
 NAME = "chunkserver"
 WIPE_OPTION = "--directory"
@@ -120,9 +122,19 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
         http_port=storage.http_port,
         wipe_devices=storage.wipe_devices,
         pool=pool,
-        pods=options_of(storage, reader.common, reader.config("storage", storage.config)),
+        pods=options_of(storage, reader.common, _config(reader, storage)),
         claim_sets=claim_sets,
     )
+
+
+def _config(reader: SpecReader, storage: Storage) -> dict[str, Any]:
+    """Return the chunkservers' configuration keys that the spec sets. Those in `storage.config` take precedence."""
+    config = reader.config("storage", storage.config)
+    if rate := storage.rebuild_bytes_per_second:
+        if parse_size(rate) < MiB:
+            reader.problems.append(f"storage.rebuildBytesPerSecond {rate} is too low: give at least 1Mi")
+        config.setdefault("rebuild_bytes_per_second", parse_size(rate))
+    return config
 
 
 def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:

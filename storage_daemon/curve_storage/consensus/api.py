@@ -85,6 +85,8 @@ class GroupStatus:
     """Why the replica has stopped applying entries (the next one needs a newer version); empty if it has not."""
     # When the replica halted, in seconds on the monotonic clock.
     halted_since: float = 0.0
+    change_advanced: float = 0.0
+    """When the learners of the running membership change last made progress, in monotonic seconds; 0 if it has none."""
 
 
 @dataclass(slots=True)

@@ -32,8 +32,8 @@ class HeartbeatConfig(ConfigModel):
 class SchedulersConfig(ConfigModel):
     """The schedulers that repair and balance copysets.
 
-    `interval` is the number of seconds between scheduler runs. `transfer_timeout` and `change_timeout` are the seconds
-    after which an unfinished leader transfer or membership change is abandoned.
+    `interval` is the number of seconds between scheduler runs. A leader transfer is abandoned after `transfer_timeout`
+    seconds, and a membership change after `change_timeout` seconds without progress.
     """
 
     interval: float = Field(default=2.0, gt=0)
@@ -58,7 +58,8 @@ class SchedulersConfig(ConfigModel):
     balance_tolerance: float = Field(
         default=0.05,
         ge=0,
-        description="Tolerated difference in the number of copysets per chunkserver, as a fraction of the average",
+        description="Fraction of its capacity by which a disk may be fuller or emptier than the average before "
+        "replicas are moved. It also applies to the number of copysets per disk",
     )
 
 
@@ -98,7 +99,10 @@ class MdsConfig(ConfigModel):
     max_volume_size: Size = Field(default=64 * 1024 * GiB, gt=0, le=MAX_SEGMENTS * SEGMENT_SIZE)
     volume_granularity: Size = Field(default=GiB, gt=0)
     copysets_per_chunkserver: int = Field(
-        default=24, ge=1, description="Copysets per chunkserver in a new pool, unless the request specifies a number"
+        default=24,
+        ge=1,
+        description="Average number of copysets per chunkserver. A pool gets more copysets as chunkservers are added, "
+        "unless it was created with a fixed number",
     )
     copysets_per_segment: int = Field(
         default=1,

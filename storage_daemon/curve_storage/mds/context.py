@@ -90,7 +90,11 @@ class MdsContext:
     layer_bytes: dict[int, dict[int, int]] = field(default_factory=dict)
     # The (finished, total) chunks of each volume that is being flattened.
     flatten_progress: dict[int, tuple[int, int]] = field(default_factory=dict)
+    # For each copyset that was just added to a pool, the monotonic time by which it should have elected a leader.
+    first_election_due: dict[CopysetKey, float] = field(default_factory=dict)
     on_event: Callable[[str, dict[str, object]], None] = lambda event, fields: None
+    # The scatter width of each chunkserver, with the value of `Tables.versions` for which it was computed.
+    _scatter_widths: dict[int, tuple[int, int]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.clock = self.time = self.clock if isinstance(self.clock, ClusterClock) else ClusterClock(self.clock)
@@ -209,17 +213,26 @@ class MdsContext:
 
     def _usable(self, pool: PoolRecord, members: Iterable[int]) -> int:
         now = self.clock.monotonic()
-        present: dict[int, tuple[str, int]] = {}
-        lost: dict[int, tuple[str, int]] = {}
+        present: list[capacity.Disk] = []
+        lost: list[capacity.Disk] = []
         for member in members:
             record = self.tables.chunkservers.get(member)
             if record is None or record.admin == RETIRED:
                 continue
             disks = lost if self.monitor.online(member, now) is OnlineState.OFFLINE else present
-            disks[member] = (record.zone, self.disk_usage(member)[0])
-        return capacity.usable_bytes(
-            capacity.sum_by_zone(capacity.counted_disks(present, lost, pool.zones)), pool.replicas, pool.zones
-        )
+            disks.append(capacity.Disk(record.zone, record.machine, self.disk_usage(member)[0]))
+        counted = capacity.counted_disks(present, lost, pool.replicas, pool.zones)
+        return capacity.usable_bytes(counted, pool.replicas, pool.zones)
+
+    def scatter_width(self, chunkserver: int) -> int:
+        """Return the number of other chunkservers with which this one shares a copyset."""
+        tables = self.tables
+        version, width = self._scatter_widths.get(chunkserver, (0, 0))
+        if version != tables.versions[chunkserver]:
+            keys = tables.copysets_of.get(chunkserver, ())
+            width = len({member for key in keys for member in tables.copysets[key].members} - {chunkserver})
+            self._scatter_widths[chunkserver] = tables.versions[chunkserver], width
+        return width
 
     def provisioned_bytes(self, poolset: str) -> int:
         """Return the bytes provisioned in a poolset.

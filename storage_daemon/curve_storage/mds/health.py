@@ -245,7 +245,7 @@ def _check_copysets(context: MdsContext, now: float) -> Iterable[HealthReason]:
         record = context.tables.copysets[group.key]
         text = f"{record.pool}/{record.id}"
         if not context.monitor.is_available(record, now, allow_handover=True):
-            if record.established:
+            if record.established and now >= context.first_election_due.get(group.key, now):
                 unavailable.append(text)
             else:
                 creating += 1

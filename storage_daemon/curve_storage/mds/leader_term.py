@@ -28,7 +28,7 @@ from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.state.records import ClusterRecord
 from curve_storage.mds.state.store import Store
 from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
-from curve_storage.mds.topology import isolated_leaders
+from curve_storage.mds.topology import isolated_leaders, pool_growth
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, MetadataVersionGuard
 from curve_storage.mds.topology.registry import TopologyRegistry
@@ -290,6 +290,7 @@ class LeaderTerm:
         self.scheduler_loop.run_once()
         for chunkserver in await self.topology.retire_drained():
             log.info("retired a chunkserver that has finished draining", chunkserver=chunkserver)
+        await pool_growth.grow_pools(self.context)
 
     def _locate(self, key: CopysetKey) -> CopysetLocation:
         record = self.context.tables.copysets.get(key)

@@ -60,6 +60,7 @@ _DISK_INFO = scraped.gauge(
 _DISK_UP = scraped.gauge("curve_disk_up", "1 if the disk is online and has not failed, otherwise 0", _DISK)
 _DISK_DRAINING = scraped.gauge("curve_disk_draining", "1 if the disk's replicas must move elsewhere", _DISK)
 _DISK_COPYSETS = scraped.gauge("curve_disk_copysets", "Copysets that have a replica on the disk", _DISK)
+_DISK_SCATTER = scraped.gauge("curve_disk_scatter_width", "Other disks with which the disk shares a copyset", _DISK)
 _DISK_CAPACITY = scraped.gauge("curve_disk_capacity_bytes", "Capacity of the disk", _DISK)
 _DISK_USED = scraped.gauge("curve_disk_used_bytes", "Used space that the disk last reported", _DISK)
 
@@ -192,6 +193,7 @@ def _sample_disks(context: MdsContext, view: ClusterView, now: float) -> Iterato
         yield _DISK_UP.sample(state is OnlineState.ONLINE and not disk.failed, *labels)
         yield _DISK_DRAINING.sample(disk.draining, *labels)
         yield _DISK_COPYSETS.sample(view.load[disk.id], *labels)
+        yield _DISK_SCATTER.sample(context.scatter_width(disk.id), *labels)
         yield _DISK_CAPACITY.sample(capacity, *labels)
         if context.monitor.has_reported(disk.id):
             yield _DISK_USED.sample(used, *labels)

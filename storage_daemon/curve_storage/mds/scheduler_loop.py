@@ -15,7 +15,7 @@ from curve_storage.mds.view.reports import OnlineState
 _EFFECT_OF_DISABLING = {
     recover.NAME: "lost replicas are not rebuilt",
     replica_count.NAME: "missing replicas are not added",
-    copyset_balance.NAME: "chunkservers are not drained or balanced",
+    copyset_balance.NAME: "chunkservers are not drained or balanced, and pools do not grow",
     leader_balance.NAME: "Raft leaders are not balanced",
     feature_level.NAME: "the feature level does not rise automatically",
 }
@@ -27,6 +27,7 @@ class SchedulerLoop:
 
     def __init__(self, context: MdsContext) -> None:
         self._context = context
+        self._runs = 0
 
     def enabled(self, name: str) -> bool:
         return self._context.scheduler_enabled(name)
@@ -73,6 +74,7 @@ class SchedulerLoop:
         if not context.tables.copysets or context.monitor.in_grace(known, now):
             return []
         cluster_view = self._view()
+        self._runs += 1
         cluster_view.failed_attempts = context.operations.failed_attempts
         config = context.config.schedulers
         planned: list[Step] = []
@@ -83,7 +85,7 @@ class SchedulerLoop:
         if self.enabled(copyset_balance.NAME):
             planned += copyset_balance.drain(cluster_view)
             planned += copyset_balance.spread(cluster_view)
-            planned += copyset_balance.balance(cluster_view, config.balance_tolerance)
+            planned += copyset_balance.balance(cluster_view, config.balance_tolerance, self._runs)
         if self.enabled(leader_balance.NAME):
             planned += self._balance_leaders(cluster_view, config.leader_transfers)
         return [step for step in planned if self._begin(step)]

@@ -1326,6 +1326,7 @@ class ChunkServer(_message.Message):
     DISK_PATH_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    SCATTER_WIDTH_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     uuid: _builtins.str
     address: _builtins.str
@@ -1346,6 +1347,8 @@ class ChunkServer(_message.Message):
     disk_path: _builtins.str
     kind: Global___PoolKind.ValueType
     level: _builtins.int
+    scatter_width: _builtins.int
+    """The number of others with which it shares a copyset."""
     def __init__(
         self,
         *,
@@ -1368,10 +1371,11 @@ class ChunkServer(_message.Message):
         disk_path: _builtins.str = ...,
         kind: Global___PoolKind.ValueType = ...,
         level: _builtins.int = ...,
+        scatter_width: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "online", b"online", "physical_pool", b"physical_pool", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "online", b"online", "physical_pool", b"physical_pool", "scatter_width", b"scatter_width", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1539,7 +1543,7 @@ class CreatePoolRequest(_message.Message):
     replicas: _builtins.int
     """0 means 3."""
     copysets: _builtins.int
-    """If 0, derived from the number of chunkservers."""
+    """If 0, it follows the number of chunkservers as they are added."""
     scatter_width: _builtins.int
     """The minimum number of others with which each chunkserver shares copysets."""
     zones: _builtins.int
@@ -1589,6 +1593,7 @@ class Pool(_message.Message):
     replicas: _builtins.int
     copysets: _builtins.int
     scatter_width: _builtins.int
+    """The lowest scatter width among its chunkservers."""
     capacity: _builtins.int
     """The usable capacity, after replication."""
     allocated: _builtins.int
@@ -2086,6 +2091,8 @@ class CopysetReport(_message.Message):
     HALTED_FIELD_NUMBER: _builtins.int
     HALTED_MS_FIELD_NUMBER: _builtins.int
     BEHIND_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    CHANGE_PROGRESS_FIELD_NUMBER: _builtins.int
     pool_id: _builtins.int
     copyset_id: _builtins.int
     leader: _builtins.bool
@@ -2100,6 +2107,10 @@ class CopysetReport(_message.Message):
     halted: _builtins.str
     """Why the replica has stopped applying entries until an upgrade. `halted_ms` is since when."""
     halted_ms: _builtins.int
+    size: _builtins.int
+    """From the leader of a block copyset: the bytes of its replica."""
+    change_progress: _builtins.int
+    """From the leader: a number that increases while the running membership change copies data or waits for its turn."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -2130,12 +2141,16 @@ class CopysetReport(_message.Message):
         halted: _builtins.str = ...,
         halted_ms: _builtins.int = ...,
         behind: _abc.Iterable[_builtins.int] | None = ...,
+        size: _builtins.int | None = ...,
+        change_progress: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_size", b"_size", "size", b"size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "behind", b"behind", "change", b"change", "change_error", b"change_error", "copyset_id", b"copyset_id", "corrupt", b"corrupt", "epoch", b"epoch", "halted", b"halted", "halted_ms", b"halted_ms", "leader", b"leader", "learners", b"learners", "pool_id", b"pool_id", "term", b"term", "unreached", b"unreached", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size", b"_size", "applied", b"applied", "behind", b"behind", "change", b"change", "change_error", b"change_error", "change_progress", b"change_progress", "copyset_id", b"copyset_id", "corrupt", b"corrupt", "epoch", b"epoch", "halted", b"halted", "halted_ms", b"halted_ms", "leader", b"leader", "learners", b"learners", "pool_id", b"pool_id", "size", b"size", "term", b"term", "unreached", b"unreached", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__size: _TypeAlias = _typing.Literal["size"]  # noqa: Y015
+    _WhichOneofArgType__size: _TypeAlias = _typing.Literal["_size", b"_size"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__size) -> _WhichOneofReturnType__size | None: ...
 
 Global___CopysetReport: _TypeAlias = CopysetReport  # noqa: Y015
 

@@ -58,6 +58,11 @@ class DaemonConfig(ConfigModel):
         default=60, ge=1, description="send a full report with every n-th heartbeat; the others report only changes"
     )
     election_timeout_ms: int = Field(default=1000, ge=50)
+    rebuild_bytes_per_second: Size = Field(
+        default=200 * MiB,
+        ge=MiB,
+        description="limit on the data that this server sends to rebuild or move replicas, for all copysets together",
+    )
     max_inflight: int = Field(default=4096, ge=1)
     max_connections: int = Field(
         default=16384,

@@ -186,6 +186,7 @@ class ReplicaDaemon:
             config=ConsensusConfig(
                 raft=scaled_raft_config(config.election_timeout_ms / 1000, former_ms / 1000, max_apply_entries),
                 log=LogConfig(segment_size=config.log.segment_size, max_size=config.log.max_size),
+                snapshot_bytes_per_second=config.rebuild_bytes_per_second,
             ),
             on_fatal=on_fatal,
         )
@@ -207,7 +208,9 @@ class ReplicaDaemon:
         self.server.not_ready = ""
         await copysets.load(self.host)
 
-    def start_heartbeats(self, copysets: Copysets[Any], store: ReplicaStore) -> None:
+    def start_heartbeats(
+        self, copysets: Copysets[Any], store: ReplicaStore, replica_size: Callable[[int], int | None] = lambda _: None
+    ) -> None:
         """Start the background tasks for heartbeats to the MDS and for disk housekeeping."""
         assert self.host is not None
         self.heartbeat = HeartbeatSender(
@@ -216,6 +219,7 @@ class ReplicaDaemon:
             interval=self.config.heartbeat_interval, full_every=self.config.full_report_every, level=self.level,
         )  # fmt: skip
         self.heartbeat.unreached = self.handover.unreached
+        self.heartbeat.replica_size = replica_size
         self.heartbeat.on_unknown = self._register_after_not_found
         self.heartbeat.disk_watchdog = self.host.disk_watchdog
         if self._failure_reporter is not None:

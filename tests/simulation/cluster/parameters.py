@@ -59,11 +59,15 @@ class RunParameters:
         self.mixed_builds = drawn("builds") and not self.lasting and (rng.random() < 0.15 or focus == "builds")
         if focus == "snapshots":
             self.mixed_builds, self.pool_files = False, self.pool_files + 10
+        self.grows = not (self.lasting or self.mixed_builds or self.crowded) and self.servers < 5 and rng.random() < 0.3
+        """Whether a disk is added just before the faults, which then hit the creation of another copyset."""
+        if focus == "copysets added":
+            self.servers, self.mixed_builds, self.grows = 3, False, True
 
     def apply(self, world: Any) -> None:
         world.pool_files, world.spare_files = self.pool_files, self.spare_files
         world.log_segments, world.mixed_builds = self.log_segments, self.mixed_builds
-        world.bulk = self.bulk
+        world.bulk, world.pool_grows = self.bulk, self.grows
         if self.lasting:
             world.storm, world.paces = False, (0.3, 1.0)
 

@@ -74,6 +74,8 @@ class ClusterRun:
         for node in self.director.nodes:
             node.process.start()
         self._until(lambda: self.director.ready, _READY_WITHIN, "the cluster is not ready")
+        if self.draw.grows:
+            self._add_disk()
         if self.lasting is not None:
             scheduler.later(3.0, partial(self.lasting.begin, self.draw.focus))
         else:
@@ -96,6 +98,21 @@ class ClusterRun:
             world.fail(str(broken), broken.upto)
             assert world.violation is not None
             raise world.violation from None
+
+    def _add_disk(self) -> None:
+        """Add a chunkserver, and advance time until the MDS has stored a new copyset, which the faults then hit."""
+        world = self.world
+        machine = StorageMachine(world, len(world.chunkservers) + 1)
+        machine.process.consensus = self.draw.consensus
+        world.note("-", f"{machine.process.name} is added")
+        world.chunkservers.append(machine)
+        machine.process.start()
+
+        def has_grown() -> bool:
+            return (counts := world.copysets()) is not None and counts.total > self.draw.servers
+
+        self._until(has_grown, _READY_WITHIN, "the pool does not grow")
+        world.counts["copysets added"] += 1
 
     def _watch_logs(self) -> None:
         for machine in self.world.chunkservers:

@@ -75,6 +75,8 @@ class World:
         """The choices for the maximum number of WAL segments of a chunkserver."""
         self.mixed_builds = False
         """Whether machines may run the previous build."""
+        self.pool_grows = False
+        """Whether the pool has one copyset for each disk, instead of a fixed number."""
         self.counts: Counter[str] = Counter()
         self.trace: list[str] = []
         self.violation: Violation | None = None
@@ -236,6 +238,7 @@ class MdsMachine:
             over_provisioning=1000.0,
             fence_timeout=8.0,
             copysets_per_segment=CHUNKS_PER_SEGMENT,
+            copysets_per_chunkserver=3,
             schedulers=model.SchedulersConfig(interval=1.0, transfer_timeout=5.0, change_timeout=40.0, cooling=2.0),
         )
         self.daemon = build_module("mds.daemon", previous=self.previous_build).MdsDaemon(config, process)

@@ -308,4 +308,4 @@ def _report_to_all(word: Any, request: Any, addresses: dict[str, None]) -> bool:
 def _tuned(config: Any, **values: Any) -> Any:
     """Build the consensus configuration with this machine's randomly chosen settings."""
     assert RUNNING.process is not None
-    return config(**values, **RUNNING.process.consensus)
+    return config(**values | RUNNING.process.consensus)

@@ -34,7 +34,7 @@ KINDS = (
     "duplicates", "attached", "extended", "deleted", "rot", "disks lost", "floods", "writes without space", "hang",
     "ended by disk errors", "full file system",
 )  # fmt: skip
-RARE = (*(kind for kind in LASTING if drawn(kind)), "etcd set back", "restores", "builds")
+RARE = (*(kind for kind in LASTING if drawn(kind)), "etcd set back", "restores", "builds", "copysets added")
 
 
 @pytest.mark.timeout(900)

@@ -13,7 +13,7 @@ from curve_storage.errors import Aborted
 from curve_storage.mds import health
 from curve_storage.mds.view.model import ClusterView
 from curve_storage.proto import mds_pb2 as pb
-from curve_storage.units import KiB, MiB
+from curve_storage.units import CHUNK_SIZE, KiB, MiB
 from tests.simulation.cluster.scripted import Script, drain, scripted
 from tests.simulation.cluster.world import StorageMachine
 
@@ -221,6 +221,26 @@ def test_rebuild_completes_when_writes_exceed_the_snapshot_rate_limit() -> None:
         _, lost = lose_a_follower(script)
         assert script.within(150, lambda: lost not in script.members())
         assert script.goes_on()
+
+
+def test_rebuild_that_takes_longer_than_the_timeout_is_not_abandoned() -> None:
+    with scripted(4) as script:
+        operations = script.world.term().context.operations
+        operations.change_timeout = 12.0
+        for each in script.world.chunkservers:
+            object.__setattr__(each.host.config, "snapshot_bytes_per_second", 32 * KiB)
+        _, lost = lose_a_follower(script)
+        assert script.within(30, lambda: operations.running)
+        (operation,) = operations.running.values()
+        assert not script.within(20, lambda: operations.running.get((1, 1)) is not operation)
+        assert script.within(150, lambda: lost not in script.members())
+
+
+def test_leader_reports_the_size_of_its_copyset() -> None:
+    with scripted(3) as script:
+        sizes = script.world.term().context.monitor.sizes
+        (copyset,) = script.machine(1).server.copysets.by_group.values()
+        assert script.within(10, lambda: sizes[1, 1] == len(copyset.chunks) * CHUNK_SIZE > 0)
 
 
 def test_repeatedly_failing_rebuilds_do_not_starve_other_rebuilds() -> None:

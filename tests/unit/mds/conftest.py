@@ -20,6 +20,7 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.topology.heartbeat import HeartbeatResult, Order, OrderKind
 from curve_storage.mds.topology.metadata_version import MetadataMark
+from curve_storage.mds.topology.pool_growth import grow_pools
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.reports import ReplicaReport, ServerReport
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
@@ -216,7 +217,8 @@ class MiniCluster:
         """Run heartbeats and scheduler rounds until no operation is running."""
         for _ in range(rounds):
             await self.beats()
-            if not self.term.scheduler_loop.run_once() and not self.term.context.operations.running:
+            busy = self.term.scheduler_loop.run_once() or self.term.context.operations.running
+            if not await grow_pools(self.term.context) and not busy:
                 await self.beats()
                 return
 

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from curve_storage.errors import FailedPrecondition, NoSpace
 from curve_storage.mds.topology.placement import PlacementCandidate, copyset_count, generate, plan
-from curve_storage.mds.view.capacity import check_provisioning, usable_bytes
-from curve_storage.mds.volumes.allocation import SegmentAllocator, copyset_weight
+from curve_storage.mds.view.capacity import Disk, check_provisioning, counted_disks, shares, usable_bytes
+from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, copyset_weights
 from curve_storage.units import GiB
 
 
@@ -110,10 +110,17 @@ def test_returning_copyset_does_not_receive_all_allocations() -> None:
     assert abs(Counter(allocator.choose(both, 64))[1, 1] - 32) <= 1
 
 
+def test_copyset_that_had_no_room_is_used_again_once_it_has() -> None:
+    allocator = SegmentAllocator(random.Random(3))
+    allocator.choose({(1, 1): 1.0, (1, 2): 1e12}, 1)
+    assert abs(Counter(allocator.choose({(1, 1): 1e12, (1, 2): 1e12}, 64))[1, 1] - 32) <= 1
+
+
 def test_copyset_weight_is_set_by_fullest_member() -> None:
-    assert copyset_weight({1: 10, 2: 5, 3: 99}, (1, 2, 3)) == 5
-    # The weight is never zero, so that thin-provisioned volumes can still allocate.
-    assert copyset_weight({1: 10}, (1, 2, 3)) == 1
+    roomy, tight, allocated, full = Room(99, 99, 1), Room(10, 10, 2), Room(0, 40, 2), Room(0, 0, 1)
+    assert copyset_weights({(1, 1): [roomy, tight], (1, 2): [roomy, allocated]}, 4) == {(1, 1): 5}
+    # Thin-provisioned volumes can still allocate when all space is allocated.
+    assert copyset_weights({(1, 1): [roomy, full], (1, 2): [roomy, allocated]}, 4) == {(1, 1): 1, (1, 2): 20}
 
 
 @pytest.mark.parametrize(
@@ -126,13 +133,39 @@ def test_copyset_weight_is_set_by_fullest_member() -> None:
         ([100, 100], 3, 3, 0),
         ([300], 3, 1, 100),
         ([100, 200], 3, 2, 100),
+        ([1000, 1000, 10], 5, 3, 10),
         ([], 3, 3, 0),
     ],
 )
 def test_usable_capacity_accounts_for_zones_and_replicas(
     zones: list[int], replicas: int, distinct: int, result: int
 ) -> None:
-    assert usable_bytes(zones, replicas, distinct) == result
+    disks = [Disk(f"z{zone}", "", size // 10) for zone, size in enumerate(zones) for _ in range(10)]
+    assert usable_bytes(disks, replicas, distinct) == result
+
+
+def test_disk_or_machine_holds_only_one_copy_even_in_a_pool_with_one_zone() -> None:
+    disks = {1: Disk("z", "a", 100), 2: Disk("z", "b", 100), 3: Disk("z", "c", 100), 4: Disk("z", "d", 1000)}
+    assert usable_bytes(disks.values(), 3, 1) == 150
+    assert shares(disks, 3, 1) == {1: 100, 2: 100, 3: 100, 4: 150}
+    disks[4] = Disk("z", "c", 100)
+    assert shares(disks, 3, 1) == {1: 100, 2: 100, 3: 50, 4: 50}
+
+
+@pytest.mark.parametrize("zones", [1, 3])
+def test_pool_on_three_disks_keeps_its_capacity_while_one_is_offline(zones: int) -> None:
+    *present, lost = (Disk(f"z{number % zones}", f"m{number}", 100) for number in range(3))
+    assert usable_bytes(counted_disks(present, [lost], 3, zones), 3, zones) == 100
+
+
+@settings(deadline=None, max_examples=60)
+@given(st.lists(st.tuples(st.integers(0, 4), st.integers(1, 10**13)), min_size=1, max_size=12), st.integers(1, 3))
+def test_shares_add_up_to_the_usable_capacity(layout: list[tuple[int, int]], zones: int) -> None:
+    disks = {number: Disk(f"z{zone}", "", size) for number, (zone, size) in enumerate(layout)}
+    if usable := usable_bytes(disks.values(), 3, zones):
+        held = shares(disks, 3, zones)
+        assert sum(held.values()) >= 3 * usable * 0.999
+        assert all(0 < held[number] <= min(disk.capacity, usable + 1) for number, disk in disks.items())
 
 
 def test_provisioning_is_limited_by_capacity_and_overprovisioning_ratio() -> None:

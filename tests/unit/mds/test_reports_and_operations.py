@@ -103,3 +103,17 @@ def test_leader_transfer_times_out_sooner_than_membership_change() -> None:
     operators.add(Step((1, 2), StepKind.CHANGE_PEER, 4, 3), 1, now=0, wall=0)
     assert [f.operation.step for f in operators.expire(11)] == [TRANSFER]
     assert len(operators.expire(101)) == 1 and not operators.running
+
+
+@pytest.mark.parametrize(("advances", "learner", "survives"), [(True, 4, True), (False, 4, False), (True, 5, False)])
+def test_membership_change_times_out_only_without_progress(advances: bool, learner: int, survives: bool) -> None:
+    operations = Operations(transfer_timeout=10, change_timeout=1800)
+    operations.add(Step((1, 1), StepKind.CHANGE_PEER, 4, 3), 1, now=0, wall=0)
+    for now in range(600, 36000, 600):
+        report = LeaderReport(
+            1, 1, 1, (1, 2, 3), (learner,), ChangeState.RUNNING, change_progress=now if advances else 7
+        )
+        operations.on_report((1, 1), report, now)
+        operations.expire(now)
+    assert bool(operations.running) == survives
+    assert bool(operations.failed_attempts) != survives

@@ -390,3 +390,41 @@ def test_replica_size_is_estimated_from_its_share_of_chunks(chunks: int, targets
     group = CopysetView((1, 1), (1, 2, 9), 1, chunks=chunks)
     view = ClusterView({node.id: node for node in nodes}, {group.key: group})
     assert [step.target for step in recover(view)] == targets
+
+
+def test_recovery_prefers_the_disk_that_is_emptiest_for_its_size() -> None:
+    capacities = {1: 1000, 2: 1000, 3: 100, 4: 1000}
+    nodes = {n: ChunkServerView(n, f"z{n}", capacity=capacity) for n, capacity in capacities.items()}
+    groups = [CopysetView((1, n), (1, 2, member), 1) for n, member in enumerate((9, 3, 4, 4, 4))]
+    view = ClusterView(nodes, {group.key: group for group in groups}, sizes=lambda keys: 40 * len(list(keys)))
+    assert [step.target for step in recover(view)] == [4]
+
+
+class Watched(dict[Key, CopysetView]):
+    """Copysets that record which of them have been looked up."""
+
+    def __init__(self, groups: dict[Key, CopysetView]) -> None:
+        super().__init__(groups)
+        self.examined: set[Key] = set()
+
+    def __getitem__(self, key: Key) -> CopysetView:
+        self.examined.add(key)
+        return super().__getitem__(key)
+
+
+def test_one_balancing_run_examines_few_copysets_of_a_large_cluster() -> None:
+    cluster = Simulated([1] * 500, 24, 12)
+    for number in range(1001, 1501):
+        cluster.nodes[number] = ChunkServerView(number, f"z{number}", f"s{number}")
+    groups = Watched(cluster.groups)
+    steps = even(ClusterView(cluster.nodes, groups, suspects=()))
+    assert len(steps) >= 16 and len(groups.examined) <= len(groups) // 4
+
+
+def test_small_disk_that_leads_all_its_copysets_causes_no_search_for_leaders() -> None:
+    cluster = Simulated([2, 2, 2], 24, 13)
+    cluster.nodes[9] = ChunkServerView(9, "z9", "s9")
+    cluster.groups[1, 99] = CopysetView((1, 99), (1, 3, 9), 9)
+    cluster.settle(lead)
+    groups = Watched(cluster.groups)
+    assert not lead(ClusterView(cluster.nodes, groups)) and not groups.examined

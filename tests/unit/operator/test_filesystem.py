@@ -76,6 +76,10 @@ def test_quota_is_applied_and_last_known_usage_is_reported(made: FilesystemHarne
 def test_partitions_follow_the_metaservers_or_the_spec_and_are_never_removed(made: FilesystemHarness) -> None:
     made.cluster["spec"]["metaserver"] = {"count": 5}
     assert made.step().calls == [AddPartitions("shared", 5, "it has 3 of 5 partitions")]
+    made.cluster["spec"]["metaserver"] = {"count": 9}
+    assert made.step().calls == [AddPartitions("shared", 6, "it has 3 of 6 partitions")]
+    made.cluster.setdefault("status", {})["pools"] = [{"name": names.META_POOL, "copysets": 18}]
+    assert made.step().calls == [AddPartitions("shared", 9, "it has 3 of 9 partitions")]
     made.resource["spec"] = {"metadataPartitions": 4}
     assert made.step().calls == [AddPartitions("shared", 4, "it has 3 of 4 partitions")]
     made.resource["spec"] = {"metadataPartitions": 2}

@@ -220,6 +220,13 @@ class TestRollout:
         world.register(pool=True)
         assert len(applied(world.step())) == 1
 
+    def test_rebuild_rate_reaches_the_chunkservers(self, world: Any) -> None:
+        storage = {**SPEC["storage"], "rebuildBytesPerSecond": "1Gi"}
+        world.resource["spec"] = {**world.resource["spec"], "storage": storage}
+        world.settle()
+        config = world.observed().configuration(world.chunkservers()[0], "chunkserver")
+        assert config["rebuild_bytes_per_second"] == 1 << 30
+
     def test_unreachable_mds_blocks_rollout(self, world: Any) -> None:
         world.settle()
         world.resource["spec"] = {

@@ -111,8 +111,18 @@ def _plan_store(
 def _partition_count(desired: FilesystemSettings, observed: ObservedFilesystem) -> int:
     """Return the desired number of metadata partitions. By default, each metaserver can lead one."""
     servers = observed.cluster.metaserver if observed.cluster else None
-    default = min(servers.count, servers.copysets or _DEFAULT_COPYSETS, MAX_PARTITIONS) if servers else 1
+    default = min(servers.count, servers.copysets or _meta_copysets(observed), MAX_PARTITIONS) if servers else 1
     return desired.spec.metadata_partitions or default
+
+
+def _meta_copysets(observed: ObservedFilesystem) -> int:
+    """Return the number of copysets that the metaservers' pool has grown to.
+
+    A partition stays in its copyset, so one that is added before the pool has grown would share a leader for good.
+    """
+    pools = ((observed.cluster_resource or {}).get("status") or {}).get("pools") or ()
+    counts: list[int] = [pool.get("copysets", 0) for pool in pools if pool.get("name") == names.META_POOL]
+    return max([_DEFAULT_COPYSETS, *counts])
 
 
 def _plan_partitions(

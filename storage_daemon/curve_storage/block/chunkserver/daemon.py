@@ -117,9 +117,8 @@ class ChunkServer:
         await daemon.replay(self.copysets)
         self.service.loading = False
         daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk))
-        daemon.start_heartbeats(
-            self.copysets, ChunkStore(self.copysets, self.pool, self.disk, self.statistics, daemon.clock)
-        )
+        store = ChunkStore(self.copysets, self.pool, self.disk, self.statistics, daemon.clock)
+        daemon.start_heartbeats(self.copysets, store, store.replica_size)
         scrubber = Scrubber(
             self.copysets, self.repairer, self.disk, config.scrub, daemon.clock,
             small_files=lambda: identity_file.check(config.data, daemon.identity),

@@ -40,6 +40,11 @@ class ChunkStore:
             write_bps=rates.write_bps,
         )
 
+    def replica_size(self, group: int) -> int | None:
+        """Return the bytes of a replica's chunks and layers, or None if it is not in service."""
+        copyset = self._copysets.by_group.get(group)
+        return None if copyset is None else len(copyset.chunks) * CHUNK_SIZE + copyset.layers.size
+
     async def housekeeping(self) -> None:
         """Recheck the disk's state and recycle expired trash, or all trash if the pool has run out."""
         self._pool.set_layer_bytes(sum(copyset.layers.size for copyset in self._copysets.by_group.values()))

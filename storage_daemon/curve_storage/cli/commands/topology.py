@@ -47,6 +47,7 @@ CHUNKSERVER_COLUMNS = (
     Column("", lambda r: percent(r["used"], r["capacity"]), right=True),
     Column("COPYSETS", lambda r: str(r["copysets"]), right=True),
     Column("LEADERS", lambda r: str(r["leaders"]), right=True),
+    Column("SCATTER", lambda r: str(r["scatter_width"]), right=True),
     Column("LAST HEARTBEAT", lambda r: _ago(r["last_heartbeat"])),
 )
 COPYSET_COLUMNS = (
@@ -93,7 +94,10 @@ def list_chunkservers(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """List chunkservers and metaservers with their state, space and load."""
+    """List chunkservers and metaservers with their state, space and load.
+
+    SCATTER is the scatter width: the number of other disks that share a copyset with this one.
+    """
 
     async def work() -> list[dict[str, Any]]:
         async with connect_mds(config) as client:
@@ -174,7 +178,7 @@ def create_pool(
     poolset: Annotated[str, typer.Option(help="Poolset to which the pool belongs.")] = "default",
     replicas: Annotated[int, typer.Option(help="Number of replicas of each chunk.")] = 3,
     copysets: Annotated[
-        int, typer.Option(help="Number of copysets. 0 derives it from the number of chunkservers.")
+        int, typer.Option(help="Fixed number of copysets. With 0, it grows with the number of chunkservers.")
     ] = 0,
     scatter_width: Annotated[
         int, typer.Option("--scatter-width", help="Minimum number of other disks with which each disk shares copysets.")

@@ -572,4 +572,5 @@ class MultiRaftEngine:
             group.id, raft.role, raft.term, raft.leader, log.commit, log.applied, log.base + 1, log.last,
             log.membership, match, change.state, change.error, False, raft.hibernating,
             group.halt.reason if group.halt is not None else "", group.halt.since if group.halt is not None else 0.0,
+            change.last_advanced(),
         )  # fmt: skip

@@ -153,6 +153,19 @@ class MembershipChange:
             return f"has stored nothing for {_NO_PROGRESS_TIMEOUT_FACTOR * timeout:.0f} s"
         return ""
 
+    def last_advanced(self) -> float:
+        """Return when a learner of the running change last stored something, or 0 if there is no such learner.
+
+        Waiting behind other snapshot transfers counts as progress.
+        """
+        latest = 0.0
+        if self.state == RUNNING and not self._abandoning:
+            for member_id in self.log.membership.learners:
+                progress = self.replication.progress.get(member_id)
+                if progress is not None:
+                    latest = max(latest, self.clock.now if member_id in self.replication.queued else progress.advanced)
+        return latest
+
     def committed_since(self, commit: int) -> bool:
         """Return whether the current membership is not joint and was committed after the index `commit`."""
         return commit < self.log.config_index <= self.log.commit and not self.log.membership.outgoing

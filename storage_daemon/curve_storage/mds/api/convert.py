@@ -118,6 +118,7 @@ def chunkserver(context: MdsContext, record: ChunkServerRecord) -> pb.ChunkServe
         disk_path=record.disk_path,
         kind=cast("pb.PoolKind.ValueType", record.kind),
         level=record.level,
+        scatter_width=context.scatter_width(record.id),
     )
 
 
@@ -156,7 +157,8 @@ def poolsets(context: MdsContext) -> list[pb.Poolset]:
 
 def _pool(context: MdsContext, record: PoolRecord, unhealthy: int) -> pb.Pool:
     copysets = len(context.tables.pool_copysets.get(record.id, ()))
-    used = sum(context.disk_usage(member)[1] for member in context.members_of_pool(record))
+    members = context.members_of_pool(record)
+    used = sum(context.disk_usage(member)[1] for member in members)
     return pb.Pool(
         id=record.id,
         name=record.name,
@@ -164,7 +166,7 @@ def _pool(context: MdsContext, record: PoolRecord, unhealthy: int) -> pb.Pool:
         poolset=record.poolset,
         replicas=record.replicas,
         copysets=copysets,
-        scatter_width=record.scatter_width,
+        scatter_width=min(map(context.scatter_width, members), default=0),
         capacity=context.pool_capacity(record),
         allocated=context.tables.allocated_in(record.id),
         used=used // record.replicas,
@@ -290,6 +292,8 @@ def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[Copyset
             tuple(report.unreached),
             (report.halted, report.halted_ms) if report.halted else None,
             tuple(report.behind),
+            report.size if report.HasField("size") else None,
+            report.change_progress,
         )
         found.append((key, replica))
     return found

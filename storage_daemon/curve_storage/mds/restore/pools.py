@@ -47,5 +47,5 @@ def _pool(tables: Tables, pool_id: int, copysets: list[CopysetRecord], member: i
     zones = max(len({known[m].zone if m in known else m for m in each.members}) for each in copysets)
     return PoolRecord(
         id=pool_id, name=f"found-{pool_id}", physical_pool=one.physical_pool, poolset=one.poolset, replicas=replicas,
-        copysets=0, scatter_width=0, zones=min(zones, replicas), kind=one.kind,
+        copysets=0, scatter_width=0, zones=min(zones, replicas), kind=one.kind, grows=True,
     )  # fmt: skip

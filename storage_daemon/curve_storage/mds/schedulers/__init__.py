@@ -7,6 +7,6 @@ so that later decisions of the same run account for it. A copyset has at most on
 
 - `recover` replaces replicas that are offline, lost or corrupt.
 - `replica_count` adds missing replicas and removes surplus ones.
-- `copyset_balance` drains chunkservers, spreads replicas over zones and balances copysets.
+- `copyset_balance` drains chunkservers, spreads replicas over zones and balances data and copysets.
 - `leader_balance` balances Raft leaders.
 """

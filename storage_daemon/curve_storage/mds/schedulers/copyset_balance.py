@@ -1,13 +1,25 @@
-"""Drain chunkservers, spread replicas over zones, and balance the number of copysets per chunkserver."""
+"""Drain chunkservers, spread replicas over zones, and balance data and copysets according to the disks' capacities."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from itertools import islice
 
-from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step, StepKind
+from curve_storage.mds.state.records import Place
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "copyset"
+_MAX_SOURCES = 32
+"""The number of chunkservers that one run searches for a replica to move, for each of the three goals of `balance`."""
+_MAX_TARGETS = 6
+"""The number of targets that are tried for a source, both in its own zone and in other zones."""
+_MIN_COUNT_GAP = 1.25
+"""The smallest difference in surplus copysets that causes a move. At 1, a tiny change of a capacity could undo it."""
+_MIN_QUOTA = 1 / 8
+"""The fraction of the average number of copysets that even the smallest disk should have."""
 
 
 def drain(view: ClusterView) -> list[Step]:
@@ -91,85 +103,194 @@ def spread(view: ClusterView) -> list[Step]:
     return steps
 
 
-def balance(view: ClusterView, tolerance: float) -> list[Step]:
-    """Return steps that move replicas from chunkservers with many copysets to those with few.
+def balance(view: ClusterView, tolerance: float, turn: int = 0) -> list[Step]:
+    """Return steps that even out how full the disks are, and then how many copysets they have for their size.
 
-    A difference of up to max(1, tolerance × average) copysets is accepted. Each chunkserver gives up one replica at a
-    time, and nothing is moved while a copyset in the same physical pool lacks a replica.
+    The fill of a disk is the bytes of its replicas divided by its share (see `capacity.shares`). The goals are:
+
+    1. No disk's fill is more than `tolerance` above the average.
+    2. No disk's fill is more than `tolerance` below the average.
+    3. Each disk has copysets in proportion to its share, so that it also gets its share of new data.
+
+    Every move brings one goal closer and sets no earlier one back, so replicas cannot move in circles. Each chunkserver
+    gives up one replica at a time, and nothing is moved while a copyset in the same physical pool lacks a replica.
+
+    A run examines a limited number of chunkservers. `turn` counts the runs, so that each examines different ones.
     """
     steps: list[Step] = []
-    pools = {node.place for node in view.nodes.values()}
-    noticed = view.suspect_groups()
-    for pool in sorted(pools):
-        nodes = [n for n in view.nodes.values() if n.place == pool and n.takes_replicas]
-        if len(nodes) >= 2 and all(_has_all_replicas(view, g) for g in noticed if g.place == pool):
-            steps += _balance_pool(view, nodes, tolerance)
+    damaged = {group.place for group in view.suspect_groups() if not _has_all_replicas(view, group)}
+    for place in sorted({node.place for node in view.nodes.values()} - damaged):
+        if len(shares := view.shares(place)) >= 2:
+            steps += _Balancer(view, place, shares, tolerance, turn).plan()
     return steps
 
 
-def _balance_pool(view: ClusterView, nodes: list[ChunkServerView], tolerance: float) -> list[Step]:
-    spread = max(1.0, tolerance * sum(view.load[n.id] for n in nodes) / len(nodes))
-    emptiest: dict[str, int] = {}
-    for node in nodes:
-        emptiest[node.zone] = min(emptiest.get(node.zone, view.load[node.id]), view.load[node.id])
-    leaving = {step.old for step in view.steps.values() if step.kind is StepKind.CHANGE_PEER}
-    steps: list[Step] = []
-    for source in sorted(nodes, key=lambda n: (-view.load[n.id], n.id)):
-        if source.id in leaving:
-            continue
-        least = view.targets(source.place).min_load()
-        if least is None or view.load[source.id] - least <= spread:
-            # The remaining chunkservers are balanced, or no target can take another replica now.
-            break
-        # A step ends shortly before its new membership is recorded. The load is too high until then, and acting on it
-        # would move replicas back and forth in a pool with few copysets.
-        if any(group.changing and group.key not in view.steps for group in view.groups_on(source.id)):
-            continue
-        step = _move(view, source, spread, emptiest, least)
-        if step is not None:
-            steps.append(view.add_step(step))
-            leaving.add(source.id)
-    return steps
+class _Balancer:
+    """Plans the moves of one run of `balance` in one physical pool."""
 
+    def __init__(self, view: ClusterView, place: Place, shares: Mapping[int, float], tolerance: float, turn: int):
+        self._view, self._place, self._shares, self._turn = view, place, shares, turn
+        total = sum(shares.values())
+        self._average = sum(map(view.stored, shares)) / total
+        self._low, self._high = self._average - tolerance, self._average + tolerance
+        # A move must gain this much, so that a few writes do not make its reverse worthwhile.
+        self._margin = tolerance / 2
+        copysets = sum(view.load[node] for node in shares)
+        weights = {node: max(share, _MIN_QUOTA * total / len(shares)) for node, share in shares.items()}
+        scale = copysets / sum(weights.values())
+        self._quotas = {node: weight * scale for node, weight in weights.items()}
+        self._count_gap = max(_MIN_COUNT_GAP, tolerance * copysets / len(shares))
+        self._leaving = {step.old for step in view.steps.values() if step.kind is StepKind.CHANGE_PEER}
+        self._failures = Counter[int]()
+        for attempts in view.failed_attempts.values():
+            self._failures.update(attempts)
+        self._settled: dict[int, bool] = {}
 
-def _move(
-    view: ClusterView, source: ChunkServerView, spread: float, emptiest: Mapping[str, int], least: int
-) -> Step | None:
-    """Return the move from `source` to the least loaded eligible chunkserver, or None.
+    def plan(self) -> list[Step]:
+        fill, nodes = self._fill, [node for node in self._shares if self._view.nodes[node].online]
+        steps = self._pair(
+            sorted((node for node in nodes if fill(node) > self._high), key=fill, reverse=True),
+            sorted((node for node in nodes if fill(node) < self._high), key=self._surplus_bytes),
+            lambda source, target: fill(source) - fill(target) > self._margin,
+            self._rate_relief,
+            "its disk is fuller than the others",
+        )
+        steps += self._pair(
+            sorted((node for node in nodes if fill(node) > self._average), key=fill, reverse=True),
+            sorted((node for node in nodes if fill(node) < self._low), key=self._surplus_bytes),
+            lambda source, target: fill(target) < self._low,
+            self._rate_top_up,
+            "the target is emptier than the others",
+        )
+        by_surplus = sorted(nodes, key=self._surplus_copysets)
+        return steps + self._pair(
+            [node for node in reversed(by_surplus) if self._has_count_gap(node, by_surplus[0])],
+            by_surplus,
+            self._has_count_gap,
+            self._rate_count_move,
+            "balancing copysets",
+        )
 
-    Copysets that `source` leads are moved last.
+    def _fill(self, node: int, added: int = 0) -> float:
+        return (self._view.stored(node) + added) / self._shares[node]
 
-    Args:
-        view: The cluster view.
-        source: The chunkserver to move a replica from.
-        spread: The accepted difference in the number of copysets.
-        emptiest: The lowest load in each zone at the start of the run, used to skip zones without a target.
-        least: The lowest load of any chunkserver that can take a replica.
-    """
-    best: tuple[int, bool, CopysetView, int] | None = None
-    # A move is worthwhile only if the target has fewer copysets than this.
-    floor = view.load[source.id] - spread
-    for group in view.groups_on(source.id):
-        if not view.is_idle(group) or group.place != source.place:
-            continue
-        remaining = [m for m in group.members if m != source.id]
-        used = {view.nodes[m].zone for m in remaining if m in view.nodes}
-        if not any(load < floor for zone, load in emptiest.items() if zone not in used or group.zones < group.replicas):
-            continue
-        target = view.target_for(group, remaining, below=int(-(-floor // 1)))
-        if not target or not _keeps_zones(view, group, source, remaining, target):
-            continue
-        if not _keeps_servers(view, group, source.id, target):
-            continue
-        rank = (view.load[target], group.leader == source.id)
-        if best is None or rank < best[:2]:
-            best = (*rank, group, target)
-            if rank == (least, False):
-                # No other move can rank higher.
-                break
-    if best is None:
+    def _surplus_bytes(self, node: int) -> float:
+        return self._view.stored(node) - self._average * self._shares[node]
+
+    def _surplus_copysets(self, node: int) -> float:
+        return self._view.load[node] - self._quotas[node]
+
+    def _has_count_gap(self, source: int, target: int) -> bool:
+        return self._surplus_copysets(source) - self._surplus_copysets(target) > self._count_gap
+
+    # Each of these rates the move of `size` bytes for one goal. Lower is better, and None rules the move out.
+
+    def _rate_relief(self, source: int, target: int, size: int) -> float | None:
+        if self._is_negligible(source, size) or self._fill(target, size) >= self._fill(source) - self._margin:
+            return None
+        return max(self._fill(source, -size), self._fill(target, size))
+
+    def _rate_top_up(self, source: int, target: int, size: int) -> float | None:
+        if self._is_negligible(source, size) or self._fill(target, size) > self._high:
+            return None
+        if self._fill(source, -size) <= self._fill(target) + self._margin:
+            return None
+        return -min(self._fill(source, -size), self._fill(target, size))
+
+    def _rate_count_move(self, source: int, target: int, size: int) -> float | None:
+        if size and (self._fill(target, size) > self._high or self._fill(source, -size) < self._low):
+            return None
+        return size
+
+    def _is_negligible(self, source: int, size: int) -> bool:
+        """Return whether a replica is far smaller than the source's others, so that moving it would hardly help."""
+        return 4 * size * self._view.load[source] <= self._view.stored(source)
+
+    def _pair(
+        self,
+        sources: list[int],
+        targets: list[int],
+        is_uneven: Callable[[int, int], bool],
+        rate: Callable[[int, int, int], float | None],
+        why: str,
+    ) -> list[Step]:
+        """Plan at most one move from each source. Both lists begin with the most urgent chunkservers."""
+        view = self._view
+        targets = sorted((t for t in targets if view.can_receive(view.nodes[t])), key=self._failures.__getitem__)
+        sources = [source for source in sources if source not in self._leaving]
+        if not sources or not targets:
+            return []
+        in_zone: dict[str, list[int]] = {}
+        for target in targets:
+            in_zone.setdefault(view.nodes[target].zone, []).append(target)
+        position = {target: number for number, target in enumerate(targets)}
+
+        def candidates(source: int) -> Iterator[int]:
+            # If there are only as many zones as replicas, a replica can move only within its zone.
+            zone = view.nodes[source].zone
+            own, others = in_zone.get(zone, ()), (t for t in targets if view.nodes[t].zone != zone)
+            found: list[int] = []
+            for some in (own, others):
+                found += islice((t for t in some if view.can_receive(view.nodes[t])), _MAX_TARGETS)
+            return (t for t in sorted(found, key=position.__getitem__) if t != source and is_uneven(source, t))
+
+        steps: list[Step] = []
+        for source in self._select(sources):
+            for target in candidates(source):
+                if (group := self._choose_replica(source, target, rate)) is not None:
+                    steps.append(view.add_step(_replace(view, group, source, target, why)))
+                    self._leaving.add(source)
+                    break
+        return steps
+
+    def _select(self, sources: list[int]) -> list[int]:
+        """Return the sources to examine now: the most urgent ones, and others in turn in case those are stuck."""
+        if len(sources) <= _MAX_SOURCES:
+            return sources
+        half = _MAX_SOURCES // 2
+        others = sources[half:]
+        first = self._turn % -(-len(others) // half) * half
+        return sources[:half] + others[first : first + half]
+
+    def _choose_replica(
+        self, source: int, target: int, rate: Callable[[int, int, int], float | None]
+    ) -> CopysetView | None:
+        """Return the best copyset to move between two chunkservers, or None. Those that `source` leads come last."""
+        view = self._view
+        assert view.by_member is not None
+        rated: list[tuple[int, bool, float, CopysetKey]] = []
+        ratings: dict[int, float | None] = {}
+        for key in view.by_member.get(source, ()):
+            if (size := view.sizes((key,))) not in ratings:
+                ratings[size] = rate(source, target, size)
+            if (rating := ratings[size]) is not None:
+                failures = view.failed_attempts.get(key, {}).get(target, 0)
+                rated.append((failures, view.groups[key].leader == source, rating, key))
+        for *_, key in sorted(rated):
+            if self._may_move(view.groups[key], source, target):
+                return view.groups[key] if self._is_settled(source) and self._is_settled(target) else None
         return None
-    return _replace(view, best[2], source.id, best[3], "balancing copysets")
+
+    def _may_move(self, group: CopysetView, source: int, target: int) -> bool:
+        view = self._view
+        if target in group.members or target in group.stale_holders or not view.is_idle(group):
+            return False
+        if group.place != self._place or not _keeps_zones(view, group, source, target):
+            return False
+        # The move is optional, so leave room for the replica to grow and for errors in its size.
+        size = max(view.sizes((group.key,)), view.nodes[source].size_of(group))
+        return _keeps_servers(view, group, source, target) and view.has_free_space(target, size, 2)
+
+    def _is_settled(self, node: int) -> bool:
+        """Return False if one of the chunkserver's copysets has a membership change that no step accounts for.
+
+        A step ends shortly before its new membership is recorded. The load is wrong until then, and acting on it would
+        move replicas back and forth in a pool with few copysets.
+        """
+        view = self._view
+        if node not in self._settled:
+            self._settled[node] = not any(g.changing and g.key not in view.steps for g in view.groups_on(node))
+        return self._settled[node]
 
 
 def _replace(view: ClusterView, group: CopysetView, old: int, target: int, why: str) -> Step:
@@ -185,11 +306,10 @@ def _replace(view: ClusterView, group: CopysetView, old: int, target: int, why: 
     return Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, why)
 
 
-def _keeps_zones(
-    view: ClusterView, group: CopysetView, source: ChunkServerView, remaining: Sequence[int], target: int
-) -> bool:
-    zones = {view.nodes[m].zone for m in remaining if m in view.nodes}
-    return len(zones | {view.nodes[target].zone}) >= min(group.zones, len(zones | {source.zone}))
+def _keeps_zones(view: ClusterView, group: CopysetView, old: int, target: int) -> bool:
+    """Return whether the copyset spans its required zones after the move, or at least as many as before it."""
+    zones = {view.nodes[m].zone for m in group.members if m != old and m in view.nodes}
+    return len(zones | {view.nodes[target].zone}) >= min(group.zones, len(zones | {view.nodes[old].zone}))
 
 
 def _keeps_servers(view: ClusterView, group: CopysetView, old: int, target: int) -> bool:

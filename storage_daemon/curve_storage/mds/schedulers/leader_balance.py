@@ -95,7 +95,9 @@ def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: in
             break
         # A chunkserver that is draining or has an unwritable disk gives up its leaders regardless of the counts.
         source = max(sources, key=lambda n: (not _may_keep_leaders(view, n) and count[n] > 0, count[n], -n))
-        if _may_keep_leaders(view, source) and count[source] - min(count.values()) < 2:
+        # A small disk may lead all of its few copysets. Counting it would make every run search all copysets in vain.
+        fewest = min((led for node, led in count.items() if led < view.load[node]), default=count[source])
+        if _may_keep_leaders(view, source) and count[source] - fewest < 2:
             # The other sources have no more leaders than this one, so they are balanced too.
             break
         chain, reached = _find_chain(view, pool, count, source)

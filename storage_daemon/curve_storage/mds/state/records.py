@@ -346,6 +346,8 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
     Attributes:
         complete: All of its copysets are stored. Otherwise a repeated creation request resumes the work.
         kind: The `PoolKind` of mds.proto.
+        scatter_width: The lowest scatter width among its chunkservers when it was created.
+        grows: It gets more copysets as chunkservers are added; see `pool_growth`.
     """
 
     id: int
@@ -358,6 +360,7 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
     zones: int
     complete: bool = False
     requested_scatter: int = 0
+    grows: bool = False
     kind: int = BLOCK
     deleting: bool = False
     deleted: bool = False

@@ -4,9 +4,10 @@ The hierarchy is poolset → physical pool → zone → server → chunkserver (
 copysets, which are Raft groups of chunkservers in one physical pool. Metaservers are managed in the same way, in pools
 of their own kind.
 
-`registry` registers chunkservers and creates pools, using `placement`; `pool_deletion` removes pools. `heartbeat`
-records reports and replies with instructions, such as to create a replica. The membership of a copyset is decided by
-its Raft group, and the record in etcd follows what the group's leader reports.
+`registry` registers chunkservers and creates pools, using `placement`. `pool_growth` adds copysets to them, and
+`pool_deletion` removes them. `heartbeat` records reports and replies with instructions, such as to create a replica.
+The membership of a copyset is decided by its Raft group, and the record in etcd follows what the group's leader
+reports.
 
 The other modules are safety checks: `metadata_version` detects outdated metadata, `disk_rollback` detects outdated
 disks, `pending_moves` prevents premature retirement, and `isolated_leaders` replaces unreachable leaders.

@@ -1,13 +1,15 @@
-"""Choose the members of the copysets of a new pool. This module performs no I/O.
+"""Choose the members of new copysets. This module performs no I/O.
 
-Each copyset takes its members from the zones with the lowest load per chunkserver. Within a zone it takes the
-chunkserver with the fewest copysets, and among equals the one that has shared a copyset with the fewest of the other
-members. This keeps the number of copysets per chunkserver within one of each other where the zones allow it. It also
-increases the scatter width (the number of chunkservers with which one shares a copyset) as fast as possible.
+Each copyset takes its members from the zones with the fewest copysets for their weight. Within a zone it takes the
+chunkserver with the fewest copysets for its weight, and among equals the one that has shared a copyset with the fewest
+of the other members. This keeps the number of copysets per chunkserver in proportion to its weight where the zones
+allow it. It also increases the scatter width (the number of chunkservers with which one shares a copyset) as fast as
+possible.
 """
 
 from __future__ import annotations
 
+import heapq
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -20,11 +22,12 @@ MAX_COMPARED = 32
 
 @dataclass(frozen=True, slots=True)
 class PlacementCandidate:
-    """A chunkserver that can hold replicas of the new pool."""
+    """A chunkserver that can hold new replicas. `weight` is its share of them, in any unit."""
 
     id: int
     zone: str
     server: str = ""
+    weight: float = 1.0
 
 
 @dataclass(slots=True)
@@ -78,27 +81,34 @@ def generate(
     members: dict[str, list[PlacementCandidate]] = {}
     for candidate in sorted(candidates, key=lambda c: c.id):
         members.setdefault(candidate.zone, []).append(candidate)
+    assert len(members) >= zones
     load = {candidate.id: 0 for candidate in candidates}
     zone_load = dict.fromkeys(members, 0)
     partners: dict[int, set[int]] = {candidate.id: set() for candidate in candidates}
+    zone_weight = {zone: sum(candidate.weight for candidate in group) for zone, group in members.items()}
+
+    def rank(zone: str) -> tuple[float, float, str]:
+        return zone_load[zone] / zone_weight[zone], rng.random(), zone
+
+    # The zones that the current copyset does not use yet.
+    unused = sorted(map(rank, members))
     copysets: list[tuple[int, ...]] = []
     for _ in range(count):
         chosen: list[PlacementCandidate] = []
         # The number of members chosen from each zone.
         taken: dict[str, int] = {}
         while len(chosen) < replicas:
-            open_zones = [
-                zone
-                for zone, group in members.items()
-                if (zone not in taken or len(taken) >= zones) and taken.get(zone, 0) < len(group)
-            ]
-            # Prefer an unused zone, and then the zone with the lowest load per chunkserver.
-            zone = min(open_zones, key=lambda z: (z in taken, zone_load[z] / len(members[z]), rng.random()))
+            if unused:
+                zone = heapq.heappop(unused)[2]
+            else:
+                zone = min((z for z, group in members.items() if taken[z] < len(group)), key=rank)
             best = _choose(members[zone], chosen, load, partners, rng)
             chosen.append(best)
             taken[zone] = taken.get(zone, 0) + 1
             load[best.id] += 1
             zone_load[zone] += 1
+        for zone in taken:
+            heapq.heappush(unused, rank(zone))
         ids = [c.id for c in chosen]
         for one in ids:
             partners[one].update(other for other in ids if other != one)
@@ -120,8 +130,8 @@ def _choose(
     servers = {c.server for c in chosen if c.server}
     if servers:
         available = [c for c in available if c.server not in servers] or available
-    least = min(load[c.id] for c in available)
-    equal = [c for c in available if load[c.id] == least]
+    least = min(load[c.id] / c.weight for c in available)
+    equal = [c for c in available if load[c.id] / c.weight == least]
     if len(equal) > MAX_COMPARED:
         equal = rng.sample(equal, MAX_COMPARED)
     return min(equal, key=lambda c: (-sum(other.id not in partners[c.id] for other in chosen), rng.random()))

@@ -30,15 +30,13 @@ from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.topology import pending_moves, placement
 from curve_storage.mds.topology.disk_rollback import check_not_rolled_back, with_disk_age
 from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark, MetadataVersionGuard
+from curve_storage.mds.topology.pool_growth import MAX_COPYSETS, as_candidates, copysets_per_server
 from curve_storage.mds.view import failing_disks
-from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_view
-from curve_storage.mds.view.reports import DiskState, OnlineState, ServerReport
+from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_chunkserver_view, build_view
+from curve_storage.mds.view.reports import ServerReport
 
 DEFAULT_PHYSICAL_POOL = "default"
 DEFAULT_REPLICAS = 3
-MAX_COPYSETS = 100_000
-COPYSETS_PER_METASERVER = 6
-"""The default number of copysets per metaserver. It is low because each one is a database with its own buffers."""
 _SKIPPED_IDS = 1000
 """The number of chunkserver IDs to skip when serving outdated metadata, which may not know the latest IDs."""
 
@@ -472,7 +470,7 @@ class TopologyRegistry:
                 self._check_same(pool, physical_pool, poolset, replicas, copysets, scatter_width, zones, kind)
                 if pool.complete:
                     return pool
-            candidates = self._candidates((kind, physical_pool))
+            candidates = self._candidates((kind, physical_pool), replicas, zones)
             # Planning takes seconds for thousands of chunkservers. Run it in a thread, so that the etcd lease can still
             # be renewed.
             plan = await asyncio.to_thread(
@@ -482,9 +480,7 @@ class TopologyRegistry:
                 zones=zones,
                 count=copysets,
                 scatter_width=scatter_width,
-                per_chunkserver=self._context.config.copysets_per_chunkserver
-                if kind == BLOCK
-                else COPYSETS_PER_METASERVER,
+                per_chunkserver=copysets_per_server(self._context.config, kind),
                 where=f"physical pool {physical_pool}",
                 rng=self._context.rng,
             )
@@ -504,6 +500,7 @@ class TopologyRegistry:
                     scatter_width=plan.min_scatter_width,
                     zones=zones,
                     requested_scatter=scatter_width,
+                    grows=not copysets,
                     kind=kind,
                 )
                 await self._context.state.commit(pool)
@@ -555,19 +552,11 @@ class TopologyRegistry:
                 todo="Choose another name",
             )
 
-    def _candidates(self, place: Place) -> Sequence[placement.PlacementCandidate]:
-        now = self._context.clock.monotonic()
-        result = []
-        for record in self._context.tables.chunkservers.values():
-            state = self._context.monitor.servers.get(record.id)
-            if record.place != place or record.admin != READWRITE or state is None:
-                continue
-            if (
-                self._context.monitor.online(record.id, now) is OnlineState.ONLINE
-                and state.beat.disk is not DiskState.ERROR
-            ):
-                result.append(placement.PlacementCandidate(record.id, record.zone, record.server))
-        return result
+    def _candidates(self, place: Place, replicas: int, zones: int) -> Sequence[placement.PlacementCandidate]:
+        context, now = self._context, self._context.clock.monotonic()
+        ids = [record.id for record in context.tables.chunkservers.values() if record.place == place]
+        nodes = [build_chunkserver_view(context.tables, context.monitor, each, now) for each in ids]
+        return as_candidates([node for node in nodes if node.online and not node.draining], replicas, zones)
 
     async def wait_for_leaders(self, pool: PoolRecord, timeout: float) -> None:
         """Wait until every copyset of the pool has a leader, or until `timeout` seconds have passed."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from curve_storage.mds.state.tables import CopysetKey, Tables
-from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step
+from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step, strictest_rules
 from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState, ServerReport
+from curve_storage.units import CHUNK_SIZE
 
 READWRITE, PENDING, RETIRED = 0, 1, 2
 """The administrative states of a chunkserver, as in `AdminState` in mds.proto. PENDING means "being drained"."""
@@ -130,7 +131,24 @@ def build_view(
         by_member=tables.copysets_of,
         by_leader=CopysetsByLeader(tables, monitor),
         suspects=find_suspect_copysets(tables, monitor, now),
+        sizes=CopysetSizes(tables, monitor),
+        rules=strictest_rules(tables.pools.values()),
     )
+
+
+class CopysetSizes:
+    """Adds up the bytes of one replica of each of some copysets.
+
+    The used space of the disks would be a poor basis for balancing, because it includes replicas that are being copied
+    or are in the trash. The allocated chunks stand in for a size that no leader has reported yet.
+    """
+
+    def __init__(self, tables: Tables, monitor: ClusterMonitor) -> None:
+        self._chunks, self._reported = tables.chunks_in, monitor.sizes
+
+    def __call__(self, keys: Iterable[CopysetKey]) -> int:
+        chunks, reported = self._chunks, self._reported
+        return sum(size if (size := reported.get(key)) is not None else chunks.get(key, 0) * CHUNK_SIZE for key in keys)
 
 
 class CopysetsByLeader(Mapping[int, set[CopysetKey]]):

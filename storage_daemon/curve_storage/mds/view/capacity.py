@@ -2,30 +2,102 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping
+from functools import lru_cache
+from typing import NamedTuple
 
 from curve_storage.errors import PoolsetFull
 from curve_storage.units import format_size
 
 
-def usable_bytes(zone_capacities: Sequence[int], replicas: int, zones: int) -> int:
-    """Return how many bytes fit into the zones when each byte is stored `replicas` times.
+class Disk(NamedTuple):
+    """The location and the size of a disk. `machine` is empty if it is unknown."""
 
-    No zone may hold more than `replicas - zones + 1` copies of a byte. With as many zones as replicas, the result is
-    the largest x for which sum(min(capacity, x)) ≥ replicas · x. A zone that is much larger than the others therefore
-    cannot be filled.
+    zone: str
+    machine: str
+    capacity: int
+
+
+def usable_bytes(disks: Collection[Disk], replicas: int, zones: int) -> int:
+    """Return how many bytes fit on the disks when each byte is stored `replicas` times, in at least `zones` zones.
+
+    A disk holds at most one copy of a byte, and so does a machine if there are enough machines. A disk, machine or zone
+    that is much larger than the others therefore cannot be filled.
     """
-    copies_per_zone = max(1, replicas - zones + 1)
-    if len(zone_capacities) < zones or not zone_capacities:
-        return 0
-    low, high = 0, sum(zone_capacities) // replicas
-    while low < high:
-        middle = (low + high + 1) // 2
-        if sum(min(capacity, copies_per_zone * middle) for capacity in zone_capacities) >= replicas * middle:
-            low = middle
-        else:
-            high = middle - 1
-    return low
+    return int(_fill(tuple(disks), replicas, zones)[0])
+
+
+def shares(disks: Mapping[int, Disk], replicas: int, zones: int) -> dict[int, float]:
+    """Return the bytes that each disk holds when the pool is full, by chunkserver ID.
+
+    This is its capacity, unless the placement rules of `usable_bytes` leave a part of it unused. If the disks cannot
+    hold the pool at all, their capacities are returned.
+    """
+    usable, held = _fill(tuple(disks.values()), replicas, zones)
+    return dict(zip(disks, held if usable else (disk.capacity for disk in disks.values()), strict=True))
+
+
+@lru_cache(maxsize=16)
+def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tuple[float, ...]]:
+    """Return the usable bytes, and the bytes on each disk when they are all in use."""
+    zone_sizes = Counter[str]()
+    for disk in disks:
+        zone_sizes[disk.zone] += disk.capacity
+    if len(zone_sizes) < zones or len(disks) < replicas:
+        return 0, ()
+    machines = [(disk.zone, disk.machine or number) for number, disk in enumerate(disks)]
+    per_machine, per_zone = max(1, replicas - len(set(machines)) + 1), replicas - zones + 1
+    usable = zone_sizes.total() / replicas
+    # Each round lowers the estimate to what fits if the disks, machines and zones that are at their limit now remain
+    # there. A round that changes the estimate adds at least one copy to those, so there are at most `replicas` rounds.
+    while True:
+        on_machine: dict[object, _Amount] = {}
+        for disk, machine in zip(disks, machines, strict=True):
+            _add(on_machine, machine, _limit(_Amount(disk.capacity, 0), 1, usable))
+        in_zone: dict[object, _Amount] = {}
+        for machine in dict.fromkeys(machines):
+            _add(in_zone, machine[0], _limit(on_machine[machine], per_machine, usable))
+        fits = min(
+            _solve([_limit(amount, per_zone, usable) for amount in in_zone.values()], replicas, usable),
+            _solve([_limit(amount, 1, usable) for amount in in_zone.values()], zones, usable),
+        )
+        if fits >= usable:
+            break
+        usable = fits
+
+    def fraction(amount: _Amount, copies: int) -> float:
+        return min(1.0, copies * usable / max(1.0, amount.at(usable)))
+
+    return usable, tuple(
+        min(disk.capacity, usable) * fraction(on_machine[machine], per_machine) * fraction(in_zone[disk.zone], per_zone)
+        for disk, machine in zip(disks, machines, strict=True)
+    )
+
+
+class _Amount(NamedTuple):
+    """The bytes that some disks can hold: `fixed` bytes, and `copies` complete copies of the pool's data."""
+
+    fixed: int
+    copies: int
+
+    def at(self, usable: float) -> float:
+        return self.fixed + self.copies * usable
+
+
+def _add(totals: dict[object, _Amount], key: object, amount: _Amount) -> None:
+    known = totals.get(key)
+    totals[key] = amount if known is None else _Amount(known.fixed + amount.fixed, known.copies + amount.copies)
+
+
+def _limit(amount: _Amount, copies: int, usable: float) -> _Amount:
+    return _Amount(0, copies) if amount.at(usable) > copies * usable else amount
+
+
+def _solve(amounts: list[_Amount], copies: int, usable: float) -> float:
+    """Return the size of data of which the amounts hold `copies` copies, or `usable` if that is smaller."""
+    missing = copies - sum(amount.copies for amount in amounts)
+    return min(usable, sum(amount.fixed for amount in amounts) / missing) if missing > 0 else usable
 
 
 def unprovisioned_bytes(*, capacity: int, provisioned: int, over_provisioning: float) -> int:
@@ -54,23 +126,15 @@ def check_provisioning(
     )
 
 
-def counted_disks(
-    present: Mapping[int, tuple[str, int]], lost: Mapping[int, tuple[str, int]], zones: int
-) -> Mapping[int, tuple[str, int]]:
-    """Return the disks that count towards a pool's capacity. Each mapping is chunkserver ID → (zone, capacity).
+def counted_disks(present: list[Disk], lost: list[Disk], replicas: int, zones: int) -> list[Disk]:
+    """Return the disks that count towards a pool's capacity.
 
     Offline disks still count while a majority of the required zones is serving and no other zone can replace theirs.
-    Otherwise a three-node cluster with one node down would have no capacity at all.
+    Otherwise a three-node cluster with one node down would have no capacity at all. The same applies to a pool that
+    has fewer disks left than replicas.
     """
-    serving = {zone for zone, _ in present.values()}
-    if not zones // 2 < len(serving) < zones:
-        return present
-    return {**present, **{chunkserver_id: disk for chunkserver_id, disk in lost.items() if disk[0] not in serving}}
-
-
-def sum_by_zone(capacities: Mapping[int, tuple[str, int]]) -> list[int]:
-    """Return the total capacity of each zone, given a mapping of chunkserver ID → (zone, capacity)."""
-    zones: dict[str, int] = {}
-    for zone, capacity in capacities.values():
-        zones[zone] = zones.get(zone, 0) + capacity
-    return list(zones.values())
+    serving = {disk.zone for disk in present}
+    if zones // 2 < len(serving) < zones:
+        present = present + [disk for disk in lost if disk.zone not in serving]
+        lost = [disk for disk in lost if disk.zone in serving]
+    return present + lost if replicas // 2 < len(present) < replicas else present

@@ -6,19 +6,23 @@ These are plain data structures, so that scheduling decisions can be simulated.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
-from curve_storage.mds.state.records import BLOCK, Place
+from curve_storage.mds.state.records import BLOCK, Place, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view import capacity
+from curve_storage.units import TiB
 
 _PENALTIES_PER_TIER = 4
 """The number of penalties after which a chunkserver is a worse target than one that shares a zone or server.
 
 A chunkserver gets a penalty for each failed attempt to join the copyset, and one if it is low on space.
 """
+_NOMINAL_REPLICA = 1 / 256
+"""The fraction of an average disk that each replica counts as, in addition to its data, when targets are ranked."""
 
 
 class StepKind(Enum):
@@ -94,6 +98,11 @@ class ChunkServerView:
     def takes_replicas(self) -> bool:
         return self.online and not self.draining and self.writable
 
+    @property
+    def weight(self) -> int:
+        """The capacity by which replicas are distributed. Metaservers count as equal, because CPU time limits them."""
+        return (self.place[0] == BLOCK and self.capacity) or TiB
+
     def size_of(self, group: CopysetView) -> int:
         """Estimate the bytes of this chunkserver's replica of a copyset from its share of the allocated chunks."""
         if not self.chunks or self.capacity is None or self.free is None:
@@ -131,6 +140,20 @@ class CopysetView:
 Keys = Collection[CopysetKey]
 
 
+def strictest_rules(pools: Iterable[PoolRecord | CopysetView]) -> dict[Place, tuple[int, int]]:
+    """Return the highest (replicas, zones) that any of these pools or copysets needs in each physical pool."""
+    rules: dict[Place, tuple[int, int]] = {}
+    for pool in pools:
+        rules[pool.place] = max(rules.get(pool.place, (0, 0)), (pool.replicas, pool.zones))
+    return rules
+
+
+def shares_of(nodes: Iterable[ChunkServerView], replicas: int, zones: int) -> dict[int, float]:
+    """Return the part of a pool that each chunkserver should hold, in the unit of its `weight`."""
+    disks = {node.id: capacity.Disk(node.zone, node.server, node.weight) for node in nodes}
+    return capacity.shares(disks, replicas, zones)
+
+
 @dataclass(slots=True)
 class ClusterView:
     """The chunkservers and copysets of the cluster at one moment, and the steps that are in progress.
@@ -146,6 +169,8 @@ class ClusterView:
         by_member: An index of the copysets that each chunkserver is a member of.
         by_leader: An index of the copysets that each chunkserver leads.
         suspects: A superset of the copysets that need a new member or have no leader. None means all.
+        sizes: Returns the total bytes of one replica of each of the given copysets.
+        rules: See `strictest_rules`. It is computed from `groups` if it is not given.
         copying: The number of replicas that are being copied to each chunkserver.
     """
 
@@ -156,12 +181,17 @@ class ClusterView:
     by_member: Mapping[int, Keys] | None = None
     by_leader: Mapping[int, Keys] | None = None
     suspects: Keys | None = None
+    sizes: Callable[[Iterable[CopysetKey]], int] = lambda keys: 0
+    rules: Mapping[Place, tuple[int, int]] | None = None
     # The number of copysets on each chunkserver once all steps have finished.
     load: dict[int, int] = field(default_factory=dict)
     copying: dict[int, int] = field(default_factory=dict)
     # See `Operations.failed_attempts`.
     failed_attempts: Mapping[CopysetKey, Mapping[int, int]] = field(default_factory=dict)
     _targets: dict[Place, ReplicaTargets] = field(default_factory=dict)
+    # The bytes of each chunkserver's recorded replicas, computed on first use, and how the steps will change them.
+    _recorded_bytes: dict[int, int] = field(default_factory=dict)
+    _moving_bytes: dict[int, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.by_member is None or self.by_leader is None:
@@ -183,21 +213,37 @@ class ClusterView:
     def _count(self, step: Step) -> None:
         if step.kind in (StepKind.ADD_PEER, StepKind.CHANGE_PEER):
             self.copying[step.target] = self.copying.get(step.target, 0) + 1
-            self._add(step.target, 1)
+            self._add(step.target, step.copyset, 1)
         if step.kind is StepKind.REMOVE_PEER:
-            self._add(step.target, -1)
+            self._add(step.target, step.copyset, -1)
         if step.kind is StepKind.CHANGE_PEER:
-            self._add(step.old, -1)
+            self._add(step.old, step.copyset, -1)
 
-    def _add(self, chunkserver_id: int, change: int) -> None:
-        before = self.load.get(chunkserver_id, 0)
-        self.load[chunkserver_id] = before + change
+    def _add(self, chunkserver_id: int, key: CopysetKey, change: int) -> None:
+        self.load[chunkserver_id] = self.load.get(chunkserver_id, 0) + change
+        self._moving_bytes[chunkserver_id] = self._moving_bytes.get(chunkserver_id, 0) + change * self.sizes((key,))
         node = self.nodes.get(chunkserver_id)
-        places = self._targets.get(node.place) if node is not None else None
-        if node is not None and places is not None:
-            places.move(node, before, self.load[chunkserver_id], self._takes(node))
+        if node is not None and (targets := self._targets.get(node.place)) is not None:
+            targets.remove(node)
+            if self.can_receive(node):
+                targets.add(node, self.stored(node.id), self.load[node.id])
 
-    def _takes(self, node: ChunkServerView) -> bool:
+    def stored(self, chunkserver_id: int) -> int:
+        """Return the bytes of a chunkserver's replicas once all steps have finished."""
+        assert self.by_member is not None
+        if chunkserver_id not in self._recorded_bytes:
+            self._recorded_bytes[chunkserver_id] = self.sizes(self.by_member.get(chunkserver_id, ()))
+        return self._recorded_bytes[chunkserver_id] + self._moving_bytes.get(chunkserver_id, 0)
+
+    def shares(self, place: Place) -> dict[int, float]:
+        """Return `shares_of` the chunkservers that will stay in a physical pool, or nothing if it has no pool."""
+        if self.rules is None:
+            self.rules = strictest_rules(self.groups.values())
+        staying = (n for n in self.nodes.values() if n.place == place and not n.draining and not n.offline)
+        return shares_of(staying, *self.rules[place]) if place in self.rules else {}
+
+    def can_receive(self, node: ChunkServerView) -> bool:
+        """Return whether a replica may start to be copied to the chunkserver now."""
         return node.takes_replicas and self.copying.get(node.id, 0) < self.per_node
 
     def add_step(self, step: Step) -> Step:
@@ -253,21 +299,21 @@ class ClusterView:
             by_member=self.by_member,
             by_leader=self.by_leader,
             suspects=self.suspects,
+            rules=self.rules,
         )
 
     def targets(self, place: Place) -> ReplicaTargets:
         """Return the chunkservers of a physical pool that can take a replica now."""
         found = self._targets.get(place)
         if found is None:
-            found = self._targets[place] = ReplicaTargets()
-            for node in self.nodes.values():
-                if node.place == place and self._takes(node):
-                    found.zones.setdefault(node.zone, []).append((self.load.get(node.id, 0), node.id))
-            for ranked in found.zones.values():
-                ranked.sort()
+            nodes = [node for node in self.nodes.values() if node.place == place]
+            nominal = _NOMINAL_REPLICA * sum(node.weight for node in nodes) / max(1, len(nodes))
+            found = self._targets[place] = ReplicaTargets(nominal)
+            for node in filter(self.can_receive, nodes):
+                found.add(node, self.stored(node.id), self.load[node.id])
         return found
 
-    def _has_free_space(self, chunkserver_id: int, size: int, replicas: int) -> bool:
+    def has_free_space(self, chunkserver_id: int, size: int, replicas: int) -> bool:
         """Return whether `replicas` more replicas of `size` bytes fit, in addition to those being copied there."""
         free = self.nodes[chunkserver_id].free
         return free is None or free >= size * (replicas + self.copying.get(chunkserver_id, 0))
@@ -279,7 +325,7 @@ class ClusterView:
         disk of the same size as a full one would never receive its last replica.
         """
         node = self.nodes[chunkserver_id]
-        if node.capacity is None or self._has_free_space(chunkserver_id, size, 1):
+        if node.capacity is None or self.has_free_space(chunkserver_id, size, 1):
             return False
         held = (
             size * node.chunks // chunks + size * self.copying.get(chunkserver_id, 0)
@@ -288,15 +334,12 @@ class ClusterView:
         )
         return node.capacity < held + size
 
-    def target_for(self, group: CopysetView, remaining: Iterable[int], *, below: int | None = None) -> int:
+    def target_for(self, group: CopysetView, remaining: Iterable[int]) -> int:
         """Choose the chunkserver for a new replica alongside the `remaining` members, or return 0 if there is none.
 
         The copyset must reach its required number of zones, so a zone is used twice only if the others suffice. Among
         the eligible chunkservers, `TargetRank` decides. A disk that is too small is never chosen, because a full member
         or learner blocks writes.
-
-        `below` marks an optional move for balancing. The target must then have fewer than `below` copysets, and free
-        space for twice the size of the replica.
         """
         keep = [self.nodes[m] for m in remaining if m in self.nodes]
         used_zones = {node.zone for node in keep}
@@ -305,36 +348,31 @@ class ClusterView:
         size = max((max(node.per_copyset, node.size_of(group)) for node in keep), default=0)
         least = min((node.size_of(group) for node in keep), default=0)
         tried = self.failed_attempts.get(group.key, {})
-        learners = group.learners if below is None else ()
+        targets = self.targets(group.place)
+        has_unused_zone = not targets.zones.keys() <= used_zones
 
         def rank(node: ChunkServerView) -> TargetRank:
-            low_on_space = not self._has_free_space(node.id, size, 1 if below is None else 2)
+            low_on_space = not self.has_free_space(node.id, size, 1)
             return TargetRank(
-                0 if node.id in learners else (tried.get(node.id, 0) + low_on_space) // _PENALTIES_PER_TIER,
-                node.zone in used_zones, node.server in used_servers, node.id not in learners,
-                tried.get(node.id, 0) + low_on_space, low_on_space, self.load.get(node.id, 0), node.id,
+                0 if node.id in group.learners else (tried.get(node.id, 0) + low_on_space) // _PENALTIES_PER_TIER,
+                node.zone in used_zones, node.server in used_servers, node.id not in group.learners,
+                tried.get(node.id, 0) + low_on_space, low_on_space,
+                targets.fullness(node, self.stored(node.id), self.load[node.id]), node.id,
             )  # fmt: skip
 
         best: TargetRank | None = None
-        for zone, ranked in self.targets(group.place).zones.items():
-            if zone in used_zones and strict:
+        for _, chunkserver_id in targets.ranked if has_unused_zone or not strict else ():
+            node = self.nodes[chunkserver_id]
+            if (strict and node.zone in used_zones) or node.id in group.members or node.id in group.stale_holders:
                 continue
-            for load, chunkserver_id in ranked:
-                if below is not None and load >= below:
-                    break
-                if chunkserver_id in group.members or chunkserver_id in group.stale_holders:
-                    continue
-                found = rank(self.nodes[chunkserver_id])
-                if found.low_on_space and (
-                    below is not None
-                    or (found.needs_full_copy and self._is_too_small(chunkserver_id, least, group.chunks))
-                ):
-                    continue
-                if best is None or found < best:
-                    best = found
-                if not (found.server_used or learners or found.penalties):
-                    # No later chunkserver in this zone can rank higher.
-                    break
+            found = rank(node)
+            if found.low_on_space and found.needs_full_copy and self._is_too_small(node.id, least, group.chunks):
+                continue
+            if best is None or found < best:
+                best = found
+            if not (found.server_used or group.learners or found.penalties or (found.zone_used and has_unused_zone)):
+                # No later chunkserver can rank higher.
+                break
         if best is None:
             return 0
         # Wait if a better target with enough space is merely busy with another copy.
@@ -358,7 +396,7 @@ class TargetRank(NamedTuple):
         needs_full_copy: It is not a learner, which would already have most of the data.
         penalties: The number of its failed attempts, plus one if it is low on space.
         low_on_space: It appears to lack the free space for the replica.
-        load: The number of its copysets.
+        fullness: See `ReplicaTargets.fullness`.
     """
 
     penalty_tier: int
@@ -367,24 +405,36 @@ class TargetRank(NamedTuple):
     needs_full_copy: bool
     penalties: int
     low_on_space: bool
-    load: int
+    fullness: float
     node: int
 
 
-@dataclass(slots=True)
 class ReplicaTargets:
-    """The chunkservers that can take a replica now, by zone, as sorted (number of copysets, ID) pairs."""
+    """The chunkservers of a physical pool that can take a replica now.
 
-    zones: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
+    Attributes:
+        ranked: Their sorted (fullness, ID) pairs.
+        zones: How many of them are in each zone.
+    """
 
-    def move(self, node: ChunkServerView, before: int, after: int, takes: bool) -> None:
-        ranked = self.zones.setdefault(node.zone, [])
-        at = bisect_left(ranked, (before, node.id))
-        if at < len(ranked) and ranked[at] == (before, node.id):
-            del ranked[at]
-        if takes:
-            insort(ranked, (after, node.id))
+    def __init__(self, nominal_bytes: float) -> None:
+        self._nominal_bytes = nominal_bytes
+        self._fullness: dict[int, float] = {}
+        self.ranked: list[tuple[float, int]] = []
+        self.zones: dict[str, int] = {}
 
-    def min_load(self) -> int | None:
-        """Return the lowest number of copysets on any of these chunkservers, or None if there are none."""
-        return min((ranked[0][0] for ranked in self.zones.values() if ranked), default=None)
+    def fullness(self, node: ChunkServerView, stored: int, copysets: int) -> float:
+        """Return how full a chunkserver would be with one more replica. Empty replicas count too, because they grow."""
+        return (stored + (copysets + 1) * self._nominal_bytes) / node.weight
+
+    def add(self, node: ChunkServerView, stored: int, copysets: int) -> None:
+        self._fullness[node.id] = self.fullness(node, stored, copysets)
+        insort(self.ranked, (self._fullness[node.id], node.id))
+        self.zones[node.zone] = self.zones.get(node.zone, 0) + 1
+
+    def remove(self, node: ChunkServerView) -> None:
+        if node.id in self._fullness:
+            del self.ranked[bisect_left(self.ranked, (self._fullness.pop(node.id), node.id))]
+            self.zones[node.zone] -= 1
+            if not self.zones[node.zone]:
+                del self.zones[node.zone]

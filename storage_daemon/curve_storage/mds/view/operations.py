@@ -50,6 +50,8 @@ class LeaderReport:
     """Members that at least one client cannot reach."""
     behind: tuple[int, ...] = ()
     """Voters that have not stored any committed entries for some time."""
+    change_progress: int = 0
+    """Increases while a membership change makes progress. Values from different leaders are not comparable."""
 
 
 @dataclass(slots=True)
@@ -59,7 +61,8 @@ class Operation:
     Attributes:
         epoch: The epoch of the copyset configuration for which the step was planned.
         started: The start time, in monotonic seconds.
-        deadline: The time at which the operation is abandoned, in monotonic seconds.
+        deadline: The time at which the operation is abandoned, in monotonic seconds. Progress postpones it.
+        progress: The Raft term and the highest `change_progress` that the copyset's leader has reported.
     """
 
     step: Step
@@ -70,6 +73,7 @@ class Operation:
     seen_running: bool = False
     # The number of failure reports received without the change ever having been reported as running.
     refused: int = 0
+    progress: tuple[int, int] = (0, 0)
 
 
 class OperationDecision(Enum):
@@ -134,7 +138,7 @@ class Operations:
 
     Attributes:
         transfer_timeout: Seconds allowed for a leader transfer.
-        change_timeout: Seconds allowed for a membership change.
+        change_timeout: Seconds for which a membership change may make no progress.
         failed_attempts: For each copyset, how often each chunkserver has failed to join it since one last succeeded.
     """
 
@@ -169,6 +173,9 @@ class Operations:
         if decision is OperationDecision.ORDER:
             return operation, None
         if decision is OperationDecision.WAIT:
+            progress = (report.term, report.change_progress)
+            if report.change_progress and operation.step.target in report.learners and progress > operation.progress:
+                operation.progress, operation.deadline = progress, now + self.change_timeout
             return None, None
         return None, self._finish(operation, "done" if decision is OperationDecision.DONE else "failed", why, now)
 
@@ -176,7 +183,7 @@ class Operations:
         """End and return the operations whose deadline has passed."""
         late = [op for op in self.running.values() if op.deadline <= now]
         self.cooldown_until = {key: until for key, until in self.cooldown_until.items() if until > now}
-        return [self._finish(op, "timeout", "the operation did not finish within its timeout", now) for op in late]
+        return [self._finish(op, "timeout", "the operation made no progress within its timeout", now) for op in late]
 
     def cancel(self, keys: Iterable[CopysetKey], why: str, now: float) -> list[FinishedOperation]:
         return [self._finish(self.running[key], "failed", why, now) for key in keys if key in self.running]

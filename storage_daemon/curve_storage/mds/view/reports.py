@@ -50,6 +50,9 @@ class ReplicaReport:
     halted: tuple[str, int] | None = None
     """If the replica has halted until its daemon is upgraded: the reason, and the time in milliseconds since 1970."""
     behind: tuple[int, ...] = ()
+    size: int | None = None
+    """The bytes of the replica. Only the leader of a block copyset reports them."""
+    change_progress: int = 0
 
 
 @dataclass(slots=True)
@@ -131,6 +134,8 @@ class ClusterMonitor:
         self.servers: dict[int, ServerState] = {}
         self.leaders: dict[CopysetKey, LeaderReport] = {}
         self.holders: dict[CopysetKey, tuple[int, ...]] = {}
+        # The bytes of one replica of each copyset, as last reported by a leader.
+        self.sizes: dict[CopysetKey, int] = {}
         # Copysets that have a reported replica but no known leader.
         self.leaderless: set[CopysetKey] = set()
         # Copysets that have learners or lagging voters.
@@ -219,7 +224,10 @@ class ClusterMonitor:
                     replica.change_error,
                     replica.unreached,
                     replica.behind,
+                    replica.change_progress,
                 )
+                if replica.size is not None:
+                    self.sizes[key] = replica.size
                 if replica.learners or replica.behind:
                     self.lagging.add(key)
                 else:

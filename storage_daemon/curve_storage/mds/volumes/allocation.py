@@ -1,15 +1,16 @@
 """Choose the copysets of a new segment by weighted fair queueing.
 
 Each copyset has a virtual time. The copyset with the lowest time is chosen next, and its time then advances in inverse
-proportion to its weight, which is its free space. Over many allocations each copyset receives a share proportional to
-its weight. With equal weights this is round robin.
+proportion to its weight, which is the room on its disks. Over many allocations each copyset receives a share
+proportional to its weight. With equal weights this is round robin.
 """
 
 from __future__ import annotations
 
 import heapq
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from curve_storage.mds.state.tables import CopysetKey
 
@@ -36,7 +37,10 @@ class SegmentAllocator:
             known = self._time.get(key)
             # New copysets start at a random point of their period, so that segments do not all begin on the same
             # copyset. A copyset that was unavailable for a while does not catch up on the allocations that it missed.
-            heap.append((now + self._rng.random() * mean / weight if known is None else max(known, now), key))
+            # One whose weight has risen does not wait for the end of its earlier, longer period.
+            period = mean / weight
+            due = now + self._rng.random() * period if known is None else min(max(known, now), now + period)
+            heap.append((due, key))
         heapq.heapify(heap)
         chosen: list[CopysetKey] = []
         for _ in range(count):
@@ -49,9 +53,31 @@ class SegmentAllocator:
         return chosen
 
 
-def copyset_weight(free: Mapping[int, int], members: tuple[int, ...]) -> float:
-    """Return a copyset's allocation weight: the free bytes of its fullest member.
+class Room(NamedTuple):
+    """The space for new segments on one disk.
 
-    The weight is at least 1, so that thin-provisioned volumes are still spread out when all space is allocated.
+    Attributes:
+        unallocated: The bytes that are neither used nor allocated to a volume.
+        unused: The bytes that are not used. With over-provisioning, they may all be allocated.
+        copysets: The number of copysets that share this space.
     """
-    return max(1.0, float(min((free.get(member, 0) for member in members), default=0)))
+
+    unallocated: int
+    unused: int
+    copysets: int
+
+
+def copyset_weights(disks: Mapping[CopysetKey, Sequence[Room]], size: int) -> dict[CopysetKey, float]:
+    """Return the allocation weights of the copysets that should get `size` more bytes, given their members' disks.
+
+    A copyset's weight is its part of the unallocated space of its tightest member. If no copyset has `size` bytes of
+    that on every member, unused space counts instead, so that thin-provisioned volumes are still spread out.
+    """
+    weights = {
+        key: min(room.unallocated / room.copysets for room in rooms)
+        for key, rooms in disks.items()
+        if all(room.unallocated >= size for room in rooms)
+    }
+    return weights or {
+        key: max(1.0, min(room.unused / room.copysets for room in rooms)) for key, rooms in disks.items()
+    }

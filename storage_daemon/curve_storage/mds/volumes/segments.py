@@ -8,7 +8,7 @@ from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentReco
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes import chunk_ids
-from curve_storage.mds.volumes.allocation import SegmentAllocator, copyset_weight
+from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, copyset_weights
 from curve_storage.mds.volumes.attachment import Attachments, check_node
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
@@ -181,9 +181,9 @@ class Segments:
         Copysets with a failed member are used only while they are the majority. If they were always excluded, the first
         copysets to be rebuilt would receive all new segments and keep them permanently.
         """
-        weights: dict[CopysetKey, float] = {}
-        degraded: dict[CopysetKey, float] = {}
-        free: dict[int, int] = {}
+        intact: dict[CopysetKey, list[Room]] = {}
+        degraded: dict[CopysetKey, list[Room]] = {}
+        rooms: dict[int, Room] = {}
         full = 0
         for key in keys:
             record = self._context.tables.copysets[key]
@@ -199,10 +199,11 @@ class Segments:
             if 2 * len(healthy) <= len(disks):
                 continue
             for member in healthy:
-                if member not in free:
-                    free[member] = self._free(member)
-            (weights if len(healthy) == len(disks) else degraded)[key] = copyset_weight(free, healthy)
-        return weights if len(weights) >= len(degraded) else weights | degraded, full
+                if member not in rooms:
+                    rooms[member] = self._room(member)
+            (intact if len(healthy) == len(disks) else degraded)[key] = [rooms[member] for member in healthy]
+        size = SEGMENT_SIZE // self._context.config.copysets_per_segment
+        return copyset_weights(intact if len(intact) >= len(degraded) else intact | degraded, size), full
 
     def _disk(self, chunkserver: int, now: float) -> DiskState:
         """Return the state of a chunkserver's disk, treating that of an offline chunkserver as failed."""
@@ -211,7 +212,8 @@ class Segments:
         state = self._context.monitor.servers.get(chunkserver)
         return state.beat.disk if state is not None else DiskState.NORMAL
 
-    def _free(self, chunkserver: int) -> int:
-        """Return a chunkserver's free bytes, counting allocated but unwritten chunks as used."""
+    def _room(self, chunkserver: int) -> Room:
+        tables = self._context.tables
         total, used = self._context.disk_usage(chunkserver)
-        return max(0, total - max(used, self._context.tables.allocated_on(chunkserver)))
+        unallocated = total - max(used, tables.allocated_on(chunkserver))
+        return Room(max(0, unallocated), max(0, total - used), len(tables.copysets_of[chunkserver]))

@@ -9,6 +9,10 @@ from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import mds_pb2
 from curve_storage.wire.messages import split_group
 
+_PROGRESS_STEP = 5.0
+"""The progress of a membership change is reported at most once in this many seconds."""
+_SIZE_BITS = 6
+"""A replica's size is reported when this many of its leading bits change, which is after a change of 2 to 3%."""
 _CHANGES = {
     "none": mds_pb2.CONFIG_CHANGE_NONE,
     "running": mds_pb2.CONFIG_CHANGE_RUNNING,
@@ -18,7 +22,11 @@ _CHANGES = {
 
 
 def report(
-    status: GroupStatus, unreached: Collection[int] = (), halted_ms: int = 0, behind: tuple[int, ...] = ()
+    status: GroupStatus,
+    unreached: Collection[int] = (),
+    halted_ms: int = 0,
+    behind: tuple[int, ...] = (),
+    size: int | None = None,
 ) -> mds_pb2.CopysetReport:
     """Build the heartbeat report of one replica.
 
@@ -26,6 +34,7 @@ def report(
         unreached: The members that some client cannot reach.
         halted_ms: `status.halted_since` as Unix time in milliseconds.
         behind: The voters that have stopped making progress (see `LaggingVoters`).
+        size: The bytes of the replica, if they are to be reported.
     """
     pool, copyset = split_group(status.group)
     return mds_pb2.CopysetReport(
@@ -44,7 +53,18 @@ def report(
         halted=status.halted,
         halted_ms=halted_ms,
         behind=behind,
+        size=size,
+        change_progress=_progress(status),
     )
+
+
+def _progress(status: GroupStatus) -> int:
+    return max(0, int(status.change_advanced / _PROGRESS_STEP))
+
+
+def _rounded(size: int) -> int:
+    dropped = max(0, size.bit_length() - _SIZE_BITS)
+    return size >> dropped << dropped
 
 
 def damaged(group: int) -> mds_pb2.CopysetReport:
@@ -53,7 +73,9 @@ def damaged(group: int) -> mds_pb2.CopysetReport:
     return mds_pb2.CopysetReport(pool_id=pool, copyset_id=copyset, corrupt=True)
 
 
-def signature(status: GroupStatus, unreached: Collection[int] = (), behind: tuple[int, ...] = ()) -> tuple[object, ...]:
+def signature(
+    status: GroupStatus, unreached: Collection[int] = (), behind: tuple[int, ...] = (), size: int | None = None
+) -> tuple[object, ...]:
     """Return the parts of a replica's status whose change must be reported to the MDS in the next heartbeat.
 
     These are all reported values but the applied index. This must be cheap, because it may run for every copyset at
@@ -62,7 +84,8 @@ def signature(status: GroupStatus, unreached: Collection[int] = (), behind: tupl
     membership = status.membership
     return (
         status.role is Role.LEADER, status.term, membership.epoch, membership.voters, membership.learners,
-        status.change, status.change_error, status.corrupt, unreached, status.halted, behind,
+        status.change, status.change_error, status.corrupt, unreached, status.halted, behind, _progress(status),
+        size and _rounded(size),
     )  # fmt: skip
 
 

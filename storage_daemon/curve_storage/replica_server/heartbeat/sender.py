@@ -72,6 +72,8 @@ class HeartbeatSender:
         self._clock = clock
         self.unreached: Callable[[GroupStatus], frozenset[int]] = lambda _: frozenset()
         """Returns the members of a copyset led by this server that some client cannot reach."""
+        self.replica_size: Callable[[int], int | None] = lambda _: None
+        """Returns the bytes of this server's replica of a Raft group, or None if it does not measure them."""
         self.on_unknown: Callable[[], None] = lambda: None
         """Called when the MDS does not know this disk, for example because it was restored from a backup."""
         self.disk_watchdog = DiskWatchdog(clock.monotonic, lambda: False)
@@ -186,10 +188,11 @@ class HeartbeatSender:
         changed_reports, now = [], self._clock.monotonic()
         for status in statuses:
             unreached, behind = self.unreached(status), self._lagging_voters.update(status, now)
-            signatures[status.group] = reports.signature(status, unreached, behind)
+            size = self.replica_size(status.group) if status.role is Role.LEADER else None
+            signatures[status.group] = reports.signature(status, unreached, behind, size)
             if known.get(status.group) != signatures[status.group]:
                 halted_ms = self._to_wall_ms(status.halted_since) if status.halted else 0
-                changed_reports.append(reports.report(status, unreached, halted_ms, behind))
+                changed_reports.append(reports.report(status, unreached, halted_ms, behind, size))
         signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
         changed_reports += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
         usage = self._store.usage()

@@ -1,0 +1,126 @@
+"""Add copysets to pools as chunkservers or metaservers are added.
+
+The new copysets are spread over all disks, not only the new ones. The new disks would otherwise share copysets only
+with each other, and the old ones would have no copysets left once their data has been balanced.
+
+Each transaction stores some copysets together with the pool's new count. A pool is complete after any of them, and what
+is missing follows from the records alone, so another MDS simply continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from curve_storage.mds.config import MdsConfig
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.schedulers import copyset_balance
+from curve_storage.mds.state.records import BLOCK, CopysetRecord, PoolRecord
+from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.topology import placement
+from curve_storage.mds.view.builder import READWRITE, build_chunkserver_view
+from curve_storage.mds.view.model import ChunkServerView, shares_of
+
+MAX_COPYSETS = 100_000
+"""The maximum number of copysets in a pool."""
+COPYSETS_PER_METASERVER = 6
+"""The default number of copysets per metaserver. It is low because each one is a database with its own buffers."""
+_MAX_LOAD_FACTOR = 8
+"""A pool stops growing when its largest share has this many times the average number of copysets that is configured."""
+_MAX_ADDED = 1024
+"""The maximum number of copysets that are added to a pool in one run, which delays the next run of the schedulers."""
+_RANDOM_IDS = (1 << 20, 1 << 31)
+
+
+def copysets_per_server(config: MdsConfig, kind: int) -> int:
+    """Return the average number of copysets that a pool of this kind should have on each of its servers."""
+    return config.copysets_per_chunkserver if kind == BLOCK else COPYSETS_PER_METASERVER
+
+
+def as_candidates(nodes: Sequence[ChunkServerView], replicas: int, zones: int) -> list[placement.PlacementCandidate]:
+    """Describe chunkservers for `placement`, each weighted by its share of the pool."""
+    shares = shares_of(nodes, replicas, zones)
+    return [placement.PlacementCandidate(node.id, node.zone, node.server, shares[node.id]) for node in nodes]
+
+
+async def grow_pools(context: MdsContext) -> int:
+    """Add copysets to the pools that have too few for their disks, and return how many were added."""
+    tables, now = context.tables, context.clock.monotonic()
+    context.first_election_due = {key: due for key, due in context.first_election_due.items() if due > now}
+    if tables.restore is not None or not context.scheduler_enabled(copyset_balance.NAME):
+        return 0
+    return sum([await _grow(context, pool) for pool in list(tables.pools.values()) if pool.grows])
+
+
+async def _grow(context: MdsContext, pool: PoolRecord) -> int:
+    tables, now = context.tables, context.clock.monotonic()
+    per_server = copysets_per_server(context.config, pool.kind)
+
+    def missing(servers: int) -> int:
+        wanted = placement.copyset_count(servers, pool.replicas, per_server, pool.requested_scatter)
+        return min(wanted, MAX_COPYSETS) - pool.copysets
+
+    ids = [each.id for each in tables.chunkservers.values() if each.place == pool.place and each.admin == READWRITE]
+    if not context.is_open(pool) or missing(len(ids)) <= 0:
+        return 0
+    nodes = [build_chunkserver_view(tables, context.monitor, each, now) for each in ids]
+    # Full disks count, but cannot take a replica.
+    serving = [node for node in nodes if node.online and node.warmed_up and not node.draining]
+    usable = [node for node in serving if node.writable]
+    if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
+        return 0
+    # Replicas would stay together on one machine for good if they were placed there while another is restarting.
+    machines = {node.server for node in nodes if not node.offline and not node.draining}
+    if len({node.server for node in usable}) < min(pool.replicas, len(machines)):
+        return 0
+    candidates = as_candidates(usable, pool.replicas, pool.zones)
+    # If one zone has few disks, each of them is in a large part of the copysets.
+    shares = shares_of(serving, pool.replicas, pool.zones).values()
+    limit = round(_MAX_LOAD_FACTOR * per_server * sum(shares) / (pool.replicas * max(shares)))
+    count = min(missing(len(serving)), limit - pool.copysets, _MAX_ADDED)
+    if count <= 0:
+        return 0
+    plan = await asyncio.to_thread(
+        placement.generate, candidates, replicas=pool.replicas, zones=pool.zones, count=count, rng=context.rng
+    )
+    added = await _store(context, pool, plan.copysets)
+    if added:
+        context.on_event("pool_grown", {"pool": pool.name, "added": added, "copysets": pool.copysets + added})
+    return added
+
+
+async def _store(context: MdsContext, pool: PoolRecord, planned: list[tuple[int, ...]]) -> int:
+    """Store the planned copysets and return their number. Stop early if the pool or a member has changed meanwhile."""
+    tables, added = context.tables, 0
+    number = _first_id(context, pool)
+    while batch := planned[added : added + MAX_CHANGES - 1]:
+        async with context.topology_lock:
+            members = [tables.chunkservers[member] for each in batch for member in each]
+            if tables.pools.get(pool.id) != pool or any(m.admin != READWRITE or m.place != pool.place for m in members):
+                break
+            records = []
+            for each in batch:
+                while (pool.id, number) in tables.copysets or (pool.id, number) in context.monitor.holders:
+                    number += 1
+                records.append(CopysetRecord(pool=pool.id, id=number, members=each))
+                number += 1
+            pool = replace(pool, copysets=pool.copysets + len(records))
+            await context.state.commit(*records, pool)
+        due = context.clock.monotonic() + context.config.heartbeat.grace
+        context.first_election_due.update({(pool.id, record.id): due for record in records})
+        added += len(records)
+    return added
+
+
+def _first_id(context: MdsContext, pool: PoolRecord) -> int:
+    """Return the ID from which to search for unused copyset IDs.
+
+    Restored or outdated metadata may lack copysets whose disks are all down. Reusing such an ID would merge two Raft
+    groups when those disks return. No counter can tell which IDs they have, so the new ones start at a random point.
+    """
+    cluster = context.tables.cluster
+    if context.config.serve_older_metadata or (cluster is not None and cluster.restored_ms):
+        return context.rng.randrange(*_RANDOM_IDS)
+    return pool.copysets + 1
