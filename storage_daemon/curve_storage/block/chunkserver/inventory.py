@@ -31,7 +31,7 @@ async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Invent
     return Inventory(
         allocated_chunks=array("Q", allocated).tobytes(),
         allocated_volumes=array("Q", allocated.values()).tobytes(),
-        chunks=array("Q", chunks).tobytes(),
+        chunks=array("Q", sorted(chunks)).tobytes(),
         cuts=[VolumeCut(volume, cuts.version, cuts.sn, cuts.confirmed()) for volume, cuts in layers.volumes.items()],
         clones=_clone_ranges(layers),
         writers=[

@@ -8,7 +8,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import repeat
+from itertools import groupby, repeat
 from operator import floordiv
 
 import msgspec
@@ -170,8 +170,8 @@ async def _recorded_segments(tables: Tables) -> set[int]:
 
 
 def _segments_of(chunks: Iterable[int]) -> set[int]:
-    # A PiB has 67 million chunks, so this must not run Python code for each.
-    return set(map(floordiv, chunks, repeat(CHUNKS_PER_SEGMENT)))
+    # A PiB has 67 million chunks, so this must not run Python code for each. Those of a segment are mostly adjacent.
+    return {number for number, _ in groupby(map(floordiv, chunks, repeat(CHUNKS_PER_SEGMENT)))}
 
 
 def positions_in(chunks: Sequence[int], segments: set[int]) -> list[int]:
