@@ -12,6 +12,8 @@ from tests.simulation.runtime.loop import Process
 
 LONGEST = 10.0
 """The maximum write latency that the tests accept, in seconds."""
+LONGEST_WITH_HUNG_DISK = 3.5
+"""A leader notices its own hung disk after two election timeouts. Without that, writes resume after about 4 s."""
 
 
 def cut(*pairs: tuple[str, str]) -> Callable[[World], None]:
@@ -65,7 +67,7 @@ FAULTS = {
 @pytest.mark.parametrize("name", FAULTS)
 def test_io_resumes_quickly_during_a_persistent_fault(name: str) -> None:
     what, fault = FAULTS[name]
-    assert longest_wait(what, fault) <= LONGEST
+    assert longest_wait(what, fault) <= (LONGEST_WITH_HUNG_DISK if fault is hung_disk else LONGEST)
 
 
 @pytest.mark.slow
