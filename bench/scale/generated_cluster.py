@@ -164,20 +164,26 @@ class SimulatedChunkserver:
                 await asyncio.wait_for(self._asked.wait(), HEARTBEAT_SECONDS)
 
 
-async def keep_session(cluster: GeneratedCluster, volume: int, mds: MdsClient, renewed: set[int]) -> None:
-    """Renew a volume's session every 10 seconds, and claim the volume after a restore. Add it to `renewed`."""
+async def keep_session(
+    cluster: GeneratedCluster, volume: int, mds: MdsClient, renewed: set[int], slots: asyncio.Semaphore
+) -> None:
+    """Renew a volume's session every 10 seconds, and claim the volume after a restore. Add it to `renewed`.
+
+    `slots` limits the concurrent calls, because one process cannot keep up with the retries of thousands of writers.
+    """
     last = pb.RefreshSessionReply()
     await asyncio.sleep(random.uniform(0, 10))
     while True:
-        with suppress(CurveError):
-            request = pb.RefreshSessionRequest(volume_id=volume, session=session_of(volume))
-            reply = await mds.namespace.RefreshSession(request, timeout=5)
-            if reply.claim_wanted:
-                claim = pb.ClaimVolumeRequest(volume=last.volume, session=session_of(volume), token=last.token)
-                for index, first, copyset in map(cluster.place, cluster.segments[volume]):
-                    copysets = [copyset] * CHUNKS_PER_SEGMENT
-                    claim.segments.add(index=index, pool_id=POOL, first_chunk=first, copyset_ids=copysets)
-                reply = await mds.namespace.ClaimVolume(claim, timeout=5)
-            last = reply
-            renewed.add(volume)
+        async with slots:
+            with suppress(CurveError):
+                request = pb.RefreshSessionRequest(volume_id=volume, session=session_of(volume))
+                reply = await mds.namespace.RefreshSession(request, timeout=5)
+                if reply.claim_wanted:
+                    claim = pb.ClaimVolumeRequest(volume=last.volume, session=session_of(volume), token=last.token)
+                    for index, first, copyset in map(cluster.place, cluster.segments[volume]):
+                        copysets = [copyset] * CHUNKS_PER_SEGMENT
+                        claim.segments.add(index=index, pool_id=POOL, first_chunk=first, copyset_ids=copysets)
+                    reply = await mds.namespace.ClaimVolume(claim, timeout=5)
+                last = reply
+                renewed.add(volume)
         await asyncio.sleep(10)

@@ -1,13 +1,15 @@
 """1 PiB in 5,000 attached volumes: cold start, everyday calls, takeover, backup and restore.
 
 etcd (one member), three MDS instances and the `curve` command are real processes with their default settings. The
-metadata is generated, and this process simulates the chunkservers and the writers. The writers share ten connections.
+metadata is generated, and this process simulates the chunkservers and the writers. The writers share ten connections,
+and at most 100 of their calls are in flight.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import os
 import shutil
 import socket
@@ -47,6 +49,7 @@ from curve_storage.wire.token import Keyring
 STEPS = ("calls", "takeover", "restore", "volume")
 NAMES = ("mds1", "mds2", "mds3")
 _CONNECTIONS = 10
+_CONCURRENT_RENEWALS = 100
 _PATIENCE_SECONDS = 1800.0
 _LOST_LEASE = ("the lease could not be renewed in time", "the lease has expired")
 
@@ -302,8 +305,10 @@ async def run(arguments: argparse.Namespace, report: Report) -> None:
         await benchmark.generate()
         for number, chunkserver in enumerate(chunkservers):
             peers.spawn(chunkserver.send_heartbeats(clients[number % _CONNECTIONS]))
+        slots = asyncio.Semaphore(_CONCURRENT_RENEWALS)
         for volume in cluster.attached:
-            peers.spawn(keep_session(cluster, volume, clients[volume % _CONNECTIONS], benchmark.renewed))
+            peers.spawn(keep_session(cluster, volume, clients[volume % _CONNECTIONS], benchmark.renewed, slots))
+        gc.freeze()
         await benchmark.cold_start()
         await benchmark.sessions_are_renewed()
         for step in STEPS:
