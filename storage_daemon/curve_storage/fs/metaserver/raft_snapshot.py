@@ -34,7 +34,7 @@ from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.replica_server.snapshot_install import INCOMING, OLD, READY
 from curve_storage.system.atomic_file import fsync_directory
-from curve_storage.units import KiB
+from curve_storage.units import KiB, MiB
 
 DATABASE: Final = "db"
 _NAME: Final = "batches"
@@ -43,8 +43,9 @@ _FRAME: Final = Struct("<II")
 _PAGE_BYTES: Final = 128 * KiB
 """The bytes of keys and values to read in one iteration of the event loop, which takes a few milliseconds."""
 _CHANGE_BYTES_PER_BATCH: Final = 768 * KiB
-_MAX_UNSENT_CHANGES: Final = 500_000
-"""The number of changed keys that may wait in memory for the receiver."""
+_MAX_UNSENT_BYTES: Final = 64 * MiB
+"""The memory for the changes that wait for the receiver."""
+_OVERHEAD_BYTES_PER_CHANGE: Final = 100
 
 
 class _Batch(msgspec.Struct, array_like=True):
@@ -75,12 +76,17 @@ def aborted_error(path: Path) -> Aborted:
     return Aborted("the Raft snapshot is no longer needed", where=str(path))
 
 
+def _size_of(key: bytes, value: bytes | None) -> int:
+    """Return about how many bytes of memory a waiting change takes."""
+    return len(key) + len(value or b"") + _OVERHEAD_BYTES_PER_CHANGE
+
+
 class ReplicaSource:
     """Reads a Raft snapshot. Implements `consensus.api.SnapshotSource`.
 
     Args:
         index: The log index that the replica has applied.
-        read_page: Returns about the given number of bytes of the replica's current pairs, from the given key on.
+        read_page: Returns the replica's current pairs from the given key on, until they have the given number of bytes.
         followers: The replica calls `record` of each source in this list for every command that it applies.
     """
 
@@ -93,6 +99,7 @@ class ReplicaSource:
         self._unread = b""
         """The key at which the next page begins."""
         self._changes: dict[bytes, bytes | None] = {}
+        self._unsent_bytes = 0
         self._ranges: list[KeyRange] = []
         self._overflowed = False
         followers.append(self)
@@ -101,12 +108,19 @@ class ReplicaSource:
         """Remember what the command at `index` has changed among the keys that have been read."""
         self.index = index
         for start, end in ranges:
-            self._changes = {key: value for key, value in self._changes.items() if not start <= key < end}
+            for key in [key for key in self._changes if start <= key < end]:
+                self._unsent_bytes -= _size_of(key, self._changes.pop(key))
         self._ranges += ranges
-        self._changes.update((key, value) for key, value in changes.items() if key < self._unread)
-        if len(self._changes) > _MAX_UNSENT_CHANGES:
+        for key, value in changes.items():
+            if key in self._changes:
+                self._unsent_bytes -= _size_of(key, self._changes[key])
+            if key < self._unread:
+                self._changes[key] = value
+                self._unsent_bytes += _size_of(key, value)
+        if self._unsent_bytes > _MAX_UNSENT_BYTES:
             self._overflowed = True
             self._changes.clear()
+            self.close()
 
     def exclude_existing(self, held: bytes) -> None:
         """Ignore what the receiver already has, because the whole database is always sent."""
@@ -133,11 +147,14 @@ class ReplicaSource:
             key, value = self._changes.popitem()
             batch.changes[key] = value
             size += len(key) + len(value or b"")
+            self._unsent_bytes -= _size_of(key, value)
         if page:
             self._unread = page[-1][0] + b"\0"
         # Only the last batch has the index, which thus shows that nothing is missing.
         batch.changes.pop(keys.APPLIED, None)
-        if is_last := not (page or self._changes):
+        # Waiting for an empty page could take forever, because clients may keep appending keys.
+        has_read_all = sum(len(key) + len(value) for key, value in page) < _PAGE_BYTES
+        if is_last := has_read_all and not self._changes:
             batch.changes[keys.APPLIED] = self.index.to_bytes(8)
             self.close()
         return batch, is_last

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, get_args
 
@@ -73,7 +74,7 @@ async def test_raft_snapshot_includes_the_commands_that_are_applied_while_it_is_
             await sink.piece(SnapshotPiece(piece.name, piece.offset + start, piece.data[start:end]))
         fill(replica, 5, 300 + 5 * len(pieces))
         replica.do(Remove(ROOT_INO, b"%d" % len(pieces), False, 1))
-        if len(pieces) == 3:
+        if len(pieces) == 2:
             replica.do(DropPartition(), filesystem=3)
     await sink.commit(source.index)
     before = states[max(states)]
@@ -84,12 +85,45 @@ async def test_raft_snapshot_includes_the_commands_that_are_applied_while_it_is_
         await pieces_of(outgoing)
 
 
-async def test_changes_that_wait_for_a_slow_receiver_are_limited(replica: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft_snapshot, "_MAX_UNSENT_CHANGES", 100)
+async def test_raft_snapshot_ends_although_each_command_appends_to_the_database(replica: Any, replicas: Any) -> None:
+    """The extended attributes of new files are the last keys."""
+    source, target = await replica.machine.snapshot(), replicas()
+    sink, count = await target.machine.restore(), 0
+    async for piece in source.pieces():
+        await sink.piece(piece)
+        sent = replica.everything()
+        fill(replica, 1, count := count + 1)
+        assert count < 10
+    await sink.commit(source.index)
+    assert target.everything() == sent
+
+
+async def test_raft_snapshot_lacks_a_partition_that_is_dropped_after_it_was_sent(replica: Any, replicas: Any) -> None:
+    fill(replica, 150)
+    source, target = await replica.machine.snapshot(), replicas()
+    sink, pieces = await target.machine.restore(), source.pieces()
+    await sink.piece(await anext(pieces))
+    fill(replica, 5, 150)
+    replica.do(DropPartition())
+    async for piece in pieces:
+        await sink.piece(piece)
+    await sink.commit(source.index)
+    assert target.everything() == replica.everything()
+
+
+@pytest.mark.parametrize("files", [1, 50])
+async def test_bytes_that_wait_for_a_slow_receiver_are_limited(
+    replica: Any, monkeypatch: pytest.MonkeyPatch, files: int
+) -> None:
+    """Only the newest value of a key waits, so overwriting one file stays within the limit."""
+    monkeypatch.setattr(raft_snapshot, "_MAX_UNSENT_BYTES", 500_000)
+    inos = [replica.make(b"early %d" % number) for number in range(files)]
+    fill(replica, 300)
     pieces = (await replica.machine.snapshot()).pieces()
     await anext(pieces)
-    fill(replica, 100)
-    with pytest.raises(Overloaded):
+    for number in range(50):
+        replica.do(SetXattr(inos[number % files], b"user.x", random.randbytes(20_000), 1))
+    with pytest.raises(Overloaded) if files > 1 else nullcontext():
         await anext(pieces)
 
 
@@ -109,6 +143,7 @@ async def test_installing_snapshot_does_not_affect_other_replicas(replica: Any, 
 
 @pytest.mark.parametrize("damage", ["changed", "truncated"])
 async def test_corrupt_snapshot_does_not_replace_replica(replica: Any, replicas: Any, damage: str) -> None:
+    fill(replica, 150)
     source, target = await replica.machine.snapshot(), replicas()
     before, sink = target.everything(), await target.machine.restore()
     first, *others = await pieces_of(source)
