@@ -22,6 +22,7 @@ from curve_operator.controllers.filesystem.observed import DELETED, ReportedStat
 from curve_operator.controllers.filesystem.space import WORKER_GRACE
 from curve_operator.model.placement import Node
 from curve_operator.status.events import transitions
+from curve_storage.feature_level import LEVEL
 from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.fs.protocol.model import SpaceUsage
 from curve_storage.units import GiB
@@ -126,6 +127,16 @@ def test_object_servers_upgrade_after_cluster_and_prefer_separate_nodes(made: Fi
         return sum(t["weight"] for t in terms if t["podAffinityTerm"]["labelSelector"]["matchLabels"].items() <= labels)
 
     assert weight(spec["template"]["metadata"]["labels"].items()) > 2 * weight(old.items()) > 0
+
+
+@pytest.mark.parametrize("ready", [2, 0])
+def test_operator_below_the_feature_level_replaces_no_object_server(made: FilesystemHarness, ready: int) -> None:
+    made.objects[PAIR]["status"]["readyReplicas"] = ready
+    made.cluster["spec"]["image"] = "curve:previous"
+    made.cluster["status"] |= {"phase": "Failed", "featureLevel": LEVEL + 1}
+    assert not made.step().actions
+    made.cluster["status"] |= {"phase": "Ready", "featureLevel": LEVEL}
+    assert applied(made.step(), PAIR[0]) == [PAIR[1]]
 
 
 def test_user_toleration_overrides_default(made: FilesystemHarness) -> None:

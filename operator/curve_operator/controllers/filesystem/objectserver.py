@@ -20,6 +20,7 @@ from curve_operator.model.settings import ClusterSettings, PodOptions, options_o
 from curve_operator.planning import manifests, mds_spread
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout
+from curve_storage.feature_level import LEVEL
 from curve_storage.objectstore.protocol import address_of
 from curve_storage.system.network import host_of
 from curve_storage.units import parse_size
@@ -66,15 +67,19 @@ def plan_object_servers(
     )
     # Otherwise two pods that cannot start would block every node drain.
     budget["spec"]["unhealthyPodEvictionPolicy"] = "AlwaysAllow"
-    plan_objects(
-        plan, [manifests.complete(cluster, config_map), manifests.complete(cluster, service), budget], observed.get
-    )
-    workload = _workload(desired, cluster, pods, config)
-    if (
-        plan_rollout(plan, "object server", [workload], lambda each: observed.get("Deployment", each), gate=gate)
-        and not gate
-    ):
-        _plan_spread(observed, pods, now, plan)
+    if observed.cluster_status.get("featureLevel", 0) > LEVEL:
+        # After a rollback, object servers stay as they are, like the cluster's other daemons.
+        plan.notes.append("the object servers are left unchanged, because the operator is too old for the cluster")
+    else:
+        plan_objects(
+            plan, [manifests.complete(cluster, config_map), manifests.complete(cluster, service), budget], observed.get
+        )
+        workload = _workload(desired, cluster, pods, config)
+        if (
+            plan_rollout(plan, "object server", [workload], lambda each: observed.get("Deployment", each), gate=gate)
+            and not gate
+        ):
+            _plan_spread(observed, pods, now, plan)
     ready = ready_replicas(observed.get("Deployment", name))
     staying = (pod for pod in observed.live_pods if not pod["metadata"].get("deletionTimestamp"))
     why = next((f" ({pod['metadata']['name']}: {text})" for pod in staying if (text := pod_failure(pod))), "")
