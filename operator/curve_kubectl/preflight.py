@@ -19,12 +19,14 @@ from curve_kubectl.client import Kubectl
 from curve_operator import inventory, names
 from curve_storage.diagnosis.report import CRITICAL, WARNING, Finding
 from curve_storage.errors import CurveError, NotFound, PermissionDenied
+from curve_storage.system.headroom import KEEP_FREE
 from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.units import format_size
 
 DATA_DIRECTORY = "/var/lib/curve"
 _MIN_NODES = 3
-_MIN_FREE_BYTES = 20 << 30
+_MIN_USABLE_BYTES = 16 << 30
+"""The space that a node should have beyond what Curve leaves free on a shared disk."""
 _MAX_SYNC_SECONDS = 0.01
 _MAX_SKEW_SECONDS = 2.0
 
@@ -50,6 +52,7 @@ class NodeFacts:
     is_shared: bool
     is_selinux_enforcing: bool
     free_bytes: int
+    total_bytes: int
     sync_seconds: float = 0.0
     write_error: str = ""
 
@@ -160,8 +163,10 @@ def _check_node(node: str, facts: NodeFacts, reference_offset: float, reference_
     enforcing = facts.is_selinux_enforcing
     remedy = "Curve is untested with SELinux. The node's policy must have the container type spc_t"
     yield check("SELinux", not enforcing, "warning", "enforcing" if enforcing else "not enforcing", remedy)
-    remedy = "Give Curve a blank disk, or a directory with more space"
-    yield check("free space", facts.free_bytes >= _MIN_FREE_BYTES, "warning", format_size(facts.free_bytes), remedy)
+    remedy = f"Give Curve a blank disk, or a directory with more space. It leaves {KEEP_FREE:.0%} of a shared disk free"
+    usable = facts.free_bytes - facts.total_bytes * KEEP_FREE
+    detail = f"{format_size(facts.free_bytes)} of {format_size(facts.total_bytes)}"
+    yield check("free space", usable >= _MIN_USABLE_BYTES, "warning", detail, remedy)
     if facts.write_error:
         yield Check(node, "sync latency", "failed", facts.write_error, "Choose a writable directory with --directory")
     else:

@@ -58,6 +58,7 @@ def inspect_node(directory: str) -> dict[str, Any]:
         "is_shared": is_shared,
         "is_selinux_enforcing": enforce.exists() and enforce.read_bytes().startswith(b"1"),
         "free_bytes": usage.f_bavail * usage.f_frsize,
+        "total_bytes": usage.f_blocks * usage.f_frsize,
     }
     try:
         with tempfile.TemporaryFile(dir=existing) as file:

@@ -34,7 +34,7 @@ for module, names in {
 import curve_kubectl.main
 print(*sys.modules)
 """
-PORTABLE = ("cli", "diagnosis", "errors", "programs", "system.kernel", "units")
+PORTABLE = ("cli", "diagnosis", "errors", "programs", "system.headroom", "system.kernel", "units")
 
 
 def test_plugin_imports_nothing_that_needs_linux() -> None:
@@ -99,7 +99,9 @@ def test_pod_with_curves_labels_in_another_namespace_is_not_scraped() -> None:
 
 
 # The clock of the user's computer is wrong by an hour, which must not matter.
-GOOD = preflight.NodeFacts(["10.0.0.1"], 3600, 0.1, "6.12.0", "", "", "/var/lib/kubelet", True, False, 1 << 40, 0.001)
+GOOD = preflight.NodeFacts(
+    ["10.0.0.1"], 3600, 0.1, "6.12.0", "", "", "/var/lib/kubelet", True, False, 1 << 40, 1 << 40, 0.001
+)
 
 
 @pytest.mark.parametrize(
@@ -112,6 +114,8 @@ GOOD = preflight.NodeFacts(["10.0.0.1"], 3600, 0.1, "6.12.0", "", "", "/var/lib/
         ({"is_shared": False}, ("mount propagation", "failed")),
         ({"is_selinux_enforcing": True}, ("SELinux", "warning")),
         ({"free_bytes": 1 << 30}, ("free space", "warning")),
+        # The default values would leave no space for chunks here.
+        ({"free_bytes": 39 << 30, "total_bytes": 186 << 30}, ("free space", "warning")),
         ({"sync_seconds": 0.05}, ("sync latency", "warning")),
         ({"write_error": "read-only"}, ("sync latency", "failed")),
         ({"clock_offset": 3590}, ("clock skew", "warning")),
