@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from curve_storage.mds.state.records import SegmentRecord, pack_ids
-from curve_storage.mds.state.segment_table import VolumeSegments
+from curve_storage.mds.state.segment_table import VolumeSegments, count_chunks
 from curve_storage.mds.state.tables import Tables
 
 PATTERNS = st.lists(st.sampled_from([1, 2, 0x01010101, 0xFFFFFFFF]), min_size=1, max_size=5)
@@ -48,3 +48,12 @@ def test_segments_give_the_garbage_collector_no_objects_to_visit() -> None:
         copysets = pack_ids([index % 20] * 64)
         tables.put(SegmentRecord(volume=index % 10, index=index, pool=1, first_chunk=64 * index, copysets=copysets))
     assert len(gc.get_objects()) - before < 500
+
+
+def test_new_segment_does_not_cause_the_others_to_be_examined_again() -> None:
+    table = VolumeSegments(16)
+    count_chunks.cache_clear()
+    for index in range(200):
+        table.put(SegmentRecord(volume=16, index=index, pool=1, first_chunk=0, copysets=pack_ids([index] * 64)))
+        assert len(table.copysets()) == index + 1
+    assert count_chunks.cache_info().hits <= 200

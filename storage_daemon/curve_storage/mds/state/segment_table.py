@@ -9,6 +9,7 @@ import struct
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
+from itertools import islice
 
 import msgspec
 
@@ -50,14 +51,16 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
         newest_chunk: No segment has a higher first chunk.
     """
 
-    __slots__ = ("_copysets", "_newer", "_packed", "_volume", "newest_chunk")
+    __slots__ = ("_copysets", "_examined", "_newer", "_packed", "_volume", "newest_chunk")
 
     def __init__(self, volume: int) -> None:
         self._volume = volume
         self._packed: dict[int, bytes] = {}
         self._newer: dict[int, SegmentRecord] = {}
         """The records with fields from a newer version, which the packed form cannot hold."""
-        self._copysets: tuple[CopysetKey, ...] | None = None
+        self._copysets: tuple[CopysetKey, ...] = ()
+        self._examined = 0
+        """The number of segments, from the start of `_packed`, that `_copysets` covers."""
         self.newest_chunk = 0
 
     def __len__(self) -> int:
@@ -87,6 +90,8 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
     __hash__ = None  # type: ignore[assignment]
 
     def put(self, record: SegmentRecord) -> None:
+        if record.index in self._packed:
+            self._copysets, self._examined = (), 0
         placement = _pack_placement(record.pool, record.copysets)
         self._packed[record.index] = _IDENTITY.pack(record.first_chunk, record.born) + placement
         if record.newer is not msgspec.UNSET:
@@ -95,12 +100,11 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
             self._newer.pop(record.index, None)
         if record.first_chunk > self.newest_chunk:
             self.newest_chunk = record.first_chunk
-        self._copysets = None
 
     def remove(self, index: int) -> None:
         del self._packed[index]
         self._newer.pop(index, None)
-        self._copysets = None
+        self._copysets, self._examined = (), 0
 
     def copy(self, *, born_by: int | None = None) -> VolumeSegments:
         """Return a copy, optionally without the segments that were created after the snapshot number `born_by`."""
@@ -120,7 +124,10 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
 
     def copysets(self) -> tuple[CopysetKey, ...]:
         """Return the copysets that hold a chunk of any segment, in no particular order."""
-        if self._copysets is None:
-            placements = dict.fromkeys(packed[_IDENTITY.size :] for packed in self._packed.values())
-            self._copysets = tuple({key for each in placements for key, _ in count_chunks(*_unpack_placement(each))})
+        # Every allocation calls this, so only the segments that were added since the last call are examined.
+        if added := len(self._packed) - self._examined:
+            newest = islice(reversed(self._packed.values()), added)
+            placements = dict.fromkeys(packed[_IDENTITY.size :] for packed in newest)
+            keys = {key for each in placements for key, _ in count_chunks(*_unpack_placement(each))}
+            self._copysets, self._examined = tuple(keys.union(self._copysets)), len(self._packed)
         return self._copysets
