@@ -12,10 +12,10 @@ import pytest
 from bench.scale.simulated_disks import Layout, SimulatedPool, nodes
 from curve_storage.errors import NotLeader, Unavailable
 from curve_storage.mds.api import convert
-from curve_storage.mds.state.records import META
+from curve_storage.mds.state.records import META, SegmentRecord, pack_ids
 from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.mds.topology.pool_growth import grow_pools
-from curve_storage.mds.view.builder import PENDING
+from curve_storage.mds.view.builder import PENDING, build_view
 from curve_storage.mds.view.reports import DiskState, ReplicaReport
 from curve_storage.units import GiB
 from tests.unit.mds.conftest import MiniCluster
@@ -225,3 +225,54 @@ async def test_scatter_width_follows_the_copysets(cluster: MiniCluster) -> None:
     assert widths() == [2, 2, 2, 0, 0, 0]
     await cluster.drive()
     assert widths() == [4] * 6 and convert.pools(context)[0].scatter_width == 4
+
+
+async def test_only_writable_disk_of_a_zone_does_not_get_too_many_copysets(cluster: MiniCluster) -> None:
+    await cluster.add_disks(3)
+    await cluster.term.topology.create_pool("default")
+    await cluster.add_disks(42)
+    for disk in cluster.disks[3::3]:
+        disk.state = replace(disk.state, disk=DiskState.FULL)
+    await cluster.beats(11)
+    context = cluster.term.context
+    assert await grow_pools(context) and not await grow_pools(context)
+    assert len(context.tables.copysets_of[1]) <= 8 * 24
+    for disk in cluster.disks:
+        disk.state = replace(disk.state, disk=DiskState.NORMAL)
+    await cluster.beats()
+    await grow_pools(context)
+    assert len(context.tables.copysets_of[1]) <= 8 * 24
+    assert len(context.tables.copysets) == 45 * 8
+
+
+async def test_disk_that_is_down_during_a_failover_keeps_its_share(cluster: MiniCluster) -> None:
+    await cluster.with_pool(disks=8)
+
+    def shares() -> dict[int, float]:
+        context = cluster.term.context
+        view = build_view(context.tables, context.monitor, {}, now=cluster.clock.monotonic(), per_node=1)
+        return view.shares(context.tables.pools[1].place)
+
+    before = shares()
+    cluster.lose(cluster.disks[0])
+    await cluster.lead()
+    await cluster.beats(11)
+    assert shares() == before
+
+
+async def test_fully_allocated_pool_gets_no_segment_while_another_has_room(cluster: MiniCluster) -> None:
+    await cluster.with_pool(capacity=20 * GiB)
+    await cluster.add_disks(3, capacity=10 * GiB)
+    context = cluster.term.context
+    for number in (4, 5, 6):
+        await context.state.commit(msgspec.structs.replace(context.tables.chunkservers[number], physical_pool="other"))
+    await cluster.term.topology.create_pool("other", physical_pool="other", copysets=6)
+    await cluster.beats(3)
+    volume = await cluster.term.namespace.create_volume("/a", 30 * GiB)
+    for index in range(30):
+        pool, copysets = cluster.term.segments.choose(volume)
+        ids = pack_ids([copyset for _, copyset in copysets])
+        await context.state.commit(
+            SegmentRecord(volume=volume.id, index=index, pool=pool.id, first_chunk=64 * index, copysets=ids)
+        )
+    assert [context.tables.allocated_in(pool) // GiB for pool in context.tables.pools] == [20, 10]

@@ -10,6 +10,7 @@ is missing follows from the records alone, so another MDS simply continues.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -68,7 +69,8 @@ async def _grow(context: MdsContext, pool: PoolRecord) -> int:
     nodes = [build_chunkserver_view(tables, context.monitor, each, now) for each in ids]
     # Full disks count, but cannot take a replica.
     serving = [node for node in nodes if node.online and node.warmed_up and not node.draining]
-    usable = [node for node in serving if node.writable]
+    load, max_load = Counter(tables.members_in.get(pool.id)), _MAX_LOAD_FACTOR * per_server
+    usable = [node for node in serving if node.writable and load[node.id] < max_load]
     if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
         return 0
     # Replicas would stay together on one machine for good if they were placed there while another is restarting.
@@ -78,17 +80,30 @@ async def _grow(context: MdsContext, pool: PoolRecord) -> int:
     candidates = as_candidates(usable, pool.replicas, pool.zones)
     # If one zone has few disks, each of them is in a large part of the copysets.
     shares = shares_of(serving, pool.replicas, pool.zones).values()
-    limit = round(_MAX_LOAD_FACTOR * per_server * sum(shares) / (pool.replicas * max(shares)))
+    limit = round(max_load * sum(shares) / (pool.replicas * max(shares)))
     count = min(missing(len(serving)), limit - pool.copysets, _MAX_ADDED)
     if count <= 0:
         return 0
     plan = await asyncio.to_thread(
         placement.generate, candidates, replicas=pool.replicas, zones=pool.zones, count=count, rng=context.rng
     )
-    added = await _store(context, pool, plan.copysets)
+    added = await _store(context, pool, _within_load(plan.copysets, load, max_load))
     if added:
         context.on_event("pool_grown", {"pool": pool.name, "added": added, "copysets": pool.copysets + added})
     return added
+
+
+def _within_load(planned: list[tuple[int, ...]], load: Counter[int], max_load: int) -> list[tuple[int, ...]]:
+    """Return the planned copysets before the first one that would raise a member's `load` above `max_load`.
+
+    If most disks of a zone are full, the others are in far more of the planned copysets than their shares suggest.
+    """
+    load = load.copy()
+    for number, members in enumerate(planned):
+        load.update(members)
+        if any(load[member] > max_load for member in members):
+            return planned[:number]
+    return planned
 
 
 async def _store(context: MdsContext, pool: PoolRecord, planned: list[tuple[int, ...]]) -> int:

@@ -32,7 +32,7 @@ def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver:
         writable=disk in (DiskState.NORMAL, DiskState.FORMATTING),
         warmed_up=monitor.is_warmed_up(chunkserver, now),
         free=beat.capacity - beat.used if beat.capacity else None,
-        capacity=beat.capacity or None,
+        capacity=beat.capacity or record.capacity or None,
         per_copyset=beat.used // len(state.replicas) if state is not None and state.replicas else 0,
         chunks=tables.chunks_on.get(chunkserver, 0),
         failed=disk is DiskState.ERROR,

@@ -67,7 +67,14 @@ class Room(NamedTuple):
     copysets: int
 
 
-def copyset_weights(disks: Mapping[CopysetKey, Sequence[Room]], size: int) -> dict[CopysetKey, float]:
+class Weights(NamedTuple):
+    """The allocation weights of copysets. `unallocated` is False if they are based on space that is allocated."""
+
+    by_copyset: dict[CopysetKey, float]
+    unallocated: bool
+
+
+def copyset_weights(disks: Mapping[CopysetKey, Sequence[Room]], size: int) -> Weights:
     """Return the allocation weights of the copysets that should get `size` more bytes, given their members' disks.
 
     A copyset's weight is its part of the unallocated space of its tightest member. If no copyset has `size` bytes of
@@ -78,6 +85,7 @@ def copyset_weights(disks: Mapping[CopysetKey, Sequence[Room]], size: int) -> di
         for key, rooms in disks.items()
         if all(room.unallocated >= size for room in rooms)
     }
-    return weights or {
-        key: max(1.0, min(room.unused / room.copysets for room in rooms)) for key, rooms in disks.items()
-    }
+    if weights:
+        return Weights(weights, unallocated=True)
+    unused = {key: max(1.0, min(room.unused / room.copysets for room in rooms)) for key, rooms in disks.items()}
+    return Weights(unused, unallocated=False)

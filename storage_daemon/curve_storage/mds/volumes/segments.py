@@ -8,7 +8,7 @@ from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentReco
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes import chunk_ids
-from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, copyset_weights
+from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, Weights, copyset_weights
 from curve_storage.mds.volumes.attachment import Attachments, check_node
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
@@ -135,7 +135,7 @@ class Segments:
         """
         where = self._context.tables.path(entry)
         now = self._context.clock.monotonic()
-        best: tuple[float, PoolRecord, dict[CopysetKey, float]] | None = None
+        best: tuple[tuple[bool, float], PoolRecord, dict[CopysetKey, float]] | None = None
         waiting: list[str] = []
         any_full = False
         for pool in self._context.require_pools(entry.poolset):
@@ -145,9 +145,9 @@ class Segments:
                 if len(all_copysets) <= MAX_SAMPLED_COPYSETS
                 else self._context.rng.sample(all_copysets, MAX_SAMPLED_COPYSETS)
             )
-            weights, full = self._weigh(sample, now)
+            (weights, unallocated), full = self._weigh(sample, now)
             if not weights and len(sample) < len(all_copysets):
-                weights, full = self._weigh(all_copysets, now)
+                (weights, unallocated), full = self._weigh(all_copysets, now)
             if not weights:
                 any_full = any_full or bool(full)
                 waiting.append(
@@ -156,9 +156,10 @@ class Segments:
                     else f"no copyset of pool {pool.name} has a leader"
                 )
                 continue
-            total = sum(weights.values()) / len(sample) * len(all_copysets)
-            if best is None or total > best[0]:
-                best = (total, pool, weights)
+            # A pool is over-provisioned only if no other has unallocated space.
+            room = unallocated, sum(weights.values()) / len(sample) * len(all_copysets)
+            if best is None or room > best[0]:
+                best = (room, pool, weights)
         if best is None:
             if any_full:
                 raise NoSpace(
@@ -175,7 +176,7 @@ class Segments:
         chosen = self._allocator.choose(best[2], width)
         return best[1], [chosen[chunk % width] for chunk in range(CHUNKS_PER_SEGMENT)]
 
-    def _weigh(self, keys: list[CopysetKey], now: float) -> tuple[dict[CopysetKey, float], int]:
+    def _weigh(self, keys: list[CopysetKey], now: float) -> tuple[Weights, int]:
         """Return the weights of the copysets that can take chunks, and the number excluded because of a full disk.
 
         Copysets with a failed member are used only while they are the majority. If they were always excluded, the first
