@@ -1,4 +1,4 @@
-"""Decide what happens to the pods of a lost node, and to those with dead mounts. This module performs no I/O."""
+"""Decide what happens to the pods of a lost node, a dead mount or a broken volume. This module performs no I/O."""
 
 from __future__ import annotations
 

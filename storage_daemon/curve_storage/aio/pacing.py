@@ -1,7 +1,8 @@
-"""Split long computations into slices, between which the event loop serves other work.
+"""Split long computations into steps, between which the event loop serves other work.
 
-Slices are counted in items and not in time, so that simulations stay deterministic. Aim for a few milliseconds: a gRPC
-call needs about ten iterations of the loop, and waits for one slice in each.
+Use `cooperatively` in a loop or comprehension over single items, and `batches` to choose the size of a step or to
+handle its items together. Steps are counted in items and not in time, so that simulations stay deterministic. Aim for a
+few milliseconds: a gRPC call needs about ten iterations of the loop, and waits for one step in each.
 """
 
 from __future__ import annotations
@@ -12,6 +13,15 @@ from itertools import islice
 from typing import TypeVar
 
 T = TypeVar("T")
+ITEMS_PER_STEP = 500
+
+
+async def cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
+    """Yield the items, and let other tasks run after every ITEMS_PER_STEP of them."""
+    for count, item in enumerate(items, 1):
+        yield item
+        if not count % ITEMS_PER_STEP:
+            await asyncio.sleep(0)
 
 
 async def batches(items: Iterable[T], size: int = 200) -> AsyncIterator[list[T]]:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-ITEMS_PER_STEP = 500
 
 
 class TaskSet:
@@ -98,11 +97,3 @@ async def gather_or_cancel(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         raise
-
-
-async def cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield the items, and let other tasks run after every ITEMS_PER_STEP of them."""
-    for count, item in enumerate(items, 1):
-        yield item
-        if not count % ITEMS_PER_STEP:
-            await asyncio.sleep(0)

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from curve_storage.aio.tasks import cooperatively
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.dashboard.activity import Entry, compare_findings, compare_states
 from curve_storage.dashboard.history import History
 from curve_storage.diagnosis.findings import derive_findings

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 import aiohttp
 
-from curve_storage.aio.tasks import cooperatively
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.client.backups import BackupClient
 from curve_storage.config import TlsFiles
 from curve_storage.diagnosis import convert

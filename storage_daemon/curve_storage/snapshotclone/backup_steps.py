@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from curve_storage.aio.tasks import cooperatively
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion, NoSpace, NotFound
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone import format

@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 from msgspec.structs import asdict
 
-from curve_storage.aio.tasks import cooperatively, gather_or_cancel
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, InvalidArgument, NewerVersion, NotFound
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone import format

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TypeVar
 
-from curve_storage.aio.tasks import cooperatively
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.errors import Corruption, NewerVersion, NotFound, Unavailable
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.snapshotclone import format

@@ -15,8 +15,8 @@ processes.
 
 All durable state is below the configured root directory (`state`, `fs.mount_state`), which belongs to one cluster
 (`owner`). During a rolling update two volume hosts run on a node, and `active_lock` decides which one is active. The
-volume host makes calls that can hang on a mount only through a helper process (`probe`), and aborts connections that
-will never be served again (`fuse_abort`).
+volume host makes calls that can hang on a mount only through a helper process (`probe`, `unmount`), and aborts
+connections that will never be served again (`fuse_abort`).
 
 The modules that are started with `python -m` must keep their names, because a running volume host of an older version
 starts them from the new installation.

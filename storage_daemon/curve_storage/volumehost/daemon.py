@@ -27,9 +27,9 @@ from curve_storage.volumehost.supervisor.process_handle import DataProcess
 _GRPC_GRACE_SECONDS = 5.0
 """Seconds that gRPC calls in progress get to complete when the server stops."""
 _POLL_INTERVAL = 0.25
+"""Seconds between checks of the active-host lock and of the exit condition."""
 _PATIENT_INTERVAL = 1.0
 """Seconds between checks for a request to hand over. I/O continues while a successor waits."""
-"""Seconds between checks of the active-host lock and of the exit condition."""
 _log = logs.get("volumehost")
 
 

@@ -12,7 +12,7 @@ from curve_operator.api.snapshot_schedule import LabelSelector
 from curve_operator.controllers.snapshot_schedule import plan, reconcile
 from curve_operator.controllers.snapshot_schedule.plan import ScheduledSnapshot, SchedulePlan
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
-from curve_storage.aio.tasks import ITEMS_PER_STEP
+from curve_storage.aio.pacing import ITEMS_PER_STEP
 from curve_storage.errors import InvalidArgument
 from tests.support.loop_steps import count_per_step
 

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from curve_storage.aio.tasks import ITEMS_PER_STEP
+from curve_storage.aio.pacing import ITEMS_PER_STEP
 from curve_storage.snapshotclone import backup_steps, format
 from curve_storage.snapshotclone.format import BackupHeader, StoredChunk
 from curve_storage.snapshotclone.tasks import Task

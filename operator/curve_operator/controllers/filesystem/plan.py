@@ -118,7 +118,7 @@ def _partition_count(desired: FilesystemSettings, observed: ObservedFilesystem) 
 def _meta_copysets(observed: ObservedFilesystem) -> int:
     """Return the number of copysets that the metaservers' pool has grown to.
 
-    A partition stays in its copyset, so one that is added before the pool has grown would share a leader for good.
+    A partition stays in its copyset, so one that is added before the pool has grown would always share a leader.
     """
     pools = ((observed.cluster_resource or {}).get("status") or {}).get("pools") or ()
     counts: list[int] = [pool.get("copysets", 0) for pool in pools if pool.get("name") == names.META_POOL]

@@ -17,7 +17,7 @@ from curve_operator.api.snapshot_schedule import ScheduleSpec, ScheduleStatus
 from curve_operator.controllers.snapshot_schedule import plan
 from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
-from curve_storage.aio.tasks import cooperatively
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.clock import Clock
 from curve_storage.errors import AlreadyExists, CurveError, NotFound
 from curve_storage.telemetry import logs

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
-from curve_storage.aio.tasks import cooperatively
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.fs.metadata import consistency, keys, sessions
 from curve_storage.fs.metadata.partition import KeyReader, Partition
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine

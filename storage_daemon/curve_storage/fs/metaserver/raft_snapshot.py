@@ -87,7 +87,8 @@ class ReplicaSource:
     Args:
         index: The log index that the replica has applied.
         read_page: Returns the replica's current pairs from the given key on, until they have the given number of bytes.
-        followers: The replica calls `record` of each source in this list for every command that it applies.
+        followers: The replica's open sources, not Raft followers. This source is in the list until it is closed, and
+            the replica calls its `record` for every command that it applies.
     """
 
     def __init__(

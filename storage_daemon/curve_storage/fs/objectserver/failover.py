@@ -124,8 +124,8 @@ class FailoverBackend:
         self._mds_failing_since: float | None = None
         self._holder_stalled_since: float | None = None
         self._attachment = pb.Volume()
-        self._polled_at = float("-inf")
         """The volume as the last poll of the MDS returned it."""
+        self._polled_at = float("-inf")
         self._working_holder = ""
         """The name of another server that answered the last probe as the active one, or an empty string."""
         self._unreachable: list[int] = []

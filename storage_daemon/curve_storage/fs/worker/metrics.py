@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from curve_storage.aio.tasks import cooperatively
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.fs.admin.stores import StoreStatus
 from curve_storage.fs.protocol.model import PartitionTotals, QuotaDirectory
 from curve_storage.fs.protocol.requests.space import SpaceReply

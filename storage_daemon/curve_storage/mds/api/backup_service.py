@@ -38,7 +38,7 @@ class _Backup:
 
 
 async def _free(pairs: dict[str, bytes]) -> None:
-    """Empty a dictionary in slices, because freeing millions of objects at once would stall the event loop."""
+    """Empty a dictionary in steps, because freeing millions of objects at once would stall the event loop."""
     async for batch in batches(range(len(pairs)), 5000):
         for _ in batch:
             pairs.popitem()

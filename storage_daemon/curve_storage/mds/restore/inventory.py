@@ -107,7 +107,7 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
     A copyset that does not respond is listed in `inventory.unreached` instead.
     """
     known = await _recorded_segments(tables)
-    # Only the replies that are being processed are in memory. Those of a PiB have 1.5 GiB.
+    # Only the replies that are being processed are in memory. All replies for a PiB would take 1.5 GiB.
     slots, turnstile = asyncio.Semaphore(MAX_CONCURRENT_CALLS), Turnstile()
 
     async def limited(key: CopysetKey) -> None:

@@ -127,7 +127,7 @@ class Tables:
         return self.find_key(record.key)
 
     def find_key(self, key: str) -> EtcdRecord | None:
-        """Like `find`, for the record with this etcd key. Raise ValueError if an ID in the key is malformed."""
+        """Return the record with this etcd key, as `find` does. Raise ValueError if an ID in the key is malformed."""
         number = partial(int, base=16)
         match key.removeprefix(PREFIX).split("/", 2):
             case ["entry", entry]:

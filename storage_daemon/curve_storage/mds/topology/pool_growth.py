@@ -73,7 +73,7 @@ async def _grow(context: MdsContext, pool: PoolRecord) -> int:
     usable = [node for node in serving if node.writable and load[node.id] < max_load]
     if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
         return 0
-    # Replicas would stay together on one machine for good if they were placed there while another is restarting.
+    # Replicas would share one machine permanently if they were placed there while another is restarting.
     machines = {node.server for node in nodes if not node.offline and not node.draining}
     if len({node.server for node in usable}) < min(pool.replicas, len(machines)):
         return 0

@@ -12,7 +12,7 @@ from curve_storage.units import format_size
 
 
 class Disk(NamedTuple):
-    """The location and the size of a disk. `machine` is empty if it is unknown."""
+    """The location of a disk and its size in bytes. `machine` is empty if it is unknown."""
 
     zone: str
     machine: str

@@ -8,4 +8,6 @@ A volume has at most one writer, identified by (epoch, generation). The epoch in
 another node (`attachment`, `node_liveness`), and the generation each time it is opened for writing (`sessions`). A new
 epoch is committed in etcd and in all of the volume's copysets before any client learns it. Every change of a volume is
 made under that volume's lock. A volume that is attached to several nodes has at most one writer too (`sharing`).
+
+`broken_volumes` passes the nodes' reports of broken volumes on to the CSI controller.
 """

@@ -68,7 +68,7 @@ class Room(NamedTuple):
 
 
 class Weights(NamedTuple):
-    """The allocation weights of copysets. `unallocated` is False if they are based on space that is allocated."""
+    """The allocation weights of copysets. `unallocated` is False if they are based on `Room.unused` instead."""
 
     by_copyset: dict[CopysetKey, float]
     unallocated: bool

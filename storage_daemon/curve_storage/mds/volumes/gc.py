@@ -24,7 +24,7 @@ from curve_storage.mds.volumes.namespace import Namespace
 CALL_TIMEOUT = 5.0
 """Seconds to wait for a copyset to delete one batch of chunks."""
 CHUNKS_PER_CALL = 10_000
-"""A chunkserver handles the chunks of one call without serving other requests."""
+"""The most chunks to delete in one call. A chunkserver serves no other request while it handles them."""
 MAX_RECENTLY_REMOVED = 1000
 """The number of recently removed volume IDs that are included in heartbeat replies."""
 

@@ -1,5 +1,6 @@
 """Code that runs inside the data processes.
 
 `lifecycle` implements the stages and the control protocol that all of them share. `memory_protection` keeps a process
-that serves a block device from deadlocking under memory pressure.
+that serves a block device from deadlocking under memory pressure. `shutdown` decides how long a process keeps serving
+while its node shuts down.
 """

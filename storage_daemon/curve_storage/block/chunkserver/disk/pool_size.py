@@ -1,5 +1,7 @@
 """Turn a `pool.size` that is a percentage of the free space into a number of chunk files, and remember the result.
 
+A pool here is a chunkserver's set of preallocated chunk files (see `file_pool`), not a pool of copysets.
+
 The free space changes with everything else on the file system, whereas the MDS relies on the capacity of a disk. The
 size is therefore stored when preallocation has finished, and calculated again only if the setting changes.
 """
