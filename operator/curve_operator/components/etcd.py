@@ -27,7 +27,7 @@ from curve_operator.planning.zone_spread import MOVING
 
 NAME = "etcd"
 WIPE_OPTION = "--etcd"
-DEFAULT_IMAGE = "quay.io/coreos/etcd:v3.6.5"
+DEFAULT_IMAGE = "quay.io/coreos/etcd:v3.7.3"
 REQUESTS = {"requests": {"cpu": "100m", "memory": "64Mi"}}
 DEFAULT_QUOTA_BYTES = 8 << 30
 STATE_FLAG = "initial-cluster-state"

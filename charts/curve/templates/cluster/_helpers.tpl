@@ -154,7 +154,7 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- $etcd := $spec.etcd | default dict }}
 {{- if not (or $etcd.image $etcd.endpoints) }}
-{{- $_ := set $spec "etcd" (set $etcd "image" (printf "%s/coreos/etcd:v3.6.5" (.Values.imageRegistry | default "quay.io"))) }}
+{{- $_ := set $spec "etcd" (set $etcd "image" (printf "%s/coreos/etcd:v3.7.3" (.Values.imageRegistry | default "quay.io"))) }}
 {{- end }}
 {{- $storage := $spec.storage | default dict }}
 {{- if not (or (hasKey $storage "nodeSelector") (hasKey $storage "nodes") $storage.volumeClaimSets) }}
