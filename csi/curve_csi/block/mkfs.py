@@ -24,10 +24,13 @@ _EXT4_OPTIONS = "b:ce:g:i:jl:m:no:qr:s:t:d:vC:DE:FG:I:J:KL:M:N:O:R:ST:U:Vz:"
 def command(kind: str, words: Sequence[str]) -> list[str]:
     """Return the mkfs command without the device. The user's options `words` override the driver's, except discard.
 
-    Unwritten blocks read as zeros, so there is no need to discard the device or to initialize tables in advance.
+    Unwritten blocks read as zeros, so there is no need to discard the device or to initialize tables in advance. A
+    volume may move to any node, so the default features that Linux 5.14 lacks are turned off.
     """
     if kind == "xfs":
-        return ["mkfs.xfs", "-q", "-K", *words]
+        # mkfs.xfs refuses an option that is given twice.
+        features = [] if any("nrext64" in word for word in words) else ["-i", "nrext64=0"]
+        return ["mkfs.xfs", "-q", "-K", *features, *words]
     extended, others = ["lazy_itable_init=1", "lazy_journal_init=1"], []
     try:
         pairs, rest = getopt.getopt(list(words), _EXT4_OPTIONS)
@@ -40,7 +43,18 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
         else:
             others += [option, value] if f"{option[1]}:" in _EXT4_OPTIONS else [option]
     # A discard would erase the marker by which an interrupted mkfs is recognized.
-    return ["mkfs.ext4", "-q", "-m", "0", "-E", ",".join([*extended, "nodiscard"]), *others, *rest]
+    return [
+        "mkfs.ext4",
+        "-q",
+        "-m",
+        "0",
+        "-O",
+        "^orphan_file",
+        "-E",
+        ",".join([*extended, "nodiscard"]),
+        *others,
+        *rest,
+    ]
 
 
 async def written_ranges(kind: str, words: Sequence[str], size: int) -> list[tuple[int, int]]:
