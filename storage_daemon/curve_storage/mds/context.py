@@ -132,6 +132,19 @@ class MdsContext:
             return []
         return sorted(cluster for cluster, last in self.foreign_clusters.items() if now - last < grace)
 
+    def unknown_copysets(self) -> list[CopysetKey]:
+        """Return the copysets that chunkservers in use report, but that the metadata lacks.
+
+        Restored or outdated metadata lacks a later copyset if all its members were down. It may hold data.
+        """
+        tables, holders = self.tables, self.monitor.holders
+        deleted = {*tables.deleted_pools, *(pool.id for pool in tables.pools.values() if pool.deleting)}
+        return sorted(
+            key
+            for key in holders.keys() - tables.copysets.keys()
+            if key[0] not in deleted and any(tables.chunkservers[each].admin != RETIRED for each in holders[key])
+        )
+
     def scheduler_enabled(self, name: str) -> bool:
         configured: bool = getattr(self.config.schedulers, name)
         return self.tables.schedulers.get(name, configured)

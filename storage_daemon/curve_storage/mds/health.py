@@ -136,14 +136,15 @@ def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
             f"{', '.join(f'{count} {kind}' for kind, count in kinds.items())}. List them with `curve metadata "
             "status`, then run: curve metadata accept",
         )
-    if tables.cluster is not None and tables.cluster.restored_ms:
-        late = sorted(context.monitor.leaders.keys() - tables.copysets.keys())
-        if late:
-            yield HealthReason(
-                "restore_findings",
-                f"{len(late)} copysets of pool {late[0][0]} were unavailable during the metadata restore, so volumes "
-                "may be missing their data. To recover it, run: curve metadata restore --in-place --force",
-            )
+    if unknown := context.unknown_copysets():
+        holders = sorted({holder for key in unknown for holder in context.monitor.holders[key]})
+        yield HealthReason(
+            "restore_findings",
+            f"{len(unknown)} copysets are missing from the metadata, so volumes may LACK their data: "
+            f"{join_truncated([f'{pool}/{number}' for pool, number in unknown])}. Their replicas on chunkservers "
+            f"{join_truncated(list(map(str, holders)))} are kept. To recover the data, start all their members and "
+            "run: curve metadata restore --in-place --force. To give it up, drain those chunkservers",
+        )
 
 
 def _check_pools(context: MdsContext) -> Iterable[HealthReason]:

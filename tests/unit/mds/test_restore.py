@@ -23,21 +23,25 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds import feature_level
+from curve_storage.mds import feature_level, health
 from curve_storage.mds.api import convert
 from curve_storage.mds.restore import filesystems, load_backup, procedure, writer_claims
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.state.records import (
     DELETING,
+    CopysetRecord,
     FilesystemRecord,
     LevelRecord,
     MountRecord,
     RestoreRecord,
     SegmentRecord,
+    pack_ids,
 )
 from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.mds.topology.registry import Registration
-from curve_storage.mds.view.builder import PENDING
+from curve_storage.mds.view.builder import PENDING, RETIRED
+from curve_storage.mds.view.reports import DiskState
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.proto import filesystems_pb2, mds_pb2
@@ -370,6 +374,98 @@ async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: Restore
     await scene.begin(backup, skip=True)
     await scene.term.restore.end()
     assert scene.found == [("copysets_skipped", 1)]
+
+
+async def hide_copyset(scene: RestoreHarness, *, disks_in_backup: bool = True) -> tuple[dict[str, bytes], int]:
+    """Take a backup, write to a new copyset 1/9 on chunkservers 4 to 6, and stop those.
+
+    All other copysets keep their quorum. Return the backup and the ID of the volume.
+    """
+    cluster, state = scene.cluster, scene.term.context.state
+    opened = await scene.opened("/a")
+    volume, backup = opened.entry.id, dict(cluster.pairs)
+    await cluster.add_disks(3)
+    if disks_in_backup:
+        backup = dict(cluster.pairs)
+    for number in (1, 2, 3):
+        members = tuple(sorted({1, 2, 3, number + 3} - {number}))
+        cluster.groups[1, number], cluster.holders[1, number] = (2, members, members[0]), set(members)
+    cluster.sync()
+    await state.commit(CopysetRecord(pool=1, id=9, members=(4, 5, 6)))
+    await cluster.beats(3)
+    chunk = chunk_ids.first_chunk(1, 0)
+    await state.commit(SegmentRecord(volume=volume, index=0, pool=1, first_chunk=chunk, copysets=pack_ids([9] * 64)))
+    scene.chunks[chunk] = ((1, 9), volume)
+    for disk in cluster.disks[3:]:
+        disk.up = False
+    return backup, volume
+
+
+async def start_disks(cluster: Cluster, *numbers: int) -> None:
+    for number in numbers:
+        cluster.disks[number - 1].up = True
+        await cluster.disks[number - 1].register()
+    await cluster.beats(2)
+
+
+@pytest.mark.parametrize("disks", ["in the backup", "added later", "one reports a failure"])
+async def test_restore_waits_for_chunkservers_that_may_hold_a_whole_unknown_copyset(
+    scene: RestoreHarness, disks: str
+) -> None:
+    backup, volume = await hide_copyset(scene, disks_in_backup=disks != "added later")
+    waiting = asyncio.create_task(scene.begin(backup))
+    while "chunkservers 4, 5, 6" not in scene.term.context.restore_status:
+        assert not waiting.done()
+        await asyncio.sleep(0.01)
+    if disks == "one reports a failure":
+        failed = scene.cluster.disks[5]
+        failed.state.disk, failed.replicas = DiskState.ERROR, {}
+        await failed.beat(obey=False)
+        await asyncio.sleep(0.3)
+        assert not waiting.done()
+    await start_disks(scene.cluster, 4, 5)
+    await waiting
+    await scene.term.restore.end()
+    assert scene.term.segments.get(volume, 0).copyset_ids()[0] == 9 and scene.found == []
+
+
+async def test_restore_does_not_wait_for_chunkservers_in_too_few_zones_for_a_copyset(scene: RestoreHarness) -> None:
+    await scene.cluster.add_disks(6)
+    for disk in scene.cluster.disks[3:]:
+        disk.up = disk.zone == "zone-0"
+    await scene.restore(dict(scene.cluster.pairs))
+    assert {kind for kind, _ in scene.found} == {"chunkserver_gone"}
+
+
+@pytest.mark.parametrize("disks_in_backup", [False, True])
+async def test_skipped_copyset_is_reported_and_kept_until_another_restore_adopts_it(
+    scene: RestoreHarness, disks_in_backup: bool
+) -> None:
+    cluster = scene.cluster
+    backup, volume = await hide_copyset(scene, disks_in_backup=disks_in_backup)
+    await scene.restore(backup, skip=True)
+    assert scene.found == [("chunkservers_skipped", 0)]
+    await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())
+    await cluster.beats(int(cluster.config.heartbeat.grace))
+    # Chunkserver 5 alone cannot elect a leader.
+    for returning in ((5,), (4, 6)):
+        await start_disks(cluster, *returning)
+        (reason,) = [each for each in health.evaluate(scene.term.context) if each.code == "restore_findings"]
+        assert "1/9" in reason.message and "--in-place" in reason.message
+    with pytest.raises(FailedPrecondition, match="1/9"):
+        await delete_pool(scene.term.context, "default")
+    assert cluster.holders[1, 9] == {4, 5, 6}
+    await scene.restore(dict(cluster.pairs))
+    assert scene.term.segments.get(volume, 0).copyset_ids()[0] == 9 and cluster.words() == ("healthy", [])
+
+
+async def test_unknown_copyset_is_given_up_by_retiring_its_chunkserver(scene: RestoreHarness) -> None:
+    await scene.restore((await hide_copyset(scene))[0], skip=True)
+    await start_disks(scene.cluster, 5)
+    context = scene.term.context
+    assert context.unknown_copysets() == [(1, 9)]
+    await context.state.commit(msgspec.structs.replace(context.tables.chunkservers[5], admin=RETIRED))
+    assert not context.unknown_copysets()
 
 
 @pytest.mark.parametrize("commits", range(1, 5))

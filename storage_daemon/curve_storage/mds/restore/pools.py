@@ -9,13 +9,36 @@ from msgspec.structs import replace
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CopysetRecord, EtcdRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
-from curve_storage.mds.view.reports import ClusterMonitor
+from curve_storage.mds.view.builder import RETIRED
+from curve_storage.mds.view.reports import ClusterMonitor, DiskState
 
 
 def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
     """Return the copysets that chunkservers report but that are missing from the restored metadata."""
     held = (key for key, holders in monitor.holders.items() if holders and key[0] not in tables.deleted_pools)
     return sorted(key for key in held if key not in tables.copysets)
+
+
+def silent_chunkservers(tables: Tables, monitor: ClusterMonitor) -> list[int]:
+    """Return the chunkservers that have not listed their replicas, if they could hold all members of a copyset.
+
+    Nothing else would reveal such a copyset if it was added after the backup. A chunkserver that is newer than the
+    backup is known only as a member of other copysets, and may be in any zone.
+    """
+    known = tables.chunkservers
+    heard = {
+        number
+        for number, state in monitor.servers.items()
+        if state.has_full_report and state.beat.disk is not DiskState.ERROR
+    }
+    result: set[int] = set()
+    for pool in tables.pools.values():
+        in_use = {each.id for each in known.values() if each.place == pool.place and each.admin != RETIRED}
+        silent = in_use.union(tables.members_in.get(pool.id, ())) - heard
+        zones = {known[each].zone if each in known else each for each in silent}
+        if len(silent) >= pool.replicas and len(zones) >= pool.zones:
+            result |= silent
+    return sorted(result)
 
 
 def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]:

@@ -1,6 +1,7 @@
 """Bring the metadata that was restored from a backup up to date, so that it can be served.
 
-1. Wait for chunkserver reports. Unknown chunkservers are registered, and leaders report the current members.
+1. Wait for chunkserver reports. Unknown chunkservers are registered, and leaders report the current members. The
+   wait lasts for as long as the silent chunkservers could hold a whole copyset that the backup lacks.
 2. Collect the inventory of every copyset, and advance the counters past every ID that may have been issued since the
    backup.
 3. Accept claims for one session TTL, and for as long as they keep arriving. In a claim, a client describes the volume
@@ -86,6 +87,8 @@ class RestoreProcedure:
         self._sessions = sessions
         self._allocations = allocations
         self._inventory = ClusterInventory()
+        self._silent: list[int] = []
+        """The chunkservers that may hold copysets of which nothing is known; see `pools.silent_chunkservers`."""
         self._inventory_ready = asyncio.Event()
         self._completed: set[int] = set()
         """The IDs of the volumes whose metadata is fully recovered, so that they can be served during the restore."""
@@ -160,9 +163,18 @@ class RestoreProcedure:
             async with context.topology_lock:
                 await context.state.commit_in_batches(pools.recover_records(context.tables, context.monitor))
             leaderless = pools.unrecorded(context.tables, context.monitor)
-            if not leaderless or self._skips_unreachable():
+            self._silent = pools.silent_chunkservers(context.tables, context.monitor)
+            if not (leaderless or self._silent) or self._skips_unreachable():
                 return
-            await self._wait_for(dict.fromkeys(leaderless, "no leader"))
+            if leaderless:
+                await self._wait_for(dict.fromkeys(leaderless, "no leader"))
+                continue
+            context.restore_status = (
+                f"waiting for chunkservers {_ids(self._silent)}, which may hold copysets that were added after the "
+                "backup. Start them. If they are permanently lost or were retired: curve metadata restore --in-place "
+                "--skip-unreachable"
+            )
+            await asyncio.sleep(_POLL_INTERVAL)
 
     def _skips_unreachable(self) -> bool:
         return self._context.tables.restore is not None and self._context.tables.restore.skip_unreachable
@@ -531,9 +543,15 @@ class RestoreProcedure:
         skipped = sorted({*cluster_inventory.unreached, *pools.unrecorded(tables, context.monitor)})
         for pool in sorted({key[0] for key in skipped}):
             records.append(restore_findings.copysets_skipped(pool, _names([key for key in skipped if key[0] == pool])))
+        if self._silent:
+            records.append(restore_findings.chunkservers_skipped(_ids(self._silent)))
         if nameless := cluster_inventory.volumes[0].chunks:
             records.append(restore_findings.chunks_nameless(len(nameless)))
         return records
+
+
+def _ids(chunkservers: list[int]) -> str:
+    return health.join_truncated(list(map(str, chunkservers)))
 
 
 def _names(keys: list[CopysetKey]) -> str:

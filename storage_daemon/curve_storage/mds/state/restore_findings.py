@@ -87,6 +87,14 @@ def copysets_skipped(pool: int, names: str) -> FindingRecord:
     return FindingRecord(kind="copysets_skipped", id=pool, message=text)
 
 
+def chunkservers_skipped(names: str) -> FindingRecord:
+    text = (
+        f"chunkservers {names} did not report and were skipped. If a copyset was added on them after the backup, any "
+        "volume may LACK DATA. If they return, run: curve metadata restore --in-place --force"
+    )
+    return FindingRecord(kind="chunkservers_skipped", id=0, message=text)
+
+
 def pool_found(pool: int, name: str) -> FindingRecord:
     return FindingRecord(
         kind="pool_found", id=pool, message=f"pool {pool} was created after the backup; it is now in use as {name}"

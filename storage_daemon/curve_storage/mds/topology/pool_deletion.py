@@ -56,6 +56,12 @@ def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
             where=where,
             todo="Finish the restore first: curve metadata status",
         )
+    if unknown := [number for pool_id, number in context.unknown_copysets() if pool_id == pool.id]:
+        raise FailedPrecondition(
+            f"cannot delete the pool: its copyset {pool.id}/{unknown[0]} is not in the metadata, and may hold data",
+            where=where,
+            todo="Recover it first: curve metadata restore --in-place --force",
+        )
     if (
         context.allocating[pool.id]
         or tables.pool_segments[pool.id]
