@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 
-from bench.scale.fake_cluster import Cost, CountingStore, NullTransport, Signer, cpu
+from bench.scale.fake_cluster import CountingStore, NullTransport, Signer
 from curve_storage.clock import ManualClock
 from curve_storage.config import EtcdConfig
 from curve_storage.errors import NoSpace
@@ -76,6 +78,7 @@ class SimulatedPool:
     Attributes:
         moved: The bytes of all replicas that have been moved.
         longest_run: The CPU seconds of the longest run of the schedulers.
+        longest_part: The most CPU seconds for which the schedulers have run without a pause.
     """
 
     def __init__(self, seed: int = 1) -> None:
@@ -87,7 +90,8 @@ class SimulatedPool:
         self.disks: dict[int, Disk] = {}
         self.groups: dict[CopysetKey, Group] = {}
         self.written = self.moved = self.rounds = 0
-        self.longest_run = 0.0
+        self.stopped: set[int] = set()
+        self.longest_run = self.longest_part = 0.0
 
     @property
     def pool(self) -> PoolRecord:
@@ -140,14 +144,29 @@ class SimulatedPool:
             if group.change is not None and group.change_ends <= self.rounds:
                 self._finish_change(key, group, group.change)
         for disk in self.disks.values():
-            await self._send_heartbeat(disk)
-        with cpu(cost := Cost()):
-            self.term.scheduler_loop.run_once()
-        self.longest_run = max(self.longest_run, cost.seconds)
+            if disk.id not in self.stopped:
+                await self._send_heartbeat(disk)
+        self._schedule()
         await grow_pools(self.context)
         steps = self.context.operations.steps().values()
         moving = any(step.kind is not StepKind.TRANSFER_LEADER or step.scheduler != "leader" for step in steps)
         return moving or bool(self.context.tables.unestablished)
+
+    def stop(self, disks: set[int]) -> None:
+        """End the heartbeats of these disks. Their copysets elect other leaders where they have a majority."""
+        self.stopped |= disks
+        for key, group in self.groups.items():
+            running = [voter for voter in group.voters if voter not in self.stopped]
+            if group.leader in disks and 2 * len(running) > len(group.voters):
+                group.leader, group.term = running[key[1] % len(running)], group.term + 1
+                self._announce(key)
+
+    def _schedule(self) -> None:
+        times = [time.process_time()]
+        times += (time.process_time() for _ in self.term.scheduler_loop.run_in_parts([]))
+        times.append(time.process_time())
+        self.longest_run = max(self.longest_run, times[-1] - times[0])
+        self.longest_part = max(self.longest_part, *(end - began for began, end in pairwise(times)))
 
     def _write_segment(self) -> bool:
         try:

@@ -287,7 +287,7 @@ class LeaderTerm:
             pause = max(seconds_to_next_tick(interval, now), cooldown)
 
     async def _schedule(self) -> None:
-        self.scheduler_loop.run_once()
+        await self.scheduler_loop.run()
         for chunkserver in await self.topology.retire_drained():
             log.info("retired a chunkserver that has finished draining", chunkserver=chunkserver)
         await pool_growth.grow_pools(self.context)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterable, Iterator
+
 from curve_storage.errors import NotFound
 from curve_storage.mds import feature_level
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import copyset_balance, leader_balance, recover, replica_count
-from curve_storage.mds.state.records import CopysetRecord, SchedulerRecord
-from curve_storage.mds.view.builder import RETIRED, build_view
+from curve_storage.mds.state.records import CopysetRecord, Place, SchedulerRecord
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.builder import RETIRED, build_view, find_suspect_copysets, sort_by_urgency
 from curve_storage.mds.view.model import ClusterView, Step, StepKind
 from curve_storage.mds.view.operations import FinishedOperation
 from curve_storage.mds.view.reports import OnlineState
@@ -20,6 +24,10 @@ _EFFECT_OF_DISABLING = {
     feature_level.NAME: "the feature level does not rise automatically",
 }
 NAMES = tuple(_EFFECT_OF_DISABLING)
+COPYSETS_PER_PART = 500
+"""The number of copysets that are examined for repairs without a pause."""
+_PAUSE_SECONDS = 0.01
+"""The pause between two parts of a run. It is not 0, because a request takes many iterations of the event loop."""
 
 
 class SchedulerLoop:
@@ -51,44 +59,82 @@ class SchedulerLoop:
             )
         await self._context.state.commit(SchedulerRecord(name=name, enabled=enabled))
 
-    def _view(self) -> ClusterView:
+    def _view(self, suspects: Iterable[CopysetKey] | None = None) -> ClusterView:
         context = self._context
-        return build_view(
+        view = build_view(
             context.tables,
             context.monitor,
             context.operations.steps(),
             now=context.clock.monotonic(),
             per_node=context.config.schedulers.per_chunkserver,
+            suspects=suspects,
         )
+        view.failed_attempts = context.operations.failed_attempts
+        return view
+
+    async def run(self) -> None:
+        """Run all enabled schedulers once, and let the MDS serve requests between the parts of the run."""
+        for _ in self.run_in_parts([]):
+            await asyncio.sleep(_PAUSE_SECONDS)
 
     def run_once(self) -> list[Step]:
-        """Run all enabled schedulers once, and return the replica moves and leader transfers that were started.
+        """Run all enabled schedulers once without pausing, and return the steps that were started."""
+        started: list[Step] = []
+        for _ in self.run_in_parts(started):
+            pass
+        return started
 
-        Nothing is started while a new MDS leader is still collecting chunkserver reports.
+    def run_in_parts(self, started: list[Step]) -> Iterator[None]:
+        """Run all enabled schedulers once, and append the steps that are started to `started`.
+
+        In a large cluster this yields between parts of the work. Anything may change meanwhile, because each part
+        builds its own view and starts its steps before it yields. Nothing is started while a new MDS leader is still
+        collecting chunkserver reports.
         """
         context = self._context
-        now = context.clock.monotonic()
+        tables, now = context.tables, context.clock.monotonic()
         for finished in context.operations.expire(now) + self._cancel_unreachable(now):
             self._log_finished(finished)
-        known = [r.id for r in context.tables.chunkservers.values() if r.admin != RETIRED]
-        if not context.tables.copysets or context.monitor.in_grace(known, now):
-            return []
-        cluster_view = self._view()
+        known = [r.id for r in tables.chunkservers.values() if r.admin != RETIRED]
+        if not tables.copysets or context.monitor.in_grace(known, now):
+            return
         self._runs += 1
-        cluster_view.failed_attempts = context.operations.failed_attempts
-        config = context.config.schedulers
+        if len(tables.copysets) <= COPYSETS_PER_PART:
+            view = self._view()
+            started += filter(self._begin, self._repair(view) + self._balance(view) + self._even_out_leaders(view))
+            return
+        unsorted = find_suspect_copysets(tables, context.monitor, now)
+        suspects = sort_by_urgency(tables, context.monitor, context.operations, unsorted, now)
+        # One incomplete copyset suffices to keep its physical pool from being balanced.
+        incomplete: dict[Place, CopysetKey] = {}
+        for first in range(0, len(suspects), COPYSETS_PER_PART):
+            yield
+            view = self._view(suspects[first : first + COPYSETS_PER_PART])
+            started += filter(self._begin, self._repair(view))
+            incomplete.update((group.place, group.key) for group in copyset_balance.find_incomplete(view))
+        yield
+        started += filter(self._begin, self._balance(self._view(incomplete.values())))
+        yield
+        started += filter(self._begin, self._even_out_leaders(self._view(())))
+
+    def _repair(self, view: ClusterView) -> list[Step]:
         planned: list[Step] = []
         if self.enabled(recover.NAME):
-            planned += recover.recover(cluster_view)
+            planned += recover.recover(view)
         if self.enabled(replica_count.NAME):
-            planned += replica_count.adjust_replica_counts(cluster_view)
+            planned += replica_count.adjust_replica_counts(view)
         if self.enabled(copyset_balance.NAME):
-            planned += copyset_balance.drain(cluster_view)
-            planned += copyset_balance.spread(cluster_view)
-            planned += copyset_balance.balance(cluster_view, config.balance_tolerance, self._runs)
-        if self.enabled(leader_balance.NAME):
-            planned += self._balance_leaders(cluster_view, config.leader_transfers)
-        return [step for step in planned if self._begin(step)]
+            planned += copyset_balance.drain(view)
+            planned += copyset_balance.spread(view)
+        return planned
+
+    def _balance(self, view: ClusterView) -> list[Step]:
+        tolerance = self._context.config.schedulers.balance_tolerance
+        return copyset_balance.balance(view, tolerance, self._runs) if self.enabled(copyset_balance.NAME) else []
+
+    def _even_out_leaders(self, view: ClusterView) -> list[Step]:
+        limit = self._context.config.schedulers.leader_transfers
+        return self._balance_leaders(view, limit) if self.enabled(leader_balance.NAME) else []
 
     def rapid_leader(self, pool: int) -> int:
         """Balance the leaders of a pool (0 for all) without a concurrency limit, and return the number of transfers."""

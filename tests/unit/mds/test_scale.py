@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 
 import msgspec
@@ -9,8 +10,9 @@ import pytest
 
 from bench.scale.fake_cluster import CAPACITY, BigCluster, Size
 from bench.scale.many_chunkservers import measure
+from bench.scale.simulated_disks import SimulatedPool, nodes
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds import health
+from curve_storage.mds import health, scheduler_loop
 from curve_storage.mds.api import convert
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.schedulers import copyset_balance, leader_balance, recover, replica_count
@@ -345,3 +347,51 @@ async def test_unchanged_heartbeat_scans_no_copysets_and_gets_empty_reply() -> N
     told = await cluster.process_heartbeat(cluster.report(number, full=False))
     assert spare in told.addresses
     assert not (await cluster.process_heartbeat(cluster.report(number, full=False))).addresses
+
+
+async def test_run_in_parts_rebuilds_first_and_does_not_balance_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler_loop, "COPYSETS_PER_PART", 5)
+    cluster, lost, draining, _ = await scrambled(1, 6, 5, 12)
+    tables, started = cluster.term.context.tables, list[Step]()
+    assert len(list(cluster.term.scheduler_loop.run_in_parts(started))) > 5
+    damaged = {key for number in lost for key in tables.copysets_of[number]}
+    assert {step.copyset for step in started[:10]} <= damaged
+    moves = [step for step in started if step.kind is StepKind.CHANGE_PEER]
+    assert {step.old for step in moves} <= lost | draining
+    assert len({step.target for step in moves}) == len(moves), "the limit of one copy per target holds across parts"
+
+
+@pytest.mark.parametrize("change", ["the chunkservers return", "the copysets are deleted"])
+async def test_run_in_parts_acts_on_changes_between_its_parts(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
+    monkeypatch.setattr(scheduler_loop, "COPYSETS_PER_PART", 5)
+    cluster, lost, *_ = await scrambled(1, 6, 5, 12)
+    core, started = cluster.term.context, list[Step]()
+    parts = cluster.term.scheduler_loop.run_in_parts(started)
+    while not started:
+        next(parts)
+    assert {step.scheduler for step in started} == {recover.NAME}
+    started.clear()
+    if change == "the chunkservers return":
+        cluster.silent = set()
+        await cluster.round()
+    else:
+        for key in {key for number in lost for key in core.tables.copysets_of[number]}:
+            core.tables.remove(core.tables.copysets[key])
+    list(parts)
+    assert started and recover.NAME not in {step.scheduler for step in started}
+
+
+async def test_background_run_lets_other_tasks_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler_loop, "COPYSETS_PER_PART", 20)
+    cluster, *_ = await scrambled(1, 6, 5, 12)
+    running = asyncio.create_task(cluster.term.scheduler_loop.run())
+    await asyncio.sleep(0)
+    assert not running.done()
+    await running
+    assert cluster.term.context.operations.running
+
+
+async def test_new_copysets_are_not_examined_once_their_replicas_are_reported() -> None:
+    cluster = SimulatedPool()
+    await cluster.start(nodes(0, [100] * 3))
+    assert not find_suspect_copysets(cluster.context.tables, cluster.context.monitor, cluster.clock.monotonic())

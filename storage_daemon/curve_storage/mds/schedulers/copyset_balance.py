@@ -118,11 +118,16 @@ def balance(view: ClusterView, tolerance: float, turn: int = 0) -> list[Step]:
     A run examines a limited number of chunkservers. `turn` counts the runs, so that each examines different ones.
     """
     steps: list[Step] = []
-    damaged = {group.place for group in view.suspect_groups() if not _has_all_replicas(view, group)}
+    damaged = {group.place for group in find_incomplete(view)}
     for place in sorted({node.place for node in view.nodes.values()} - damaged):
         if len(shares := view.shares(place)) >= 2:
             steps += _Balancer(view, place, shares, tolerance, turn).plan()
     return steps
+
+
+def find_incomplete(view: ClusterView) -> list[CopysetView]:
+    """Return the copysets that lack a replica."""
+    return [group for group in view.suspect_groups() if not _has_all_replicas(view, group)]
 
 
 class _Balancer:

@@ -89,14 +89,10 @@ def _add_zero_counts(view: ClusterView, counts: dict[int, dict[int, int]]) -> No
 def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: int) -> list[Step]:
     steps: list[Step] = []
     exhausted: set[int] = set()
-    while len(steps) < limit:
-        sources = [n for n in count if n not in exhausted]
-        if not sources:
-            break
-        # A chunkserver that is draining or has an unwritable disk gives up its leaders regardless of the counts.
-        source = max(sources, key=lambda n: (not _may_keep_leaders(view, n) and count[n] > 0, count[n], -n))
-        # A small disk may lead all of its few copysets. Counting it would make every run search all copysets in vain.
-        fewest = min((led for node, led in count.items() if led < view.load[node]), default=count[source])
+    sources, fewest = _rank_sources(view, pool, count)
+    while sources and len(steps) < limit:
+        if (source := sources.pop()) in exhausted:
+            continue
         if _may_keep_leaders(view, source) and count[source] - fewest < 2:
             # The other sources have no more leaders than this one, so they are balanced too.
             break
@@ -118,7 +114,28 @@ def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: in
             )
         count[source] -= 1
         count[chain[-1][2]] += 1
+        sources, fewest = _rank_sources(view, pool, count)
     return steps
+
+
+def _rank_sources(view: ClusterView, pool: int, count: dict[int, int]) -> tuple[list[int], int]:
+    """Return the chunkservers with the most urgent source last, and the fewest leaders of one that could take more."""
+    # A chunkserver that is draining or has an unwritable disk gives up its leaders regardless of the counts.
+    sources = sorted(count, key=lambda n: (not _may_keep_leaders(view, n) and count[n] > 0, count[n], -n))
+    # Counting one that cannot take more, such as a small disk that leads all of its few copysets, would make every run
+    # search all copysets in vain.
+    most = max(count.values(), default=0)
+    low = sorted((led, node) for node, led in count.items() if led <= most - 2 and led < view.load[node])
+    return sources, next((led for led, node in low if _can_take(view, pool, node)), most)
+
+
+def _can_take(view: ClusterView, pool: int, node: int) -> bool:
+    """Return whether the leadership of any copyset of the pool could be transferred to this chunkserver now."""
+    assert view.by_member is not None
+    if not _may_keep_leaders(view, node) or not view.nodes[node].warmed_up:
+        return False
+    groups = (view.groups[key] for key in view.by_member.get(node, ()) if key[0] == pool)
+    return any(group.leader != node and view.is_idle(group) and _can_lead(view, group, node) for group in groups)
 
 
 def _find_chain(

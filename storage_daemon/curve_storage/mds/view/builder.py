@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step, strictest_rules
-from curve_storage.mds.view.operations import ChangeState
+from curve_storage.mds.view.operations import ChangeState, Operations
 from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState, ServerReport
 from curve_storage.units import CHUNK_SIZE
 
 READWRITE, PENDING, RETIRED = 0, 1, 2
 """The administrative states of a chunkserver, as in `AdminState` in mds.proto. PENDING means "being drained"."""
+_NOBODY = frozenset[int]()
+"""Shared by all views, because thousands of empty sets would trigger full garbage collections."""
 
 
 def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver: int, now: float) -> ChunkServerView:
@@ -62,7 +65,9 @@ class LazyCopysetViews(Mapping[CopysetKey, CopysetView]):
         record, monitor = self._tables.copysets[key], self._monitor
         pool = self._tables.pools[record.pool]
         report = monitor.leaders.get(key)
-        learners = frozenset(report.learners if report is not None else ())
+        learners = report.learners if report is not None else ()
+        outsiders = [holder for holder in monitor.holders.get(key, ()) if holder not in record.members]
+        unreached = report.unreached + report.behind if report is not None else ()
         return CopysetView(
             key=key,
             members=record.members,
@@ -71,11 +76,10 @@ class LazyCopysetViews(Mapping[CopysetKey, CopysetView]):
             zones=pool.zones,
             place=pool.place,
             changing=report is not None and report.change is ChangeState.RUNNING,
-            lost=monitor.lost(record, self._now),
-            stale_holders=frozenset(monitor.holders.get(key, ())) - learners - frozenset(record.members),
-            learners=learners - frozenset(record.members),
-            unreached=monitor.halted(record)
-            | frozenset(report.unreached + report.behind if report is not None else ()),
+            lost=monitor.lost(record, self._now) or _NOBODY,
+            stale_holders=frozenset(outsiders).difference(learners) if outsiders else _NOBODY,
+            learners=frozenset(learners).difference(record.members) if learners else _NOBODY,
+            unreached=monitor.halted(record).union(unreached) or _NOBODY,
             chunks=self._tables.chunks_in.get(key, 0),
         )
 
@@ -111,13 +115,43 @@ def find_suspect_copysets(tables: Tables, monitor: ClusterMonitor, now: float) -
     return result & tables.copysets.keys()
 
 
+def sort_by_urgency(
+    tables: Tables, monitor: ClusterMonitor, operations: Operations, keys: Iterable[CopysetKey], now: float
+) -> list[CopysetKey]:
+    """Sort copysets in the order in which the schedulers handle them, without the cost of building their views.
+
+    Those with a replica to rebuild come first, and among them those with the fewest replicas left. Ties go to those
+    with fewer failed attempts, and then to those on failed disks.
+    """
+    states = {number: monitor.online(number, now) for number in tables.chunkservers}
+    online = {number for number, state in states.items() if state is OnlineState.ONLINE}
+    present = {number for number, state in states.items() if state is not OnlineState.OFFLINE}
+    failed = {number for number, state in monitor.servers.items() if state.beat.disk is DiskState.ERROR}
+    lost = Counter(key for state in monitor.servers.values() for key in (*state.missing, *state.corrupt))
+    attempts = {key: each.total() for key, each in operations.failed_attempts.items()}
+
+    def rank(key: CopysetKey) -> tuple[bool, int, int, bool]:
+        members, replicas = tables.copysets[key].members, tables.pools[key[0]].replicas
+        whole = key not in lost and len(present.intersection(members)) >= replicas
+        absent = replicas - len(online.intersection(members)) + lost.get(key, 0)
+        return whole, -absent, attempts.get(key, 0), failed.isdisjoint(members)
+
+    return sorted(keys, key=rank)
+
+
 def build_view(
-    tables: Tables, monitor: ClusterMonitor, steps: Mapping[CopysetKey, Step], *, now: float, per_node: int
+    tables: Tables,
+    monitor: ClusterMonitor,
+    steps: Mapping[CopysetKey, Step],
+    *,
+    now: float,
+    per_node: int,
+    suspects: Iterable[CopysetKey] | None = None,
 ) -> ClusterView:
     """Build the snapshot of chunkservers and copysets on which the schedulers base their decisions.
 
     `steps` are the replica moves and leader transfers in progress. `per_node` is the maximum number of replicas that
-    are copied to one chunkserver at a time.
+    are copied to one chunkserver at a time. `suspects` limits the copysets that are examined for repairs.
     """
     return ClusterView(
         {
@@ -130,7 +164,9 @@ def build_view(
         per_node=per_node,
         by_member=tables.copysets_of,
         by_leader=CopysetsByLeader(tables, monitor),
-        suspects=find_suspect_copysets(tables, monitor, now),
+        suspects=find_suspect_copysets(tables, monitor, now)
+        if suspects is None
+        else [key for key in suspects if key in tables.copysets],
         sizes=CopysetSizes(tables, monitor),
         rules=strictest_rules(tables.pools.values()),
     )

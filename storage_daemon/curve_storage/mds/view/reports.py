@@ -197,6 +197,7 @@ class ClusterMonitor:
         state = self.servers[chunkserver]
         if key not in state.replicas:
             state.version += 1
+            state.missing.pop(key, None)
             holders = self.holders.get(key, ())
             if chunkserver not in holders:
                 self.holders[key] = (*holders, chunkserver)
