@@ -23,14 +23,14 @@ FIRST_BUILD_SECONDS = 360
 WHEEL_SECONDS = 240
 
 
-def up(progress: Progress, disk: int, compiled: bool) -> None:
+def up(progress: Progress, disk: int, compiled: bool, oldest_kubernetes: bool = False) -> None:
     """Run `make up` with `disk` bytes per chunkserver. A compiled wheel is used if it is requested or cached."""
     box = KubeCluster(progress=progress)
     cached = wheel.is_cached(box.paths)
     expected = START_SECONDS + FIRST_BUILD_SECONDS * tools.must_compile(box.paths)
     expected += WHEEL_SECONDS * (compiled and not cached)
     with progress.step("make up", expected):
-        box.up(extra_space=CHUNKSERVERS * disk, compiled=compiled or cached)
+        box.up(extra_space=CHUNKSERVERS * disk, compiled=compiled or cached, oldest_kubernetes=oldest_kubernetes)
         installation = Installation(box, progress, disk)
         installation.values["cluster"]["spec"]["dashboard"] = {"enabled": True}
         installation.install()
@@ -71,6 +71,7 @@ def main() -> None:
     parser.add_argument("action", choices=("up", "down", "job", "install", "uninstall"))
     parser.add_argument("--disk", type=int, default=DEFAULT_DISK_GIB, help="GiB that each chunkserver preallocates")
     parser.add_argument("--compiled", action="store_true", help="compile the data path, which takes minutes")
+    parser.add_argument("--oldest-kubernetes", action="store_true", help="start the oldest supported release")
     given = parser.parse_args()
     if given.disk < DEFAULT_DISK_GIB:
         parser.error(f"--disk must be at least {DEFAULT_DISK_GIB}")
@@ -79,7 +80,7 @@ def main() -> None:
     box = KubeCluster(progress=progress)
     try:
         if action == "up":
-            up(progress, disk, given.compiled)
+            up(progress, disk, given.compiled, given.oldest_kubernetes)
         elif action == "down":
             box.down()
         elif action == "install":

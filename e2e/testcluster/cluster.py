@@ -7,20 +7,20 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from curve_storage.errors import Aborted, DeadlineExceeded, FailedPrecondition, NotFound
 from e2e.testcluster import packages, pods, preflight, tools
 from e2e.testcluster.command import Argument, CommandFailed, run
-from e2e.testcluster.host import cgroups, loop_devices, network
+from e2e.testcluster.host import cgroups, loop_devices, network, root_disk
 from e2e.testcluster.host.network import NodeNetwork
 from e2e.testcluster.host.state import State, StateFile, boot_id, cluster_lock, image_cache_lock, start_time
 from e2e.testcluster.host.supervisor import ProcessSpec
 from e2e.testcluster.host.supervisor_client import SupervisorClient, start_supervisor
 from e2e.testcluster.host.teardown import tear_down
-from e2e.testcluster.images import catalog, dockerfile
+from e2e.testcluster.images import catalog, conda, dockerfile
 from e2e.testcluster.images.catalog import Archive
 from e2e.testcluster.images.preload import SeedImageStore
 from e2e.testcluster.kubernetes import api_reader, control_plane, pki
@@ -34,6 +34,21 @@ API_TIMEOUT = 120.0
 NODE_TIMEOUT = 180.0
 POD_POLL_INTERVAL = 5.0
 SUPERVISOR_GROUP = "supervisor"
+
+
+@dataclass(frozen=True)
+class _Layout:
+    """The properties of a new cluster. `disk_size` is in bytes, and `KubeCluster.up` describes the others."""
+
+    nodes: int
+    zones: int
+    stopped_nodes: int
+    disk_size: int
+    oldest_kubernetes: bool
+
+    def apply_to(self, node: Node) -> Node:
+        zone = f"z{(node.net.number - 1) % self.zones + 1}" if self.zones else ""
+        return replace(node, zone=zone, oldest_kubernetes=self.oldest_kubernetes)
 
 
 class KubeCluster:
@@ -55,6 +70,7 @@ class KubeCluster:
         compiled: bool = True,
         extra_space: int = 0,
         stopped_nodes: int = 0,
+        oldest_kubernetes: bool = False,
     ) -> None:
         """Start the cluster, or update a running one, and wait until it is ready.
 
@@ -68,6 +84,7 @@ class KubeCluster:
             compiled: Whether that image must contain the compiled data path, which takes minutes to build.
             extra_space: Bytes of host disk space that the workloads of a new cluster will need.
             stopped_nodes: How many of the last nodes stay off until they are started explicitly.
+            oldest_kubernetes: Whether a new cluster runs the oldest release of Kubernetes that Curve supports.
         """
         with cluster_lock():
             preflight.check(self._configured_paths, 0 if self.running() else extra_space)
@@ -75,7 +92,10 @@ class KubeCluster:
             state = self._file.load()
             if state is None or state.phase != "up" or state.supervisor_pid() is None:
                 self._remove_leftovers(state)
-                self._start(nodes, zones, stopped_nodes, archives, seed)
+                if oldest_kubernetes:
+                    conda.ensure(self._configured_paths.kubernetes(True), self._progress, conda.OLDEST_KUBERNETES)
+                layout = _Layout(nodes, zones, stopped_nodes, root_disk.SIZE + extra_space, oldest_kubernetes)
+                self._start(layout, archives, seed)
             else:
                 self._load_changed(archives)
             self._await_ready()
@@ -298,16 +318,14 @@ class KubeCluster:
                     todo="Stop the processes that use these resources, then run `down`.",
                 )
 
-    def _start(self, count: int, zones: int, off: int, archives: Sequence[Archive], seed: Path) -> None:
+    def _start(self, layout: _Layout, archives: Sequence[Archive], seed: Path) -> None:
         places = self._configured_paths
-        state = self._file.save(State(cache=str(places.cache), boot=boot_id(), nodes=count))
+        state = self._file.save(State(cache=str(places.cache), boot=boot_id(), nodes=layout.nodes))
         with self._progress.step("namespaces, certificates, image stores"):
             run(["rm", "-rf", "--one-file-system", places.logs])
             places.logs.mkdir(parents=True)
             self._raise_sysctls()
-            nodes = [
-                replace(node, zone=f"z{index % zones + 1}" if zones else "") for index, node in enumerate(_nodes(state))
-            ]
+            nodes = [layout.apply_to(node) for node in _nodes(state)]
             cgroups.create(SUPERVISOR_GROUP)
             cgroups.create("control-plane")
             network.create_control_plane()
@@ -325,21 +343,22 @@ class KubeCluster:
             pki.write_secret(
                 places.kubeconfig, pki.kubeconfig(f"https://127.0.0.1:{port}", authority.certificate, admin)
             )
-            store, server, *clients = control_plane.processes(places, credentials)
+            store, server, *clients = control_plane.processes(places, credentials, layout.oldest_kubernetes)
             for process in (store, server):
                 control.start(process)
             proxy = (credentials / "kube-proxy.conf").read_text()
             with image_cache_lock(places):
                 for node in nodes:
-                    node.prepare(authority, proxy)
+                    node.prepare(authority, proxy, layout.disk_size)
                     node.take_images(seed)
             self._remember_images(archives)
         self.wait("API server", lambda: self.kubectl("get", "--raw=/readyz") == "ok", API_TIMEOUT)
         for process in clients:
             control.start(process)
         self._install_dns()
-        with self._progress.step("starting the nodes"), ThreadPoolExecutor(count) as pool:
-            list(pool.map(ClusterNode.start, [ClusterNode(node, nodes, control) for node in nodes[: count - off]]))
+        started = nodes[: layout.nodes - layout.stopped_nodes]
+        with self._progress.step("starting the nodes"), ThreadPoolExecutor(layout.nodes) as pool:
+            list(pool.map(ClusterNode.start, [ClusterNode(node, nodes, control) for node in started]))
         self._file.update(phase="up")
 
     def _raise_sysctls(self) -> None:

@@ -34,7 +34,7 @@ class ClusterNode:
 
     @property
     def data(self) -> Path:
-        """The node's directory on the host. Its `curve` subdirectory is the node's /var/lib/curve."""
+        """The node's root disk, as a directory on the host. Its `curve` subdirectory is the node's /var/lib/curve."""
         return self._node.data
 
     @property

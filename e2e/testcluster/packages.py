@@ -26,7 +26,9 @@ FOR_CLUSTER = {
     **_COMMON,
     "runc": "starts containers under containerd",
     "containernetworking-plugins": "bridge, host-local and portmap for pod networks",
-    "iptables": "the portmap plugin's rules",
+    "iptables": "the rules of the portmap plugin and of NetworkPolicies",
+    "ipset": "the sets of pods in NetworkPolicies",
+    "e2fsprogs": "formats the nodes' root disks",
     "kmod": "modprobe loads the kernel modules for pod networks",
     "conntrack": "kube-proxy clears stale connections with it",
     "buildah": "builds the Dockerfile without a daemon or a registry",
@@ -61,6 +63,10 @@ FOR_LONG_TESTS = {
     "chromium": "the browser for the tests of the dashboard",
     "fonts-inter-variable": "the font of its screenshots",
     "curl": "calls its API in a script of the documentation",
+}
+FOR_VIRTUAL_MACHINE = {
+    "qemu-system-x86": "runs Debian's kernel",
+    "systemd": "starts udev in the guest",
 }
 PACKAGES = {**FOR_CLUSTER, **FOR_TESTS, **FOR_LONG_TESTS}
 CONTAINERD_PROGRAMS = ("containerd", "containerd-shim-runc-v2", "ctr")

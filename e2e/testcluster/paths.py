@@ -57,6 +57,10 @@ class ClusterPaths:
     def bin(self) -> Path:
         return self.cache / "bin"
 
+    def kubernetes(self, oldest: bool) -> ClusterPaths:
+        """Return the paths whose `bin` has the daemons of the oldest supported or of the usual Kubernetes release."""
+        return ClusterPaths(self.cache / "oldest-kubernetes", self.runtime) if oldest else self
+
     @property
     def go(self) -> Path:
         """The directory of the Go toolchain, its modules and its build cache."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -127,6 +128,44 @@ class TestUp:
         eventually(answered, why=answers)
         assert "GET /name" in box("kubectl", "logs", "web")
 
+    def test_network_policy_refuses_other_pods_on_any_node(self) -> None:
+        clients = {"friend": NODES[1], "neighbour": NODES[0], "stranger": NODES[1]}
+        server = pod("guarded", NODES[0], "exec python3 -m http.server 8000")
+        apply(server, *(pod(name, node, "exec sleep 100000") for name, node in clients.items()))
+        box("kubectl", "wait", "--for=condition=Ready", "pod", "guarded", *clients, "--timeout=180s")
+        address = box("kubectl", "get", "pod", "guarded", "-o", "jsonpath={.status.podIP}")
+        connect = f"import socket; s = socket.socket(); s.settimeout(5); print(s.connect_ex(('{address}', 8000)))"
+
+        def admitted() -> set[str]:
+            return {name for name in clients if box("kubectl", "exec", name, "--", "python3", "-c", connect) == "0\n"}
+
+        eventually(lambda: admitted() == set(clients))
+        rule = {"from": [{"podSelector": {"matchLabels": {"app": "friend"}}}]}
+        apply(
+            {
+                "apiVersion": "networking.k8s.io/v1",
+                "kind": "NetworkPolicy",
+                "metadata": {"name": "guarded"},
+                "spec": {"podSelector": {"matchLabels": {"app": "guarded"}}, "ingress": [rule]},
+            }
+        )
+        eventually(lambda: admitted() == {"friend"})
+
+    def test_containers_start_with_1024_open_files(self) -> None:
+        apply(pod("limits", NODES[0], "ulimit -Sn; exec sleep 100000"))
+        box("kubectl", "wait", "--for=condition=Ready", "pod/limits", "--timeout=180s")
+        assert box("kubectl", "logs", "limits") == "1024\n"
+
+    def test_kubelet_applies_default_thresholds_to_the_nodes_own_disk(self) -> None:
+        def ask(path: str) -> Any:
+            return json.loads(box("kubectl", "get", f"--raw=/api/v1/nodes/{NODES[0]}/proxy/{path}"))
+
+        thresholds = ask("configz")["kubeletconfig"]["evictionHard"]
+        assert (thresholds["nodefs.available"], thresholds["imagefs.available"]) == ("10%", "15%")
+        node, size = ask("stats/summary")["node"], shutil.disk_usage(DATA / NODES[0]).total
+        assert node["fs"]["capacityBytes"] == node["runtime"]["imageFs"]["capacityBytes"] == size
+        assert (DATA / NODES[0]).is_mount()
+
     def test_file_written_on_node_is_invisible_to_host_and_other_nodes(self) -> None:
         box("node", "exec", "1", "--", "sh", "-c", "echo private > /opt/curve-box-check-file")
         assert box("node", "exec", "1", "--", "cat", "/opt/curve-box-check-file") == "private\n"
@@ -159,7 +198,9 @@ class TestUp:
         try:
             box("node", "stop", "2")
             status = (DATA / NODES[1] / "curve/disk").stat()
-            assert not [each for each in loop_devices.attached() if each.inode == status.st_ino]
+            assert not [
+                each for each in loop_devices.attached() if (each.device, each.inode) == (status.st_dev, status.st_ino)
+            ]
             assert run(["losetup", "--noheadings", "--output", "BACK-FILE", own]).strip() == str(stranger)
         finally:
             run(["losetup", "--detach", own])

@@ -32,8 +32,15 @@ def tear_down(places: ClusterPaths, state: State | None) -> list[str]:
     data = state.places.cluster_dir if state else places.cluster_dir
     lost = file_systems_of("")
     errors = [] if (error := _kill_everything()) is None else [error]
-    errors += detach_loops(data, lost)
-    unmount_below(data)
+    # The files that back the nodes' loop devices can be found only while the root disks are mounted.
+    disks = {mount.target for mount in mounts() if mount.target.parent == data.resolve()}
+    for disk in disks:
+        errors += detach_loops(disk, lost)
+    unmount_below(data.resolve())
+    # Mount namespaces that other programs have created since then keep a disk mounted until its directory is removed.
+    for disk in disks:
+        disk.rmdir()
+    errors += [error for error in detach_loops(data, lost) if error not in errors]
     for name in network.namespaces():
         network.remove(name)
     try:
@@ -97,10 +104,7 @@ def detach_loops(data: Path, lost: set[int]) -> list[str]:
 
 
 def unmount_below(directory: Path) -> None:
-    """Unmount everything below a directory in the host's mount namespace, innermost first.
-
-    Nodes have their own mount namespaces, so only an interrupted startup leaves such mounts.
-    """
+    """Unmount everything below a directory in the host's mount namespace, innermost first."""
     for mount in reversed(mounts()):
         if mount.target.is_relative_to(directory):
             run(["umount", "--lazy", str(mount.target)])

@@ -85,6 +85,19 @@ PACKAGES = (
         ("actionlint",),
     ),
 )
+OLDEST_KUBERNETES = (
+    Package(
+        "kubernetes-server-1.29.4-hca7a7c1_0.conda",
+        "5faca8d0481bde579f00d1fda0b4a97e0b33f36526a9ea1188a75a0fbfe381d3",
+        ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
+    ),
+    Package(
+        "kubernetes-node-1.29.4-hca7a7c1_0.conda",
+        "1b2c35e8f021cb8aa0f98c54456645bb42dd646ad32a060bf58ab0fb7942db6b",
+        ("kubelet", "kube-proxy"),
+    ),
+)
+"""The daemons of the oldest release that the charts accept."""
 PROGRAMS = {program: package for package in PACKAGES for program in package.programs}
 
 

@@ -61,6 +61,7 @@ PROGRAMS = {
         # The packaged etcd 3.4 lacks /livez and /readyz, which the probes of the operator's etcd pods use.
         Program("etcd-server", "cluster", "go.etcd.io/etcd/server/v3", "go.etcd.io/etcd/server/v3"),
         Program("pause", "cluster", "./pause"),
+        Program("network-policies", "cluster", "./network-policies"),
         *(
             Program(name, "cluster", f"{module}/cmd/{name}", module, ("main.version",))
             for name, module in (

@@ -42,13 +42,14 @@ def write_credentials(directory: Path, url: str = API_URL) -> tuple[pki.Authorit
     return authority, authority.issue("curve-box-admin", "system:masters")
 
 
-def processes(places: ClusterPaths, credentials: Path) -> list[ProcessSpec]:
+def processes(places: ClusterPaths, credentials: Path, oldest_kubernetes: bool = False) -> list[ProcessSpec]:
     """Return the control plane's processes in start order."""
+    programs = places.kubernetes(oldest_kubernetes).bin
     commands = [
         _etcd(places),
-        apiserver(places.bin / "kube-apiserver", credentials),
-        manager(places.bin / "kube-controller-manager", credentials),
-        _scheduler(places, credentials),
+        apiserver(programs / "kube-apiserver", credentials),
+        manager(programs / "kube-controller-manager", credentials),
+        _scheduler(programs / "kube-scheduler", credentials),
     ]
     return [
         ProcessSpec(
@@ -153,10 +154,10 @@ def manager(program: Path, credentials: Path) -> list[str]:
     ]
 
 
-def _scheduler(places: ClusterPaths, credentials: Path) -> list[str]:
+def _scheduler(program: Path, credentials: Path) -> list[str]:
     config = credentials / "scheduler.conf"
     return [
-        str(places.bin / "kube-scheduler"),
+        str(program),
         *_flags(
             {
                 "kubeconfig": config,

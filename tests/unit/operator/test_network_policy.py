@@ -1,6 +1,6 @@
 """Tests for the NetworkPolicies of all three charts, with non-default ports.
 
-The test cluster does not enforce NetworkPolicies, so they are evaluated here according to the Kubernetes specification.
+The policies are evaluated according to the Kubernetes specification, which also shows the connections that they refuse.
 """
 
 from __future__ import annotations

@@ -56,9 +56,7 @@ def test_all_missing_prerequisites_are_reported_together(places: ClusterPaths, m
     assert not list(places.cache.iterdir())
 
 
-def test_kubelet_eviction_thresholds_are_below_preflight_minimum() -> None:
+def test_kubelet_keeps_its_default_eviction_thresholds() -> None:
     settings = kubelet_configuration("node-1")
     assert settings["imageGCHighThresholdPercent"] == 100
-    for name, value in settings["evictionHard"].items():
-        assert value.endswith("Mi"), f"{name}: a share of the disk"
-        assert int(value.removesuffix("Mi")) << 20 < preflight.FREE_SPACE
+    assert [name for name in settings if name.startswith("eviction")] == []
