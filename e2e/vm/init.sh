@@ -13,7 +13,8 @@ done </module-order
 mount -t 9p -o ro,trans=virtio,version=9p2000.L,cache=loose,msize=512000 host /host
 mount -t ext4 -o noinit_itable /dev/vda /disk
 mount -t overlay -o lowerdir=/host,upperdir=/disk/upper,workdir=/disk/work overlay /new
-mkdir -p /new/var/cache/curve
+mkdir -p /new/var/cache/curve /new/data
+mount -o bind /disk/data /new/data
 mount -o bind /disk/cache /new/var/cache/curve
 mount -t proc proc /new/proc
 mount -t sysfs sysfs /new/sys

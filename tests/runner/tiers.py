@@ -44,6 +44,11 @@ _MUTATION_TESTS = "tests/simulation/scenarios/test_mutations.py"
 _SEED_TESTS = "tests/simulation/scenarios/test_seeds.py"
 _DATABASE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("databases", "shared_disk", "cloudnative_pg"))
 _LIFECYCLE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("chart", "lifecycle", "test_cluster"))
+_PLATFORM_TESTS = {
+    "oldest": "e2e/tests/test_oldest_kubernetes.py",
+    "kernel": "e2e/tests/test_debian_kernel.py",
+}
+_IN_OTHER_PARTS = (*_LIFECYCLE_TESTS, *_DATABASE_TESTS, *_PLATFORM_TESTS.values())
 
 
 def _without(*files: str) -> tuple[str, ...]:
@@ -95,8 +100,9 @@ PARTS: dict[str, tuple[Stage, ...]] = {
     "services": (SERVICES,),
     "playground": (PLAYGROUND,),
     "files": (FILES,),
-    "kubernetes": (replace(KUBERNETES, arguments=("e2e/tests", *_without(*_LIFECYCLE_TESTS, *_DATABASE_TESTS))),),
+    "kubernetes": (replace(KUBERNETES, arguments=("e2e/tests", *_without(*_IN_OTHER_PARTS))),),
     "lifecycle": (Stage("lifecycle", _LIFECYCLE_TESTS, retry_timeouts=True),),
     "databases": (Stage("databases", _DATABASE_TESTS, retry_timeouts=True),),
+    **{name: (Stage(name, (file,), retry_timeouts=True),) for name, file in _PLATFORM_TESTS.items()},
 }
 """The stages of each part of the full run. Together, the parts include every test."""
