@@ -1,7 +1,7 @@
 # Builds the single image that runs every Curve component: `docker build .`
 # The build secrets are optional. They supply apt sources, pip configuration and CA certificates on machines that cannot
 # reach the public repositories. They are mounted only while a step runs and never become part of a layer.
-ARG BASE=python:3.11-slim-bookworm
+ARG BASE=python:3.13-slim-trixie
 
 FROM ${BASE} AS runtime
 ENV PATH=/opt/curve/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
@@ -28,13 +28,13 @@ RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     && useradd --system --uid 26 --gid postgres --home-dir /var/lib/postgresql postgres \
     && mkdir /etc/postgresql-common && echo 'create_main_cluster = false' > /etc/postgresql-common/createcluster.conf \
     && apt-get update \
-    && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends postgresql-15 \
+    && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends postgresql-17 \
     && rm -rf /etc/ssl/private/* /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 COPY requirements.patroni.lock /opt/patroni/
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,target=/run/build-ca.crt \
     python3 -m venv /opt/patroni \
     && /opt/patroni/bin/pip install --no-cache-dir --require-hashes --no-deps -r /opt/patroni/requirements.patroni.lock
-ENV PATH=/opt/patroni/bin:/usr/lib/postgresql/15/bin:${PATH}
+ENV PATH=/opt/patroni/bin:/usr/lib/postgresql/17/bin:${PATH}
 
 # The image of the chart curve-mysql: MariaDB and its Prometheus exporter.
 FROM runtime AS mariadb

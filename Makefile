@@ -14,10 +14,10 @@ SUITE := python -m tests.runner.suite
 help: ## Show this list
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
-setup: .venv/ready ## Create the Python environment from the lock file; PYTHON=python3.13 chooses its Python
+setup: .venv/ready ## Create the Python environment from the lock file; PYTHON=python3.12 chooses its Python
 
 .venv/ready: requirements.lock pyproject.toml .venv/bin/python
-	@$(or $(PYTHON),python3) scripts/setup_venv.py $(if $(PYTHON),--python $(PYTHON))
+	@$(or $(PYTHON),python3) -m scripts.setup_venv --cache "$(CURVE_CACHE)" $(if $(PYTHON),--python $(PYTHON))
 
 # With this empty rule, the environment is recreated if the Python that it links to has been removed.
 .venv/bin/python: ;
@@ -131,7 +131,7 @@ kind: ## Install Curve on a new kind cluster and test it; needs Docker, kind and
 
 arm64-wheels: setup ## Check that every locked runtime package has a wheel for arm64
 	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-deps --target build/arm64 \
-		--only-binary :all: --python-version 3.11 $(foreach glibc,17 24 26 27 28 31 34 36,--platform manylinux_2_$(glibc)_aarch64) \
+		--only-binary :all: --python-version 3.13 $(foreach glibc,17 24 26 27 28 31 34 36 39 41,--platform manylinux_2_$(glibc)_aarch64) \
 		--platform manylinux2014_aarch64 -r requirements.runtime.lock
 
 macos-wheels: setup ## Check that the kubectl plugin installs on macOS (Apple silicon) without a compiler

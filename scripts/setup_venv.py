@@ -21,7 +21,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from scripts import debian_python
+
 OLDEST, NEWEST = (3, 11), (3, 13)
+"""The supported versions of Python. Curve's image has the newest."""
 # The distribution's Python comes first, because other builds may be less optimized.
 CANDIDATES = ("/usr/bin/python3", "python3", "python3.13", "python3.12", "python3.11")
 LOCK_FILE = "requirements.lock"
@@ -75,7 +78,7 @@ def find_interpreters(names: Sequence[str], venv: Path) -> list[Interpreter]:
 
 
 def choose_interpreter(found: Sequence[Interpreter]) -> Interpreter:
-    """Return the first supported Python, preferring one with the headers that `make compiled` needs.
+    """Return the newest supported Python, preferring one with the headers that `make compiled` needs.
 
     If there is no other, a release that is newer than the supported ones is returned. Raises SetupError.
     """
@@ -93,7 +96,19 @@ def choose_interpreter(found: Sequence[Interpreter]) -> Interpreter:
             f"On Debian and Ubuntu, run `sudo apt-get install python{recent[0].release}-venv` (or python3-venv), "
             "and try again."
         )
-    return min(usable, key=lambda each: (each.version > NEWEST, not each.has_headers))
+    return min(usable, key=lambda each: (each.version > NEWEST, not each.has_headers, -each.version[1]))
+
+
+def add_python_of_image(found: list[Interpreter], venv: Path, cache: Path) -> list[Interpreter]:
+    """Return `found`, plus Debian 13's Python if this is a Debian machine that has no Python of that version."""
+    host = debian_python.host_suite()
+    if host is None or any(each.version == NEWEST for each in found):
+        return found
+    try:
+        return [*found, *find_interpreters([str(debian_python.ensure(cache, host))], venv)]
+    except debian_python.UnpackError as error:
+        print(f"setup: warning: cannot provide the Python of Curve's image, so an installed one is used: {error}")
+        return found
 
 
 def is_complete(venv: Path) -> bool:
@@ -142,9 +157,10 @@ def _run(action: str, command: Sequence[str | Path]) -> None:
         raise SetupError(f"cannot {action}. Correct the error above, and run the command again.")
 
 
-def create(venv: Path, names: Sequence[str]) -> None:
+def create(venv: Path, python: str | None, cache: Path) -> None:
     """Create an empty environment with pip, replacing whatever is in `venv`. Raises SetupError."""
-    chosen = choose_interpreter(find_interpreters(names, venv))
+    found = find_interpreters([python] if python else CANDIDATES, venv)
+    chosen = choose_interpreter(found if python else add_python_of_image(found, venv, cache))
     if chosen.version > NEWEST:
         print(f"setup: warning: Curve is not tested with Python {chosen.release}; use 3.11 to 3.13 if this fails")
     action = "replacing the incomplete .venv" if venv.exists() else "creating .venv"
@@ -171,12 +187,13 @@ def install(venv: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Create or update .venv in the current directory.")
-    parser.add_argument("--python", help="the Python for a new environment; default: the best one that is installed")
-    chosen = parser.parse_args().python
+    parser.add_argument("--python", help="the Python for a new environment; default: that of Curve's image")
+    parser.add_argument("--cache", type=Path, required=True, help="the directory for a downloaded Python")
+    given = parser.parse_args()
     venv, started = Path(".venv").resolve(), time.monotonic()
     try:
         if not is_complete(venv):
-            create(venv, [chosen] if chosen else CANDIDATES)
+            create(venv, given.python, given.cache.absolute())
         (venv / "ready").unlink(missing_ok=True)
         install(venv)
     except SetupError as error:

@@ -33,7 +33,7 @@ jobs:
     timeout-minutes: 120
     # The same container as in ci.yml.
     container:
-      image: python:3.11-bookworm
+      image: python:3.13-bookworm
       options: --privileged --init --env GIT_CONFIG_COUNT=1 --env GIT_CONFIG_KEY_0=safe.directory --env GIT_CONFIG_VALUE_0=*
       volumes: ["/dev:/dev", "/lib/modules:/lib/modules", "/tmp:/tmp"]
     steps:

@@ -3,7 +3,7 @@ name: curve-mysql
 description: A MariaDB source with read replicas on Curve volumes
 type: application
 version: 0.2.0
-appVersion: "10.11"
+appVersion: "11.8"
 kubeVersion: ">=1.29.0-0"
 keywords: [database, mysql, curve]
 dependencies:

@@ -3,7 +3,7 @@ name: curve-postgres
 description: PostgreSQL with synchronous standbys and automatic failover on Curve volumes
 type: application
 version: 0.2.0
-appVersion: "15"
+appVersion: "17"
 kubeVersion: ">=1.29.0-0"
 keywords: [database, postgres, curve]
 dependencies:

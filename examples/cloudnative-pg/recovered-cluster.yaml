@@ -5,7 +5,7 @@ metadata:
   name: recovered
 spec:
   instances: 1
-  imageName: registry.example.com/curve-postgres:15
+  imageName: registry.example.com/curve-postgres:17
   resources:
     requests: {cpu: 100m, memory: 512Mi}
   storage:

@@ -82,7 +82,7 @@ spec:
               matchLabels: {app: shared-pg}
       containers:
       - name: postgres
-        image: curve-postgres:15
+        image: curve-postgres:17
         command: [sh, -c, "trap exit TERM; python3 /scripts/member.py & echo $! > /run/member.pid; wait $!"]
         env:
         - name: POD_NAME

@@ -46,6 +46,7 @@ _DATABASE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("databases", "s
 _LIFECYCLE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("chart", "lifecycle", "test_cluster"))
 _PLATFORM_TESTS = {
     "oldest": "e2e/tests/test_oldest_kubernetes.py",
+    "dockerfile": "e2e/tests/test_dockerfile.py",
     "kernel": "e2e/tests/test_debian_kernel.py",
 }
 _IN_OTHER_PARTS = (*_LIFECYCLE_TESTS, *_DATABASE_TESTS, *_PLATFORM_TESTS.values())

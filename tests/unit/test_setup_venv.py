@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts import setup_venv
+from scripts import debian_python, setup_venv
 from scripts.setup_venv import Interpreter, SetupError, choose_interpreter, uv_environment
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -23,6 +23,7 @@ def python(minor: int, *, ensurepip: bool = True, headers: bool = True) -> Inter
     ("found", "expected"),
     [
         ([python(12), python(11)], 12),
+        ([python(11), python(13)], 13),
         ([python(10), python(13)], 13),
         ([python(11, ensurepip=False), python(12)], 12),
         ([python(11, headers=False), python(12)], 12),
@@ -41,6 +42,42 @@ def test_best_python_is_chosen(found: list[Interpreter], expected: int) -> None:
 def test_missing_prerequisite_is_named(found: list[Interpreter], words: str) -> None:
     with pytest.raises(SetupError, match=words):
         choose_interpreter(found)
+
+
+@pytest.mark.parametrize(
+    ("host", "installed", "downloads"), [("bookworm", 11, True), ("bookworm", 13, False), (None, 11, False)]
+)
+def test_python_of_image_is_downloaded_only_on_debian_without_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, host: str | None, installed: int, downloads: bool
+) -> None:
+    monkeypatch.setattr(debian_python, "host_suite", lambda: host)
+    monkeypatch.setattr(debian_python, "ensure", lambda cache, host: Path(sys.executable))
+    assert len(setup_venv.add_python_of_image([python(installed)], tmp_path, tmp_path)) == 1 + downloads
+
+
+def test_installed_python_is_used_if_the_download_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(debian_python, "host_suite", lambda: "bookworm")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert setup_venv.add_python_of_image([python(11)], tmp_path, tmp_path) == [python(11)]
+    assert "apt-get" in capsys.readouterr().out
+
+
+def test_python_comes_from_the_mirrors_of_the_machine() -> None:
+    targets = [
+        "http://mirror.example/debian/ bookworm main",
+        "http://mirror.example/debian/ bookworm main",
+        "http://mirror.example/debian/ bookworm contrib",
+        "http://mirror.example/security/ bookworm-security main",
+        "http://vendor.example/ vendor-bookworm main",
+        "http://vendor.example/flat/ ./ $(COMPONENT)",
+    ]
+    lines = debian_python.sources_for_suite("\n".join(targets), "bookworm").splitlines()
+    assert [line.split()[2:4] for line in lines] == [
+        ["http://mirror.example/debian/", "trixie"],
+        ["http://mirror.example/security/", "trixie-security"],
+    ]
 
 
 def test_installed_python_is_probed(tmp_path: Path) -> None:
@@ -85,4 +122,5 @@ def test_uv_gets_the_settings_of_pip(tmp_path: Path) -> None:
 
 
 def test_script_can_be_parsed_by_an_old_python() -> None:
-    ast.parse(Path(setup_venv.__file__).read_text(), feature_version=(3, 8))
+    for module in (setup_venv, debian_python):
+        ast.parse(Path(module.__file__).read_text(), feature_version=(3, 8))

@@ -67,13 +67,12 @@ spec:
         - {name: tmp, mountPath: /tmp}
       - name: exporter
         {{- include "curve-database.container" $ | nindent 8 }}
-        command: [prometheus-mysqld-exporter, --collect.heartbeat, --collect.binlog_size]
-        env:
-        - {name: DATA_SOURCE_NAME, value: "exporter@unix(/run/mysqld/mysqld.sock)/"}
+        command: [prometheus-mysqld-exporter, --config.my-cnf=/etc/mysql/exporter.cnf, --collect.heartbeat, --collect.binlog_size]
         ports:
         - {name: metrics, containerPort: 9104}
         resources: {{ toJson $.Values.metrics.resources }}
         volumeMounts:
+        - {name: config, mountPath: /etc/mysql}
         - {name: socket, mountPath: /run/mysqld}
       volumes:
       - {name: config, configMap: {name: {{ $.Release.Name }}}}

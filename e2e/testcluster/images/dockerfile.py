@@ -1,7 +1,7 @@
 """Build the Dockerfile's images with buildah, without a registry or a daemon.
 
 buildah uses a private storage directory in the cache. Instead of being pulled, the base image is bootstrapped from the
-host's package sources if they are those of Debian 12, and otherwise from mmdebstrap's default mirror. The host's apt
+host's Debian mirrors if it has any, and otherwise from mmdebstrap's default mirror. The host's apt
 and pip configuration is passed as build secrets and never ends up in a layer.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -23,12 +24,12 @@ from e2e.testcluster.images.wheel import PRODUCT_SOURCES, source_files
 from e2e.testcluster.paths import REPOSITORY, ClusterPaths
 from e2e.testcluster.progress import Progress, Step
 
-BASE = "localhost/curve-base:python3.11-bookworm"
-SUITE = "bookworm"
+BASE = "localhost/curve-base:python3.13-trixie"
+SUITE = "trixie"
 SOURCES = Path("/etc/apt/sources.list.d/debian.sources")
 CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 EPOCH = "1767225600"
-BASE_PACKAGES = ("usr-is-merged", "ca-certificates", "python3", "python3-venv")
+BASE_PACKAGES = ("ca-certificates", "python3", "python3-venv")
 # Commands run in a private mount namespace, so that no mounts are left behind if they are killed.
 OWN_MOUNTS = ("unshare", "--mount", "--propagation", "private", "--")
 STORAGE_LIMIT = 12 << 30
@@ -61,8 +62,8 @@ TARGETS = (
     Target("workload", WORKLOAD, ("Dockerfile",)),
 )
 # Only the tests that need these images build them, so they do not delay the start of the cluster.
-POSTGRES = Target("postgres", "localhost/curve-postgres:15", ("Dockerfile", "requirements.patroni.lock"))
-MARIADB = Target("mariadb", "localhost/curve-mariadb:10.11", ("Dockerfile",))
+POSTGRES = Target("postgres", "localhost/curve-postgres:17", ("Dockerfile", "requirements.patroni.lock"))
+MARIADB = Target("mariadb", "localhost/curve-mariadb:11.8", ("Dockerfile",))
 
 
 def content_key(target: Target, repository: Path = REPOSITORY, *, compiled: bool = True) -> str:
@@ -83,10 +84,23 @@ def pip_configuration(listed: str) -> str:
     return "\n".join(dict.fromkeys(lines)) + "\n"
 
 
-def can_use_sources(file: Path) -> bool:
-    """Return whether a file of apt sources exists, is for the image's Debian release, and refers to no host file."""
+def image_sources(file: Path) -> str | None:
+    """Return the host's apt sources, changed to the image's Debian release.
+
+    The result is None if the file is missing, is not for Debian 12 or 13, or refers to a file of the host.
+    """
     lines = [line for line in file.read_text().splitlines() if not line.startswith("#")] if file.exists() else []
-    return any(SUITE in line for line in lines) and not any("file:" in line for line in lines)
+    text = "".join(re.sub(r"\bbookworm\b", SUITE, line) + "\n" for line in lines)
+    return text if SUITE in text and "file:" not in text else None
+
+
+def _write_sources(directory: Path) -> Path | None:
+    """Write the result of `image_sources` to a file in `directory`, and return that file, if there is a result."""
+    if (text := image_sources(SOURCES)) is None:
+        return None
+    file = directory / "debian.sources"
+    file.write_text(text)
+    return file
 
 
 def archives(
@@ -109,6 +123,15 @@ def archives(
     return found
 
 
+def run_in_stage(places: ClusterPaths, progress: Progress, stage: str, script: str) -> str:
+    """Build a stage from the Dockerfile alone, run a shell script in it, and return the output.
+
+    Raises CommandFailed if the build or the script fails.
+    """
+    with progress.step(f"stage {stage}") as step:
+        return _Builder(places, step).run_in_stage(stage, script)
+
+
 class _Builder:
     def __init__(self, places: ClusterPaths, step: Step) -> None:
         self._places = places
@@ -116,16 +139,10 @@ class _Builder:
 
     def build(self, target: Target, archive: Archive, compiled: bool) -> None:
         self._places.images.mkdir(parents=True, exist_ok=True)
-        self._limit_storage()
-        # Remove the working containers that an interrupted build may have left.
-        self._buildah("rm", "--all")
-        self._ensure_base()
-        with tempfile.TemporaryDirectory(prefix="curve-image-") as directory:
-            secrets = self._secrets(Path(directory))
-            options = ["--isolation", "chroot", "--pull=never", "--layers", "--build-arg", f"BASE={BASE}", *secrets]
-            if target.reference == PRODUCT and (wheels := self._wheels(Path(directory), compiled)):
-                options += ["--build-context", f"wheels={wheels}"]
-            self._buildah("bud", *options, "--target", target.stage, "--tag", target.reference, str(REPOSITORY))
+        with tempfile.TemporaryDirectory(prefix="curve-wheel-") as directory:
+            wheels = self._wheels(Path(directory), compiled) if target.reference == PRODUCT else None
+            options = ["--build-context", f"wheels={wheels}"] if wheels else []
+            self._build_stage(target.stage, target.reference, *options)
         self._step.detail = "writing the archive"
         # Skip compression, because the archive stays on this machine and is rebuilt after every source change.
         with tempfile.TemporaryDirectory(prefix="export-", dir=self._places.layers) as directory:
@@ -133,6 +150,25 @@ class _Builder:
                 "push", "--quiet", "--disable-compression", "--format", "oci", target.reference, f"dir:{directory}"
             )
             oci.archive_from_directory(Path(directory), archive.path, target.reference)
+
+    def run_in_stage(self, stage: str, script: str) -> str:
+        reference = f"localhost/curve-stage:{stage}"
+        self._build_stage(stage, reference)
+        container = self._buildah("from", "--pull=never", reference).strip()
+        try:
+            return self._buildah("run", "--isolation", "chroot", container, "sh", "-ec", script)
+        finally:
+            self._buildah("rm", container)
+
+    def _build_stage(self, stage: str, reference: str, *options: str) -> None:
+        self._limit_storage()
+        # Remove the working containers that an interrupted build may have left.
+        self._buildah("rm", "--all")
+        self._ensure_base()
+        with tempfile.TemporaryDirectory(prefix="curve-image-") as directory:
+            common = ["--isolation", "chroot", "--pull=never", "--layers", "--build-arg", f"BASE={BASE}"]
+            secrets = self._secrets(Path(directory))
+            self._buildah("bud", *common, *secrets, *options, "--target", stage, "--tag", reference, str(REPOSITORY))
 
     def _wheels(self, directory: Path, compiled: bool) -> Path | None:
         """Build the Curve wheel on this host and return its directory, or None if the image build must compile it."""
@@ -160,22 +196,21 @@ class _Builder:
 
     def _debootstrap(self, archive: Path) -> None:
         options = ["--mode=root", "--variant=minbase", "--format=tar", f"--include={','.join(BASE_PACKAGES)}"]
-        options += ["--hook-dir=/usr/share/mmdebstrap/hooks/maybe-merged-usr"]
         options += [f"--aptopt={option}" for option in APT_OPTIONS]
         options += [f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED_PATHS]
         options += ["--dpkgopt=path-include=/usr/share/doc/*/copyright", f"--customize-hook={CLEAN}"]
         # An interrupted build is discarded, so dpkg need not sync each file.
         options += ["--dpkgopt=force-unsafe-io"]
-        sources = [str(SOURCES)] if can_use_sources(SOURCES) else []
-        command = [*OWN_MOUNTS, "mmdebstrap", *options, SUITE, str(archive), *sources]
+        sources = _write_sources(archive.parent)
+        command = [*OWN_MOUNTS, "mmdebstrap", *options, SUITE, str(archive), *([str(sources)] if sources else [])]
         todo = "Are the machine's Debian package sources reachable?"
         run(command, env={"SOURCE_DATE_EPOCH": EPOCH}, timeout=3600, todo=todo)
 
     def _secrets(self, directory: Path) -> list[str]:
         """Return buildah's `--secret` options for the apt, pip and CA configuration that exists on the host."""
         files: dict[str, Path] = {}
-        if can_use_sources(SOURCES):
-            files["apt"] = SOURCES
+        if sources := _write_sources(directory):
+            files["apt"] = sources
         bundle = Path(os.environ.get("SSL_CERT_FILE", CERTIFICATES))
         if bundle.exists():
             pip = directory / "pip.conf"

@@ -23,9 +23,9 @@ from e2e.testcluster.paths import REPOSITORY, ClusterPaths
 PRODUCT_SOURCES = ("pyproject.toml", "setup.py", "README.md", "requirements.lock", "storage_daemon", "operator", "csi")
 MAX_CACHED_WHEELS = 4
 DAY = 86400.0
-BASE_LIBC = ("glibc", "2.36")
-"""The C library of the base image, Debian 12."""
-BASE_PYTHON = "cpython-311-x86_64-linux-gnu"
+BASE_LIBC = ("glibc", "2.41")
+"""The C library of the base image, Debian 13."""
+BASE_PYTHON = "cpython-313-x86_64-linux-gnu"
 
 
 def source_files(names: Sequence[str], repository: Path = REPOSITORY) -> list[Path]:

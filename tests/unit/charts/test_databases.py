@@ -60,7 +60,7 @@ def pod_templates(objects: dict[str, Any]) -> list[Any]:
 
 def passwords(objects: dict[str, Any]) -> set[tuple[str, str]]:
     containers = [container for pod in pod_templates(objects) for container in pod["spec"]["containers"]]
-    variables = [each for container in containers for each in container["env"] if "PASSWORD" in each["name"]]
+    variables = [each for container in containers for each in container.get("env", []) if "PASSWORD" in each["name"]]
     references = [each["valueFrom"]["secretKeyRef"] for each in variables]
     return {(each["name"], each["key"]) for each in references}
 
@@ -86,7 +86,7 @@ def test_pods_are_unprivileged_and_get_the_common_values(chart: str) -> None:
         assert pod["spec"]["securityContext"]["runAsNonRoot"]
         for container in pod["spec"]["containers"]:
             assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
-            assert container["image"] in ("example.com/curve-mariadb:10.11", "example.com/curve-postgres:15")
+            assert container["image"] in ("example.com/curve-mariadb:11.8", "example.com/curve-postgres:17")
 
 
 @pytest.mark.parametrize("chart", BOTH)

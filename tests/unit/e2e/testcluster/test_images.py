@@ -179,15 +179,19 @@ def test_pure_python_image_has_its_own_cache_key() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "usable"),
+    ("text", "expected"),
     [
-        ("URIs: http://mirror.example/debian\nSuites: bookworm bookworm-updates\n", True),
-        ("# bookworm\nURIs: http://mirror.example/debian\nSuites: trixie\n", False),
-        ("URIs: mirror+file:///etc/apt/mirrors/debian.list\nSuites: bookworm\n", False),
-        (None, False),
+        ("URIs: http://mirror.example/debian\nSuites: bookworm bookworm-updates\n", "trixie trixie-updates"),
+        ("URIs: http://mirror.example/debian\nSuites: trixie\n", "trixie"),
+        ("# bookworm\nURIs: http://mirror.example/debian\nSuites: bullseye\n", None),
+        ("URIs: mirror+file:///etc/apt/mirrors/debian.list\nSuites: bookworm\n", None),
+        (None, None),
     ],
 )
-def test_host_sources_are_used_only_if_they_work_in_the_image(tmp_path: Path, text: str | None, usable: bool) -> None:
+def test_host_sources_are_used_only_if_they_work_in_the_image(
+    tmp_path: Path, text: str | None, expected: str | None
+) -> None:
     if text is not None:
         (tmp_path / "sources").write_text(text)
-    assert dockerfile.can_use_sources(tmp_path / "sources") == usable
+    sources = dockerfile.image_sources(tmp_path / "sources")
+    assert sources == (expected and f"URIs: http://mirror.example/debian\nSuites: {expected}\n")
