@@ -43,6 +43,7 @@ WRITERS: dict[str, set[str]] = {
     "curve_operator/disk_setup/main.py": {"Disk marker `.curve-cluster`"},
 }
 NOTHING_TO_LOSE = {
+    "curve_storage/block/chunkserver/disk/pool_size.py": "a damaged size is calculated again, and keeps every file",
     "curve_storage/mds/state/standby.py": "a random marker; a damaged one makes the standby load the records again",
     "curve_storage/fs/client/handles.py": "which files are open, as long as they are",
     "curve_storage/client/node_certificate.py": "one that is damaged is asked for anew",

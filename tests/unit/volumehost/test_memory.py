@@ -37,5 +37,6 @@ def test_memory_of_a_process_grows_with_its_allocations() -> None:
 
 @pytest.mark.parametrize("program", ["volume_process", "filesystem_process", "main"])
 def test_programs_on_every_node_do_not_load_the_console_library(program: str) -> None:
-    script = f"import sys, curve_storage.volumehost.{program}; print(*sys.modules); import rich"
+    module = f"curve_storage.volumehost.{program}"
+    script = f"import sys, {module}; print(*sys.modules); import rich"
     assert "rich" not in subprocess.check_output([sys.executable, "-c", script], text=True).split()
