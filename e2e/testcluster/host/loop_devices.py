@@ -14,6 +14,7 @@ import os
 import struct
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -83,19 +84,17 @@ def mounted_devices(tables: Iterable[list[Mount]]) -> set[int]:
 
 
 def living_mounts() -> list[list[Mount]]:
-    """Return the mount table of every mount namespace that has a process."""
-    tables: dict[str, list[Mount]] = {}
+    """Return the mount table of every process.
+
+    One table for each namespace is not enough, because a process sees only the mounts below its own root directory.
+    """
+    tables = []
     for directory in Path("/proc").iterdir():
-        if not directory.name.isdecimal():
-            continue
-        try:
-            namespace = os.readlink(directory / "ns/mnt")
-            if namespace not in tables:
-                tables[namespace] = mounts(directory.name)
-        except OSError:
-            # The process has exited.
-            continue
-    return list(tables.values())
+        if directory.name.isdecimal():
+            # The process may have exited.
+            with suppress(OSError):
+                tables.append(mounts(directory.name))
+    return tables
 
 
 def select_orphaned(loops: Iterable[Loop], files: set[tuple[int, int]], living: set[int], lost: set[int]) -> list[Loop]:

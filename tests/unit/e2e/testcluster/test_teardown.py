@@ -12,7 +12,7 @@ from curve_storage.errors import ConfigError, DeadlineExceeded
 from curve_storage.system import mountinfo
 from e2e.testcluster import paths
 from e2e.testcluster.host import cgroups, loop_devices, network, state, teardown
-from e2e.testcluster.host.loop_devices import Loop, mounted_devices, select_orphaned
+from e2e.testcluster.host.loop_devices import Loop, living_mounts, mounted_devices, select_orphaned
 from e2e.testcluster.host.state import State, StateFile, boot_id, cluster_lock, start_time
 from e2e.testcluster.paths import ClusterPaths
 
@@ -150,3 +150,8 @@ def test_loop_on_dead_file_system_is_selected_only_if_just_the_stopped_nodes_had
     assert select_orphaned([loop], set(), {DISK}, {DISK, itself}) == [loop]
     assert select_orphaned([loop], set(), {DISK, itself}, {DISK, itself}) == []
     assert select_orphaned([loop], set(), {DISK}, {DISK}) == []
+
+
+def test_root_file_system_counts_as_mounted() -> None:
+    """The first process of this mount namespace may have another root directory, and then does not see it."""
+    assert os.stat("/").st_dev in mounted_devices(living_mounts())
