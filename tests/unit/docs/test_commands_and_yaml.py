@@ -84,6 +84,7 @@ def test_commands_are_extracted_from_the_pages() -> None:
 
 def test_pages_call_only_known_programs() -> None:
     known = SYSTEM | {"curve", "kubectl", "helm", "make", "python", "python3", "pytest", "/opt/curve/bin/pip"}
+    known |= {str(script.relative_to(ROOT)) for script in ROOT.glob("e2e/**/*.sh")}
     unknown = [str(command) for command in COMMANDS if command.words[0] not in known]
     assert not unknown
 
@@ -172,10 +173,8 @@ def test_documented_python_module_arguments_parse(command: Command, monkeypatch:
     if command.words[2].startswith(("bench.", "tests.")):
         check_main(command.words[2], list(command.words[3:]), monkeypatch)
         return
-    assert command.words[2] == "e2e.testcluster", "say here how to check another module"
-    from e2e.testcluster.cli import app
-
-    program: Any = typer.main.get_command(app)
+    assert command.words[2] in ("e2e.testcluster", "e2e.smoke"), "say here how to check another module"
+    program: Any = typer.main.get_command(importlib.import_module(f"{command.words[2]}.cli").app)
     arguments = list(command.words[3:])
     assert arguments[0] in program.commands
     if arguments[0] == "kubectl":
