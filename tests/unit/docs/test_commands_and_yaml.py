@@ -170,11 +170,16 @@ def test_documented_python_module_arguments_parse(command: Command, monkeypatch:
     if command.words[2] in ("e2e.chaos", "e2e.lifecycle"):
         importlib.import_module(f"{command.words[2]}.cli").parser().parse_args(list(command.words[3:]))
         return
+    if command.words[2] == "e2e.smoke":
+        check_main("e2e.smoke.cli", list(command.words[3:]), monkeypatch)
+        return
     if command.words[2].startswith(("bench.", "tests.")):
         check_main(command.words[2], list(command.words[3:]), monkeypatch)
         return
-    assert command.words[2] in ("e2e.testcluster", "e2e.smoke"), "say here how to check another module"
-    program: Any = typer.main.get_command(importlib.import_module(f"{command.words[2]}.cli").app)
+    assert command.words[2] == "e2e.testcluster", "say here how to check another module"
+    from e2e.testcluster.cli import app
+
+    program: Any = typer.main.get_command(app)
     arguments = list(command.words[3:])
     assert arguments[0] in program.commands
     if arguments[0] == "kubectl":
