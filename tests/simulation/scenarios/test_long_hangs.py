@@ -23,7 +23,7 @@ def test_disk_that_hangs_and_then_fills_blocks_new_chunks_only_until_its_space_n
         pool = machine.server.pool
         machine.process.hang(True)
         # Declare all free files to be the reserve, so that the disk counts as full.
-        pool._reserve = pool.free
+        pool._config = pool._config.model_copy(update={"reserve": pool.free})
         assert not script.goes_on()
         writes = script.writes
         assert script.within(NOTICE_RETENTION_SECONDS, lambda: script.writes > writes)
@@ -76,7 +76,8 @@ def test_disk_that_hangs_during_snapshot_install_is_replaced(monkeypatch: pytest
 def test_writes_blocked_by_a_full_disk_resume_after_that_disk_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     with scripted(3) as script:
         machine = script.machine(a_follower(script))
-        machine.server.pool._reserve = 1000
+        pool = machine.server.pool
+        pool._config = pool._config.model_copy(update={"reserve": 1000})
         assert not script.goes_on()
         machine.process.hang(True)
         monkeypatch.setattr(metadata_version, "_TIME_UPDATE_INTERVAL_MS", 5000)
