@@ -34,7 +34,7 @@ HEARTBEAT_SECONDS = 2.0
 
 
 class GeneratedCluster:
-    """A pool that is at most 80% full of completely written volumes.
+    """Generated MDS metadata for one pool, in which fully allocated volumes take at most 80% of the capacity.
 
     The first volume has 1/64 of the data, which is 16 TiB of a PiB, and is not attached. The next `sessions` are.
     """

@@ -260,7 +260,7 @@ def break_filesystem(staging: Staging, how: str) -> None:
 async def test_broken_file_system_is_reported_and_repaired_when_its_last_pod_has_gone(
     staging: Staging, kind: str, how: str, message: str
 ) -> None:
-    """Two pods share the volume, and a replacement arrives before the kubelet has unstaged it."""
+    """Check recovery when two pods share a broken volume, and a new pod arrives before the kubelet unstages it."""
     one, other, new = (staging.folder / name for name in ("one", "other", "new"))
     await staging.stage(1, kind, flags="errors=remount-ro" if kind == "ext4" else "")
     try:

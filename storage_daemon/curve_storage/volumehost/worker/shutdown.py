@@ -30,7 +30,7 @@ class ShutdownTimer:
         self._started = self._last_needed = self._last_flowing = now
 
     def reason_to_stop(self, now: float, *, is_needed: bool, is_stalled: bool) -> str | None:
-        """Take note of the current state, and return why the process must stop, or None if it continues."""
+        """Update the shutdown timers, and return why the data process must stop, or None if it keeps serving."""
         if is_needed or is_stalled:
             self._last_needed = now
         if not is_stalled:

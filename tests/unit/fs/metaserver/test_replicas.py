@@ -86,7 +86,7 @@ async def test_raft_snapshot_includes_the_commands_that_are_applied_while_it_is_
 
 
 async def test_raft_snapshot_ends_although_each_command_appends_to_the_database(replica: Any, replicas: Any) -> None:
-    """The extended attributes of new files are the last keys."""
+    """Check that a transfer ends under writes of extended attributes, whose keys sort last in the database."""
     source, target = await replica.machine.snapshot(), replicas()
     sink, count = await target.machine.restore(), 0
     async for piece in source.pieces():
