@@ -1390,19 +1390,28 @@ class MetadataMark(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    CHUNKSERVERS_FIELD_NUMBER: _builtins.int
+    POOLS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     term: _builtins.int
     stamp: _builtins.int
+    chunkservers: _builtins.bytes
+    """What the metadata listed at that version, as little-endian bitmaps of IDs. A restore waits for these.
+    Includes metaservers, and omits retired ones.
+    """
+    pools: _builtins.bytes
     def __init__(
         self,
         *,
         cluster_id: _builtins.str = ...,
         term: _builtins.int = ...,
         stamp: _builtins.int = ...,
+        chunkservers: _builtins.bytes = ...,
+        pools: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "stamp", b"stamp", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "cluster_id", b"cluster_id", "pools", b"pools", "stamp", b"stamp", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -429,6 +429,45 @@ async def test_restore_waits_for_chunkservers_that_may_hold_a_whole_unknown_copy
     assert scene.term.segments.get(volume, 0).copyset_ids()[0] == 9 and scene.found == []
 
 
+@pytest.mark.parametrize("pool", ["in the backup", "added later"])
+async def test_restore_waits_for_added_chunkservers_that_share_no_copyset_with_a_running_one(
+    scene: RestoreHarness, pool: str
+) -> None:
+    cluster, state = scene.cluster, scene.term.context.state
+    volume, backup = (await scene.opened("/a")).entry.id, dict(cluster.pairs)
+    key, members = ((1, 9), (4, 5, 6)) if pool == "in the backup" else ((2, 9), (4,))
+    await cluster.add_disks(len(members))
+    if pool == "added later":
+        await state.commit(msgspec.structs.replace(state.tables.pools[1], id=2, name="single", replicas=1, zones=1))
+    await state.commit(CopysetRecord(pool=key[0], id=key[1], members=members))
+    await cluster.beats(3)
+    scene.chunks[chunk_ids.first_chunk(1, 0)] = (key, volume)
+    for disk in cluster.disks[3:]:
+        disk.up = False
+    waiting = asyncio.create_task(scene.begin(backup))
+    while f"chunkservers {', '.join(map(str, members))}, which" not in scene.term.context.restore_status:
+        assert not waiting.done()
+        await asyncio.sleep(0.01)
+    await cluster.add_disks(1)
+    assert cluster.disks[-1].id not in members, "a new disk must not pass for one that is awaited"
+    await start_disks(cluster, *members)
+    await waiting
+    await scene.term.restore.end()
+    segment = scene.term.segments.get(volume, 0)
+    assert (segment.pool, segment.copyset_ids()[0]) == key
+
+
+async def test_restore_does_not_wait_for_chunkservers_that_were_added_and_retired(scene: RestoreHarness) -> None:
+    cluster, backup = scene.cluster, dict(scene.cluster.pairs)
+    await cluster.add_disks(3)
+    await cluster.beats(int(cluster.config.heartbeat.grace))
+    for disk in cluster.disks[3:]:
+        await scene.term.topology.set_state(disk.id, RETIRED)
+        disk.up = False
+    await asyncio.wait_for(scene.restore(backup), 30)
+    assert scene.found == []
+
+
 async def test_restore_does_not_wait_for_chunkservers_in_too_few_zones_for_a_copyset(scene: RestoreHarness) -> None:
     await scene.cluster.add_disks(6)
     for disk in scene.cluster.disks[3:]:

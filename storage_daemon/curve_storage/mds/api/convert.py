@@ -300,10 +300,11 @@ def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[Copyset
 
 
 def mark(message: pb.MetadataMark) -> MetadataMark:
-    return MetadataMark(message.cluster_id, message.term, message.stamp)
+    return MetadataMark(message.cluster_id, message.term, message.stamp, message.chunkservers, message.pools)
 
 
 def heartbeat_reply(result: HeartbeatResult, deleted: list[int]) -> pb.HeartbeatReply:
+    mark = result.mark
     return pb.HeartbeatReply(
         orders=[
             pb.CopysetOrder(
@@ -324,7 +325,9 @@ def heartbeat_reply(result: HeartbeatResult, deleted: list[int]) -> pb.Heartbeat
         quiet_ms=int(1000 * result.quiet),
         now_ms=result.now_ms,
         cluster_level=result.level,
-        mark=pb.MetadataMark(cluster_id=result.mark.cluster, term=result.mark.term, stamp=result.mark.stamp),
+        mark=pb.MetadataMark(
+            cluster_id=mark.cluster, term=mark.term, stamp=mark.stamp, chunkservers=mark.chunkservers, pools=mark.pools
+        ),
     )
 
 

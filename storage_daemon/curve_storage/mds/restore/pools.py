@@ -19,11 +19,14 @@ def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
     return sorted(key for key in held if key not in tables.copysets)
 
 
-def silent_chunkservers(tables: Tables, monitor: ClusterMonitor) -> list[int]:
+def silent_chunkservers(
+    tables: Tables, monitor: ClusterMonitor, latest_chunkservers: set[int], latest_pools: set[int]
+) -> list[int]:
     """Return the chunkservers that have not listed their replicas, if they could hold all members of a copyset.
 
-    Nothing else would reveal such a copyset if it was added after the backup. A chunkserver that is newer than the
-    backup is known only as a member of other copysets, and may be in any zone.
+    Nothing else would reveal such a copyset if it was added after the backup. `latest_chunkservers` and `latest_pools`
+    are the IDs that were in use when the metadata was lost. A chunkserver that is newer than the backup may be in any
+    zone and pool. A pool that is newer may have a single replica, on any chunkserver.
     """
     known = tables.chunkservers
     heard = {
@@ -31,10 +34,12 @@ def silent_chunkservers(tables: Tables, monitor: ClusterMonitor) -> list[int]:
         for number, state in monitor.servers.items()
         if state.has_full_report and state.beat.disk is not DiskState.ERROR
     }
-    result: set[int] = set()
+    has_unknown_pool = bool(latest_pools.difference(tables.pools, tables.deleted_pools))
+    added = latest_chunkservers - known.keys()
+    result = latest_chunkservers - heard if has_unknown_pool else set()
     for pool in tables.pools.values():
         in_use = {each.id for each in known.values() if each.place == pool.place and each.admin != RETIRED}
-        silent = in_use.union(tables.members_in.get(pool.id, ())) - heard
+        silent = in_use.union(added, tables.members_in.get(pool.id, ())) - heard
         zones = {known[each].zone if each in known else each for each in silent}
         if len(silent) >= pool.replicas and len(zones) >= pool.zones:
             result |= silent

@@ -163,7 +163,9 @@ class RestoreProcedure:
             async with context.topology_lock:
                 await context.state.commit_in_batches(pools.recover_records(context.tables, context.monitor))
             leaderless = pools.unrecorded(context.tables, context.monitor)
-            self._silent = pools.silent_chunkservers(context.tables, context.monitor)
+            self._silent = pools.silent_chunkservers(
+                context.tables, context.monitor, *self._version_guard.latest_topology()
+            )
             if not (leaderless or self._silent) or self._skips_unreachable():
                 return
             if leaderless:

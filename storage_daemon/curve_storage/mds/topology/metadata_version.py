@@ -11,6 +11,9 @@ a history that the metadata lacks, and the MDS then refuses to serve.
 
 A new leader does not serve volumes until enough chunkservers have presented matching marks.
 
+A mark also lists the chunkservers and the pools. A restore thereby learns of those that were added after the backup,
+even if all their disks are down.
+
 Once most chunkservers have worked with this metadata for `heartbeat.offline_after` seconds, any other history is
 abandoned (*settled*): the stamp jumps past it, and chunkservers that return with a mark from it are accepted again. A
 restore (`mds.restore`) does the same after it has recovered the missing metadata from the chunkservers.
@@ -19,7 +22,7 @@ restore (`mds.restore`) does the same after it has recovered the missing metadat
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -73,14 +76,27 @@ class MetadataMark(NamedTuple):
         cluster: The cluster ID.
         term: The random ID of the MDS leadership term in which the version was issued.
         stamp: The version number, which increases as the metadata changes.
+        chunkservers: A bitmap of the IDs of the chunkservers and metaservers that were not retired at that version.
+        pools: A bitmap of the IDs of the pools at that version.
     """
 
     cluster: str = ""
     term: int = 0
     stamp: int = 0
+    chunkservers: bytes = b""
+    pools: bytes = b""
 
 
 NO_MARK = MetadataMark()
+
+
+def _to_bitmap(ids: Iterable[int]) -> bytes:
+    bits = sum(1 << each for each in ids)
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
+def _from_bitmap(bitmap: bytes) -> set[int]:
+    return {8 * at + bit for at, byte in enumerate(bitmap) if byte for bit in range(8) if byte >> bit & 1}
 
 
 def is_from_lost_history(terms: Sequence[tuple[int, int]], newest: int, mark: MetadataMark, settled: int = 0) -> bool:
@@ -119,6 +135,9 @@ class MetadataVersionGuard:
         self._stamped = 0
         self.latest = 0
         """The highest metadata version number (stamp) that any chunkserver has reported."""
+        self._latest_marks: set[MetadataMark] = set()
+        """The marks with the highest version number that heartbeats have carried during a restore."""
+        self._mark, self._mark_commits = NO_MARK, -1
         self._witnesses: set[int] = set()
         self._saw_unknown_disks = False
         """Whether a disk of this cluster that is not in the metadata has contacted the MDS."""
@@ -195,11 +214,23 @@ class MetadataVersionGuard:
         The result is empty until enough chunkservers have confirmed that the metadata is up to date. If they stored a
         version of metadata that is rejected a moment later, it would make the newest metadata look outdated.
         """
-        cluster = self._context.tables.cluster
-        assert cluster is not None
+        state, tables = self._context.state, self._context.tables
+        assert tables.cluster is not None
         if not (self._begun and self._confirmation.is_set()):
             return NO_MARK
-        return MetadataMark(cluster.cluster_id, cluster.terms[-1][0], self._context.tables.counters[STAMP])
+        if self._mark_commits != state.commits:
+            in_use = (record.id for record in tables.chunkservers.values() if record.admin != RETIRED)
+            version = tables.cluster.cluster_id, tables.cluster.terms[-1][0], tables.counters[STAMP]
+            self._mark = MetadataMark(*version, _to_bitmap(in_use), _to_bitmap(tables.pools))
+            self._mark_commits = state.commits
+        return self._mark
+
+    def latest_topology(self) -> tuple[set[int], set[int]]:
+        """Return the IDs of the chunkservers and of the pools in the newest marks that a restore has received."""
+        return (
+            {each for mark in self._latest_marks for each in _from_bitmap(mark.chunkservers)},
+            {each for mark in self._latest_marks for each in _from_bitmap(mark.pools)},
+        )
 
     # ---- Checking the versions that chunkservers report
 
@@ -220,14 +251,21 @@ class MetadataVersionGuard:
         newest = self._context.tables.counters.get(STAMP, 0)
         if mark.term and mark.cluster == cluster.cluster_id:
             self.latest = max(self.latest, mark.stamp)
-            if self._context.tables.restore is None and is_from_lost_history(
-                cluster.terms, newest, mark, cluster.settled
-            ):
+            if self._context.tables.restore is not None:
+                self._remember_topology(mark)
+            elif is_from_lost_history(cluster.terms, newest, mark, cluster.settled):
                 self._refuse(f"chunkserver {chunkserver} has seen later changes")
         self._context.state.check()
         if witness and chunkserver not in self._witnesses:
             self._witnesses.add(chunkserver)
             self._check_confirmation()
+
+    def _remember_topology(self, mark: MetadataMark) -> None:
+        # The mark in a registration has only the version.
+        if mark.chunkservers and mark not in self._latest_marks:
+            marks = {*self._latest_marks, mark}
+            newest = max(each.stamp for each in marks)
+            self._latest_marks = {each for each in marks if each.stamp == newest}
 
     def check_unknown_disk(self, address: str, mark: MetadataMark) -> None:
         """Handle an initialized disk that the metadata does not list, given the metadata version `mark` stored on it.

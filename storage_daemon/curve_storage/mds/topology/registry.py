@@ -193,9 +193,10 @@ class TopologyRegistry:
         """Reserve an unused chunkserver ID, skipping IDs that outdated metadata may have lost track of."""
         tables = self._context.tables
         floor = max(tables.chunkservers, default=0) + _SKIPPED_IDS if self._context.config.serve_older_metadata else 0
+        taken, _ = self._version_guard.latest_topology()
         while True:
             number = await self._context.state.reserve("chunkserver", batch=1, floor=floor)
-            if number not in tables.chunkservers and number not in tables.copysets_of:
+            if number not in tables.chunkservers and number not in tables.copysets_of and number not in taken:
                 return number
 
     async def _register_returning(self, record: ChunkServerRecord, registration: Registration) -> ChunkServerRecord:

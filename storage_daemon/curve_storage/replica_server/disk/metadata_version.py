@@ -59,7 +59,10 @@ class MetadataVersionFile:
         self._writing = False
         try:
             body = mirrored_file.decode(path.read_bytes())
-            self.stored = mds_pb2.MetadataMark(cluster_id=body["cluster"], term=body["term"], stamp=body["stamp"])
+            self.stored = mds_pb2.MetadataMark(
+                cluster_id=body["cluster"], term=body["term"], stamp=body["stamp"],
+                chunkservers=bytes.fromhex(body.get("chunkservers", "")), pools=bytes.fromhex(body.get("pools", "")),
+            )  # fmt: skip
             self.now_ms = int(body.get("now_ms", 0))
             self.kept_ms = int(body.get("kept_ms", self.now_ms))
             self.election_timeout_ms = int(body.get("election_timeout_ms", 0))
@@ -91,6 +94,7 @@ class MetadataVersionFile:
             {
                 "cluster": received.cluster_id, "term": received.term, "stamp": received.stamp, "now_ms": now_ms,
                 "kept_ms": kept_ms, "election_timeout_ms": timeout_ms,
+                "chunkservers": received.chunkservers.hex(), "pools": received.pools.hex(),
             }
         )  # fmt: skip
         try:

@@ -104,7 +104,7 @@ GROUP = group_id(1, 7)
 async def test_metadata_version_is_persisted_and_reported(
     node: HeartbeatHarness, tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    mark = mds_pb2.MetadataMark(cluster_id="cluster", term=1 << 62, stamp=9)
+    mark = mds_pb2.MetadataMark(cluster_id="cluster", term=1 << 62, stamp=9, chunkservers=b"\x0e", pools=b"\x02")
     assert not (await node.beat()).mark.term, "an MDS that tells none"
     node.mds.reply.mark.CopyFrom(mark)
     await node.beat()
