@@ -327,8 +327,7 @@ csi:
     # Let file system mounts apply changes locally under a lease. If false, every change and close waits for the
     # metaservers.
     writeBehind: true
-    # Additional keys for the volume host's configuration file (see docs/reference/configuration.md). For example,
-    # late_writes.limit is the time in seconds (3600) within which a returning node's unsynced writes are still applied.
+    # Additional keys for the volume host's configuration file (see docs/reference/configuration.md).
     config: {}
 
   keeper:

@@ -165,8 +165,7 @@ groups:
       summary: File system {{ $labels.filesystem }} is {{ $value | humanizePercentage }} full.
       runbook_url: docs/troubleshooting/runbooks.md#curvefilestorefillingup
   - alert: CurveUnsentWritesOld
-    expr: max by (curve_cluster, filesystem, node) (curve_fs_unsent_age_seconds > 5 * 60 or curve_fs_kept_bytes
-      > 0)
+    expr: max by (curve_cluster, filesystem, node) (curve_fs_unsent_age_seconds) > 5 * 60
     for: 5m
     labels:
       severity: warning

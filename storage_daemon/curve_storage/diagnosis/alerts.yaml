@@ -260,15 +260,13 @@ CurveFileStoreFillingUp:
 
 CurveUnsentWritesOld:
   expr: |-
-    max by (curve_cluster, filesystem, node) (
-      curve_fs_unsent_age_seconds > ${unsent_writes_old.minutes} * 60 or curve_fs_kept_bytes > 0
-    )
+    max by (curve_cluster, filesystem, node) (curve_fs_unsent_age_seconds) > ${unsent_writes_old.minutes} * 60
   for: 5m
   severity: warning
   summary: Writes to file system {{ $labels.filesystem }} exist only on node {{ $labels.node }}.
   meaning: >-
     A mount has held written data for more than ${unsent_writes_old.minutes} minutes without being able to send it.
-  impact: That data exists only on this node.
+  impact: That data is lost if the node restarts.
   diagnosis: >-
     Look for `CurveObjectStoreUnavailable`, a full store or an exceeded quota, and read the log of the volume host.
 

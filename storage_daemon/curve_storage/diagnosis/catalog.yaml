@@ -316,9 +316,7 @@ unsent_writes_old:
   link: object store
   summary: Written data has not left its node for a long time.
   thresholds: {minutes: 5}
-  remedy: >-
-    Keep the node running, and check the object store and the metaservers. If the mount has ended,
-    [recover its writes](../how-to/recover-kept-writes.md).
+  remedy: Keep the node running, and check the object store and the metaservers.
   runbook: CurveUnsentWritesOld
 
 blocks_unrepairable:

@@ -8,7 +8,6 @@ from typing import Literal
 from pydantic import Field
 
 from curve_storage.config import ConfigModel, Size
-from curve_storage.fs.protocol.requests.sessions import DEFAULT_LATE_WRITE_LIMIT
 from curve_storage.system.headroom import KEEP_FREE
 from curve_storage.units import GiB
 
@@ -36,21 +35,6 @@ class FileCacheConfig(ConfigModel):
     )
     attribute_timeout: float = Field(
         default=1.0, ge=0, le=1, description="Seconds for which the kernel caches a file's attributes, from 0 to 1"
-    )
-
-
-class LateWritesConfig(ConfigModel):
-    """Limits for unsynced writes of a mount that was lost or disconnected from the cluster."""
-
-    limit: float = Field(
-        default=DEFAULT_LATE_WRITE_LIMIT,
-        ge=10,
-        description="Seconds without contact to the cluster after which a mount's unsynced writes are kept aside "
-        "instead of applied",
-    )
-    keep: float = Field(default=7 * 86400.0, gt=0, description="Seconds until writes that were kept aside are deleted")
-    size: Size = Field(
-        default=10 * GiB, ge=0, description="Size limit in bytes of the writes kept aside; the oldest are deleted first"
     )
 
 
@@ -102,9 +86,6 @@ class VolumeHostConfig(ConfigModel):
     file_cache: FileCacheConfig = Field(
         default=FileCacheConfig(), description="Cache of file contents for file system mounts"
     )
-    late_writes: LateWritesConfig = Field(
-        default=LateWritesConfig(), description="Handling of unsynced writes of mounts that were lost or disconnected"
-    )
 
     @property
     def socket(self) -> Path:
@@ -125,16 +106,6 @@ class VolumeHostConfig(ConfigModel):
     def mounts(self) -> Path:
         """The directory with one subdirectory for each file system mount."""
         return self.root / "mounts"
-
-    @property
-    def salvage(self) -> Path:
-        """The directory with the unsent writes of lost mounts, until they are recovered."""
-        return self.root / "salvage"
-
-    @property
-    def kept(self) -> Path:
-        """The directory with unsynced writes that were refused and kept aside."""
-        return self.root / "kept"
 
     @property
     def caches(self) -> Path:

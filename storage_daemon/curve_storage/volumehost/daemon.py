@@ -147,7 +147,7 @@ class VolumeHostDaemon:
         """Run as the active volume host until the process must exit or another host requests the lock."""
         host = self._host = VolumeHost(self._config, self._clock)
         self._started, self._was_active = False, True
-        collector = VolumeCollector(host, self._config.kept)
+        collector = VolumeCollector(host)
         metrics.registry().register(collector)
         starting = asyncio.create_task(host.start())
         await self._wait_until(self._should_exit, starting)

@@ -15,7 +15,6 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.client.cache.disk_cache import CacheLimits
-from curve_storage.fs.client.kept_writes import KeptWriteStore
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts
 from curve_storage.fs.mount.mount import FilesystemMount, LostMountOperations
@@ -73,9 +72,6 @@ class FilesystemProcess(Worker):
         self._connection = next((each.device[1] for each in mountinfo.mounts() if each.source == source), None)
         if self._mount is not None:
             arguments = self._arguments
-            self._mount.limit_late_writes(
-                arguments.late_limit, KeptWriteStore(arguments.kept, arguments.filesystem, arguments.path)
-            )
             limits = CacheLimits(arguments.cache_size, arguments.cache_free)
             try:
                 self._requests = await self._mount.take_over(
@@ -189,13 +185,6 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, required=True, help="directory for the state that a successor needs")
     parser.add_argument(
         "--caches", type=Path, required=True, help="directory with the retained caches of earlier mounts"
-    )
-    parser.add_argument("--kept", type=Path, required=True, help="directory for writes that are refused")
-    parser.add_argument(
-        "--late-limit",
-        type=float,
-        required=True,
-        help="seconds without contact to the cluster after which unsynced writes are refused",
     )
     parser.add_argument(
         "--no-write-behind",

@@ -11,7 +11,6 @@ from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.telemetry import claims, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector, ScrapedMetric
 from curve_storage.volumehost.block.attachment import Attachment
-from curve_storage.volumehost.fs import kept_writes
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.host import VolumeHost
 from curve_storage.volumehost.supervisor.supervised import Health
@@ -65,7 +64,6 @@ _UNSENT_BYTES = scraped.gauge("curve_fs_unsent_bytes", "Writes that wait in stag
 _UNSENT_AGE = scraped.gauge(
     "curve_fs_unsent_age_seconds", "Time since the last write to the oldest staging file, or 0", _MOUNT
 )
-_KEPT = scraped.gauge("curve_fs_kept_bytes", "Unsynced writes that were refused and kept aside on this node", _MOUNT)
 
 _STORE = (*_MOUNT, "store")
 _STORE_SECONDS = scraped.histogram(
@@ -100,8 +98,7 @@ class VolumeCollector(ScrapeCollector):
     Any part of a report may be missing, because the data process may be starting or belong to an older release.
     """
 
-    def __init__(self, host: VolumeHost, kept: Path) -> None:
-        self._kept = kept
+    def __init__(self, host: VolumeHost) -> None:
         self._host = host
 
     def samples(self) -> Iterator[Sample]:
@@ -109,8 +106,6 @@ class VolumeCollector(ScrapeCollector):
             yield from _sample_volume(attachment)
         for mount in self._host.mounts.by_id.values():
             yield from _sample_mount(mount)
-        for each in kept_writes.find(self._kept):
-            yield _KEPT.sample(each.size, each.filesystem, each.mount)
         yield _OLD_KERNEL.sample(not supports_fuse_resend(os.uname().release))
         yield _MEMORY.sample(sum(map(anonymous_memory, self._host.process_ids())))
         if requested := self._host.config.memory_request:

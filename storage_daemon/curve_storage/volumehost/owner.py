@@ -62,7 +62,7 @@ def _read_record(config: VolumeHostConfig) -> list[str]:
 def _write_record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
     """Save the cluster's MDS addresses in the root directory.
 
-    Raises InUse if it belongs to another cluster that still has volumes, mounts or unsent writes in it.
+    Raises InUse if it belongs to another cluster that still has volumes or mounts in it.
     """
     recorded = _read_record(config)
     if recorded == list(mds):
@@ -79,7 +79,7 @@ def _write_record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
                 reason=str(error),
             )
         return
-    for directory in (config.volumes, config.mounts, config.salvage):
+    for directory in (config.volumes, config.mounts):
         if directory.is_dir() and os.listdir(directory):
             raise _refusal(config, recorded, f"which still has state in {directory}")
     # The other cluster's cached files could be mistaken for files of this one.

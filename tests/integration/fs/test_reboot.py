@@ -8,23 +8,18 @@ import random
 import signal
 import struct
 import subprocess
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 from curve_storage.fs.admin import lifecycle
-from curve_storage.playground import cluster
-from curve_storage.playground.processes import spawn
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import METASERVERS, FsPlayground, MountedFilesystem, until
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 from tests.integration.fs.test_leases import FileCreator, whole_files
 from tests.integration.fs.test_passthrough import Cached, folder_of
-from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
 
@@ -36,10 +31,6 @@ def root_of(files: FsPlayground) -> Path:
     return files.playground.layout().host_root
 
 
-def host_log(files: FsPlayground) -> str:
-    return (files.playground.layout().logs / "volumehost.log").read_text()
-
-
 def mount(files: FsPlayground, name: str, path: Path) -> None:
     files.host("MountFilesystem", pb.MountRequest(filesystem=name, path=str(path)))
 
@@ -48,17 +39,9 @@ def unmount(files: FsPlayground, path: Path) -> None:
     files.host("UnmountFilesystem", pb.UnmountRequest(path=str(path)))
 
 
-def unsaved(files: FsPlayground) -> list[Path]:
-    return list(root_of(files).glob("salvage/*"))
-
-
-def find_salvage_pid(files: FsPlayground) -> int | None:
-    """Return the PID of the process that recovers the writes of a lost mount, if one is running."""
-    for each in Path("/proc").glob("[0-9]*/cmdline"):
-        with suppress(OSError):
-            if f"--folder={root_of(files)}/salvage/".encode() in each.read_bytes():
-                return int(each.parent.name)
-    return None
+def unsent(files: FsPlayground, mount_name: str) -> list[Path]:
+    """Return the journals and staging files of a mount that are anywhere in the volume host's directory."""
+    return [each for part in ("journals", "staged") for each in root_of(files).glob(f"*/{mount_name}/{part}/*")]
 
 
 @contextmanager
@@ -88,123 +71,23 @@ def lose_mount(files: FsPlayground, pid: int, *others: str) -> None:
     files.kill("volumehost", "keeper", pid, *others)
 
 
-def create_files_and_leave_them_unsent(files: FsPlayground, directory: Path, first: int) -> int:
-    """Create ten files that the mount has acknowledged but has not yet sent to the metaservers.
-
-    The files are named with consecutive numbers from `first`, and the result is the next unused number. The metaservers
-    are paused with SIGSTOP first, and stay paused.
-
-    The mount's quota reservation expires within a second, after which a write waits for the metaservers. If that
-    happens, resume them and try again with the next ten numbers.
-    """
-
-    def create(numbers: range) -> None:
-        for number in numbers:
-            (directory / str(number)).write_bytes(b"%d" % number)
-
-    def signal_metaservers(number: signal.Signals) -> None:
-        for name in METASERVERS:
-            os.kill(files.playground.identity(name).pid, number)
-
-    with ThreadPoolExecutor(1) as writer:
-        for start in range(first, first + 100, 10):
-            signal_metaservers(signal.SIGSTOP)
-            creation = writer.submit(create, range(start, start + 10))
-            if wait([creation], timeout=2).done:
-                creation.result()
-                return start + 10
-            signal_metaservers(signal.SIGCONT)
-            creation.result()
-    raise WaitTimeout("the mount could not create files without the metaservers in ten attempts")
-
-
-def test_unsent_writes_of_lost_mount_are_recovered_in_background(
-    files: FsPlayground, mounted: MountedFilesystem
-) -> None:
-    """The metaservers are down at first, and the recovery process and the volume host are killed midway."""
-    pid, directory = files.data_process(mounted.one), mounted.one / "a" / "b"
-    with unclosed(mounted.one / "mine", mounted.one / "contested") as (mine, contested):
-        os.fsync(mine)
-        node = os.fstat(contested).st_ino
-        for file in (mine, contested):
+def test_lost_mount_keeps_synced_writes_and_frees_the_rest(files: FsPlayground, mounted: MountedFilesystem) -> None:
+    pid, name = files.data_process(mounted.one), folder_of(files, mounted.one).name
+    with unclosed(mounted.one / "file") as (file,):
+        os.write(file, DATA)
+        os.fsync(file)
+        with without_its_store(mounted):
             os.write(file, DATA)
-        (mounted.other / "contested").write_bytes(b"theirs")
-        directory.mkdir(parents=True)
-        for number in range(50):
-            (directory / str(number)).write_bytes(b"%d" % number)
-        try:
-            created = create_files_and_leave_them_unsent(files, directory, 50)
-            lose_mount(files, pid, *METASERVERS)
-        finally:
-            files.kill(*METASERVERS)
-    files.playground.start_missing(files.playground.layout(), leave=METASERVERS)
-    first = until(lambda: find_salvage_pid(files))
-    until(
-        lambda: (
-            (root_of(files) / "host.sock").exists()
-            and "recovering the unsent writes of a lost mount" in host_log(files)
-        )
-    )
-    files.curve("fs", "umount", mounted.one)
-    files.kill(first)
-    second = until(lambda: (pid := find_salvage_pid(files)) != first and pid)
-    files.kill("volumehost")
-    until(lambda: find_salvage_pid(files) != second)
-    files.heal()
-    until(lambda: not unsaved(files))
-    assert whole_files(mounted.other / "a" / "b") == created
-    assert (mounted.other / "mine").read_bytes() == DATA
-    assert (mounted.other / "contested").read_bytes() == b"theirs"
-    assert any(
-        "rejected the staged writes" in line and f'"ino": {node},' in line for line in host_log(files).splitlines()
-    )
-    assert any(root_of(files).glob(f"kept/*/staged/{node}.1"))
-    until(lambda: len(files.data("fs", "mounts", mounted.name)) == 1)
-    files.curve("fs", "fsck", mounted.name, "--data")
-
-
-def test_releasing_lost_mount_stops_recovery_of_its_writes(files: FsPlayground, mounted: MountedFilesystem) -> None:
-    pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
-    with without_its_store(mounted):
-        with unclosed(mounted.one / "file") as (file,):
-            os.fsync(file)
-            os.write(file, DATA)
+            assert unsent(files, name)
             lose_mount(files, pid)
         files.heal()
-        until(lambda: find_salvage_pid(files))
-        files.curve("fs", "release", mounted.name, number)
-        until(lambda: not unsaved(files))
-    assert (mounted.other / "file").read_bytes() == b""
-    assert any(root_of(files).glob(f"kept/{number}/staged/*"))
-
-
-def test_writes_recovered_after_time_limit_are_kept_for_export_not_applied(
-    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
-    with without_its_store(mounted), unclosed(mounted.one / "file") as (file,):
-        os.fsync(file)
-        node = os.fstat(file).st_ino
-        os.write(file, DATA)
-        lose_mount(files, pid)
-    # Each change advances the metaservers' clock, by at least 11.5 s in total.
-    for _ in range(24):
-        os.utime(mounted.other)
-        time.sleep(0.5)
-    try:
-        with monkeypatch.context() as patch:
-            limit = {"CURVE_LATE_WRITES__LIMIT": "10"}
-            patch.setattr(cluster, "spawn", lambda argv, log, env, space: spawn(argv, log, env | limit, space))
-            files.heal()
-        until(lambda: "recovered after the time limit" in host_log(files))
-        until(lambda: not unsaved(files))
-    finally:
-        files.kill("volumehost")
-        files.heal()
-    assert (mounted.other / "file").read_bytes() == b""
-    files.curve("fs", "kept", number, "--export", tmp_path / "kept", "--discard")
-    assert (tmp_path / "kept" / f"inode-{node}").read_bytes() == DATA
-    assert not (root_of(files) / "kept" / number).exists()
+        until(lambda: not unsent(files, name))
+        with pytest.raises(OSError):
+            os.fsync(file)
+    files.curve("fs", "umount", mounted.one)
+    until(lambda: len(files.data("fs", "mounts", mounted.name)) == 1)
+    assert (mounted.other / "file").read_bytes() == DATA
+    files.curve("fs", "fsck", mounted.name, "--data")
 
 
 @pytest.fixture
@@ -278,18 +161,22 @@ def disk(files: FsPlayground, tmp_path: Path) -> Iterator[Disk]:
         files.heal()
 
 
-def test_journal_staged_writes_and_cache_are_recovered_after_power_loss(
+def test_power_loss_keeps_synced_writes_and_cache_and_frees_the_rest(
     files: FsPlayground, disk: Disk, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     unmount(files, mounted.other)
-    here, pid = mounted.one, files.data_process(mounted.one)
+    here, pid, old = mounted.one, files.data_process(mounted.one), folder_of(files, mounted.one).name
     for name in ("kept", "changed"):
         (here / name).write_bytes(DATA)
     (kept,) = mounted.objects.glob(f"*/{(here / 'kept').stat().st_ino}_*")
     maker = FileCreator(files, here / "a" / "b", tmp_path / "log")
     maker.goes_on()
     synced = maker.made()
+    directory = os.open(here / "a" / "b", os.O_RDONLY)
+    os.fsync(directory)
+    os.close(directory)
     with unclosed(here / "staged") as (staged,):
+        os.write(staged, DATA)
         os.fsync(staged)
         os.write(staged, DATA)
         # Simulate the kernel's periodic writeback.
@@ -313,9 +200,10 @@ def test_journal_staged_writes_and_cache_are_recovered_after_power_loss(
     disk.mount()
     files.heal()
     mount(files, mounted.name, here)
-    until(lambda: not unsaved(files))
+    assert not unsent(files, old)
+    until(lambda: len(files.data("fs", "mounts", mounted.name)) == 1)
     found = (here / "staged").read_bytes()
-    assert len(found) >= len(DATA) and found == (DATA * 2)[: len(found)]
+    assert len(found) >= len(DATA) and found == (DATA * 3)[: len(found)]
     assert synced <= whole_files(here / "a" / "b") <= maker.made() + 1
     assert (here / "changed").read_bytes() == b"new" * 50_000 + DATA[150_000:]
     files.curve("fs", "fsck", mounted.name, "--data")

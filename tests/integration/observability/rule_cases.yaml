@@ -133,9 +133,8 @@ CurveFileStoreFillingUp:
 CurveUnsentWritesOld:
   firing:
   - curve_fs_unsent_age_seconds: 0+60x20
-  - curve_fs_kept_bytes: 4096
   quiet:
-  - {curve_fs_unsent_age_seconds: 30, curve_fs_kept_bytes: 0}
+  - curve_fs_unsent_age_seconds: 30
 CurveMemoryRequestLow:
   firing:
   - curve_volumehost_memory_bytes: 400

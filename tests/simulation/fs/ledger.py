@@ -17,7 +17,7 @@ from curve_storage.fs.protocol.requests.codec import decode_command, decode_repl
 from curve_storage.fs.protocol.requests.compaction import Compact
 from curve_storage.fs.protocol.requests.gc import CollectGarbage
 from curve_storage.fs.protocol.requests.leases import ReplayJournal
-from curve_storage.fs.protocol.requests.slices import LateWrite, Write
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.requests.space import ReportStore
 from curve_storage.fs.protocol.requests.trash import ExpireTrash
 from tests.simulation.fs import space
@@ -74,8 +74,6 @@ class Ledger:
                 written = [one for each in command.changes if isinstance(each, Write) for one in each.slices]
                 self.world.counts["cargo kept"] += sum(len(one.data) > INLINE_LIMIT for one in written)
                 self.world.counts["journals refused"] += bool(decode_reply(command, result).errno)
-            elif isinstance(command, LateWrite):
-                self.world.counts["late writes refused" if decode_reply(command, result).errno else "late writes"] += 1
             elif isinstance(command, Compact):
                 self.world.counts["compactions refused" if decode_reply(command, result).errno else "compactions"] += 1
             elif isinstance(command, CollectGarbage):

@@ -98,5 +98,5 @@ class SeveralStores:
                 await asyncio.sleep(1.0)
                 # A node that never returns blocks the drain until its mount is released.
                 for mount in await admin.find_lagging_sessions(self._table) if world.calm else ():
-                    if mount in world.history.lost and not any(mount in node.unsaved for node in world.nodes):
+                    if mount in world.history.lost and not any(mount in node.unreleased for node in world.nodes):
                         await eviction.release(cluster, FILESYSTEM, mount)

@@ -427,7 +427,7 @@ class FilesLife(ClusterRun):
         self._end_faults()
         world.calm = True
         self._until(lambda: director.idle and self._all_mounts(load.idle), _WITHIN, "calls do not end")
-        self._until(lambda: not any(node.unsaved for node in world.nodes), _WITHIN, "a lost mount is not saved")
+        self._until(lambda: not any(node.unreleased for node in world.nodes), _WITHIN, "a lost mount stays")
         if self.stores is not None:
             self._until(lambda: self.stores.finished, _WITHIN, "a drain does not finish")
         world.counts["verify"] = 1

@@ -13,7 +13,6 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import dump, fsck
 from curve_storage.fs.maintenance import orphans, policy, tiering
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.snapshots import tree_reader
@@ -64,7 +63,6 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
     patch.setattr(space, "_MIN_ALLOWANCE", 32 * KiB)
     patch.setattr(policy, "_USUAL_WINDOW", rng.choice((4, policy._USUAL_WINDOW)))
     patch.setattr(policy, "_BYTES_PER_REMOVED_SLICE", rng.choice((8 * KiB, policy._BYTES_PER_REMOVED_SLICE)))
-    patch.setattr(sessions, "REJECTED_JOURNAL_RETENTION_MS", 0)
     patch.setattr(maintainer, "SESSION_TTL", _ORPHAN_INTERVAL)
     patch.setattr(chunk_scanner, "_RECHECK_SECONDS", 15.0)
     patch.setattr(tree_reader, "ITEMS_PER_PAGE", 8)

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.errors import CurveError, NotFound
+from curve_storage.errors import CurveError
 from curve_storage.fs.client.cache import retained
 from curve_storage.fs.client.cache.disk_cache import CacheLimits
 from curve_storage.fs.client.read_cache.cache import ReadCache
@@ -93,7 +92,7 @@ class FileNode:
     Attributes:
         process: The data process.
         programs: All other processes, which die only with the node. `work` runs there after each mount.
-        unsaved: The last generation of each lost mount whose directory the data process has yet to recover.
+        unreleased: The lost mounts that the node has yet to release at the MDS.
     """
 
     def __init__(self, world: FilesWorld, name: str, work: Callable[[FileNode], Coroutine[Any, Any, None]]) -> None:
@@ -103,7 +102,7 @@ class FileNode:
         self.disk = Disk(self.process)
         self.mount = 0
         self.mounted = self.unmounted = False
-        self.unsaved: dict[int, int] = {}
+        self.unreleased: list[int] = []
         self._work = work
         self._cache = CacheLimits(world.rng.choice((0, 300 * KiB, 256 * MiB)), 0.1)
         self.write_behind = world.rng.random() >= 0.1
@@ -133,9 +132,9 @@ class FileNode:
         world, history = self.world, self.world.history
         history.lost[self.mount] = now = history.now()
         history.silences.append(Silence(self.mount, now, NEVER, NEVER))
-        # Usually the lost mount is recovered later. Otherwise the run behaves as if its node had never returned.
+        # Usually the lost mount is released later. Otherwise the run behaves as if its node had never returned.
         if world.rng.random() < 0.8:
-            self.unsaved[self.mount] = self._generation
+            self.unreleased.append(self.mount)
         self.programs.kill()
         self.process.kill()
         if world.rng.random() < 0.7:
@@ -162,24 +161,23 @@ class FileNode:
                     raise
             await asyncio.sleep(0.5)
 
-    async def _salvage(self, cluster: Cluster, lost: int) -> None:
-        self.unsaved[lost] += 1
-        # The mount may have been lost before it was registered with the MDS.
-        with suppress(NotFound):
-            mount = await self._open(cluster, lost, self.unsaved[lost], again=True)
-            await mount.recover_after_crash(self._folder(lost))
-            await mount.close()
-        self.world.note(self.process.name, f"has saved what mount {lost} had left")
-        self.world.counts["mounts saved"] += 1
-        del self.unsaved[lost]
+    async def _release(self, cluster: Cluster, lost: int) -> None:
+        while lost in self.unreleased:
+            try:
+                await cluster.mds.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=lost))
+                self.unreleased.remove(lost)
+            except CurveError:
+                await asyncio.sleep(0.5)
+        self.world.note(self.process.name, f"has released mount {lost}")
+        self.world.counts["lost mounts released"] += 1
 
     async def _serve(self, process: Process) -> None:
         cluster = Cluster(ClientConfig(mds=list(MDS)), clock=process, deadline=5.0)
         caches = SimPath(f"/{process.name}/caches")
-        for lost in self.unsaved:
+        for lost in self.unreleased:
             retained.retain(caches, self._folder(lost) / retained.CACHE_DIRECTORY, lost, process.wall())
-        salvages = [asyncio.create_task(self._salvage(cluster, lost)) for lost in self.unsaved]
-        await asyncio.gather(self._serve_mount(process, cluster, caches), *salvages)
+        releases = [asyncio.create_task(self._release(cluster, lost)) for lost in self.unreleased]
+        await asyncio.gather(self._serve_mount(process, cluster, caches), *releases)
 
     async def _serve_mount(self, process: Process, cluster: Cluster, caches: SimPath) -> None:
         self._generation += 1

@@ -27,7 +27,7 @@ from tests.simulation.runtime.loop import RUNNING, Process
 KINDS = (
     "crash", "crash in the middle", "power", "partition", "reset", "duplicates", "disks lost", "MDS away", "store away",
     "requests repeated", "hand-over", "node lost", "node cut off", "objects deleted", "reads of pages",
-    "dumps installed", "changes behind", "mounts saved", "worker", "compactions", "compactions refused",
+    "dumps installed", "changes behind", "lost mounts released", "worker", "compactions", "compactions refused",
     "orphans deleted", "trash purged", "cached replies",
 )  # fmt: skip
 TOP = 1

@@ -31,7 +31,6 @@ from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.units import GiB, MiB, format_quantity, parse_size
-from curve_storage.volumehost.fs import kept_writes
 from tests.unit.mds.conftest import MiniCluster
 
 
@@ -221,17 +220,6 @@ def test_mounts_are_found_by_id_or_node_and_path() -> None:
         find_mount(filesystem, "n2")
     with pytest.raises(NotFound, match="curve fs mounts shared"):
         find_mount(filesystem, "n3")
-
-
-def test_kept_writes_are_discarded_by_name_only_if_it_is_unique(site: Site, tmp_path: Path) -> None:
-    first, second = (tmp_path / kept_writes.DIRECTORY_NAME / (digit * 16) for digit in "12")
-    for directory, path in ((first, "/mnt/a"), (second, "/mnt/b")):
-        directory.mkdir(parents=True)
-        (directory / kept_writes.ORIGIN).write_text(json.dumps({"filesystem": "shared", "path": path}))
-    options = f"--discard --host-socket {tmp_path / 'host.sock'}"
-    assert "ambiguous" in site.curve(f"fs kept shared {options}", 2)
-    site.curve(f"fs kept /mnt/a {options}")
-    assert not first.exists() and second.exists()
 
 
 def test_drain_without_a_destination_is_refused_unless_forced(site: Site) -> None:

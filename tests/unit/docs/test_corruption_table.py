@@ -53,8 +53,6 @@ NOTHING_TO_LOSE = {
     "curve_storage/volumehost/supervisor/process_handle.py": "a log for people",
     "curve_storage/volumehost/fs/mount.py": "an empty mark: the MDS has yet to hear that a mount has ended",
     "curve_storage/volumehost/keeper.py": "an empty lock",
-    "curve_storage/volumehost/fs/kept_writes.py": "an export for an administrator",
-    "curve_storage/fs/client/kept_writes.py": "a label for writes that are kept aside",
     "curve_storage/volumehost/owner.py": "a copy of the MDS addresses; if it is damaged, the error says to delete it",
     "curve_storage/volumehost/active_lock.py": "empty locks",
     "curve_storage/volumehost/worker/memory_protection.py": "a setting of the kernel",

@@ -1,4 +1,4 @@
-"""Tests that a transient node error does not discard the local data of a lost mount."""
+"""Test how the volume host cleans up after the mounts of an earlier boot."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ async def started(config: VolumeHostConfig, asked: list[None]) -> AsyncIterator[
         await mounts.stop()
 
 
-async def test_lost_mount_data_survives_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_disk_full", [False, True])
+async def test_mount_of_earlier_boot_is_deleted_and_released(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_disk_full: bool
+) -> None:
     config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
     mount_state.save(directory := config.mounts / LOST.name, LOST)
     for part in ("journals", "staged"):
@@ -51,28 +54,24 @@ async def test_lost_mount_data_survives_full_disk(tmp_path: Path, monkeypatch: p
     def disk_full(path: Path, data: bytes) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", str(path))
 
-    (directory / "salvage").mkdir()
-    monkeypatch.setattr(mount_state, "write_atomic", disk_full)
+    if is_disk_full:
+        monkeypatch.setattr(mount_state, "write_atomic", disk_full)
     keeper = [sys.executable, "-m", "curve_storage.volumehost.keeper", "--socket", str(config.keeper)]
     with subprocess.Popen(keeper) as process:
         try:
             async with asyncio.timeout(30), started(config, asked) as mounts:
-                while mounts.by_id:
+                while mounts.by_id or not asked:
                     await asyncio.sleep(0.01)
         finally:
             process.kill()
-    left = config.salvage / LOST.name
-    assert [each.read_text() for each in sorted(left.glob("*/0.1"))] == ["journals", "staged"]
-    assert mount_state.load(left) == LOST and not asked
+    assert not list(tmp_path.rglob("0.1"))
+    assert [each.name for each in config.mounts.iterdir()] == [LOST.name + UNRELEASED]
 
 
-@pytest.mark.parametrize("left", [False, True])
-async def test_lost_mount_is_not_released_while_its_data_is_unreadable(tmp_path: Path, left: bool) -> None:
+async def test_next_volume_host_releases_a_removed_mount(tmp_path: Path) -> None:
     config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
     config.mounts.mkdir()
     (config.mounts / (LOST.name + UNRELEASED)).touch()
-    if left:
-        mount_state.save(config.salvage / LOST.name, MountState(1, "shared", "/mnt", version=2))
     async with started(config, asked):
         await asyncio.sleep(0)
-        assert bool(asked) != left
+        assert asked

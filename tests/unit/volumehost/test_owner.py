@@ -53,7 +53,7 @@ def test_owner_record_tracks_mds_addresses_replaced_across_handovers(config: Vol
     os.close(running)
 
 
-@pytest.mark.parametrize("state", ["volumes", "mounts", "salvage"])
+@pytest.mark.parametrize("state", ["volumes", "mounts"])
 def test_existing_state_without_owner_record_is_adopted_and_then_protected(
     config: VolumeHostConfig, state: str
 ) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -24,8 +23,8 @@ from curve_storage.cli.commands.s3_options import (
     without_empty,
 )
 from curve_storage.cli.commands.volume import short_time
-from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, connect_volume_host, find_host_socket, run
-from curve_storage.cli.lookup import find_mount, only_match
+from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, connect_volume_host, run
+from curve_storage.cli.lookup import find_mount
 from curve_storage.cli.output import (
     Column,
     Format,
@@ -39,7 +38,7 @@ from curve_storage.cli.output import (
 )
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.errors import FailedPrecondition, InvalidArgument
 from curve_storage.fs.admin import eviction, lifecycle, quotas, space
 from curve_storage.fs.admin.lifecycle import DEFAULT_RETENTION, MIN_RETENTION
 from curve_storage.fs.admin.lock_holders import list_locks
@@ -50,7 +49,7 @@ from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2
-from curve_storage.units import format_size, parse_size
+from curve_storage.units import parse_size
 
 app = typer.Typer(help="Create, mount, inspect and delete shared file systems.", no_args_is_help=True)
 
@@ -333,7 +332,7 @@ def umount(
     # This is not a Path, because the argument parser would call stat on it, which hangs on a broken mount.
     directory: Annotated[str, typer.Argument(metavar="DIRECTORY", help="The mount point.")],
     force: Annotated[
-        bool, typer.Option("--force", help="Unmount even if it is in use. Data that was not closed or synced is lost.")
+        bool, typer.Option("--force", help="Unmount even if it is in use. Data that was not synced is lost.")
     ] = False,
     host_socket: HostOption = None,
 ) -> None:
@@ -341,48 +340,6 @@ def umount(
     request = volumehost_pb2.UnmountRequest(path=str(_mount_point(directory)), force=force)
     _call_volume_host(host_socket, "UnmountFilesystem", request)
     print(f"{request.path} unmounted")
-
-
-@app.command()
-def kept(
-    mount: Annotated[
-        str | None, typer.Argument(metavar="MOUNT", help="ID, path or file system of one mount in the list.")
-    ] = None,
-    export: Annotated[Path | None, typer.Option(help="Write the mount's data to this new directory.")] = None,
-    discard: Annotated[bool, typer.Option("--discard", help="Delete the mount's data, after any export.")] = False,
-    host_socket: HostOption = None,
-) -> None:
-    """List, export or discard unsynced writes that the cluster rejected and that were saved on this node."""
-    from curve_storage.volumehost.fs import kept_writes
-
-    root = find_host_socket(host_socket).parent
-    directory_path = root / kept_writes.DIRECTORY_NAME
-    try:
-        # Fail if the directory is unreadable, because it would otherwise appear to be empty.
-        os.listdir(root)
-        found = [
-            each for each in kept_writes.find(directory_path) if mount in (None, each.mount, each.path, each.filesystem)
-        ]
-        if export is None and not discard:
-            for each in found:
-                print(f"{each.mount}  {each.filesystem}  {each.path}  {format_size(each.size)}")
-            if not found:
-                print("No writes are kept aside.")
-            return
-        if not mount:
-            raise NotFound(
-                "no kept writes match", where=str(directory_path), todo="Name a mount that `curve fs kept` lists"
-            )
-        matches = [(f"{each.mount} ({each.path})", directory_path / each.mount) for each in found]
-        source = only_match(mount, matches, kind="mount with kept writes", listing="curve fs kept")
-        if export is not None and (problems := kept_writes.export(source, export)):
-            raise FailedPrecondition("; ".join(problems), where=str(export), todo="The rest has been exported")
-        if discard:
-            shutil.rmtree(source)
-    except OSError as error:
-        raise FailedPrecondition(
-            f"cannot access the kept writes: {error}", where=str(root), todo="Run the command as root on the node"
-        ) from error
 
 
 @app.command()

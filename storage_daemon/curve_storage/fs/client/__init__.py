@@ -6,12 +6,11 @@ has close-to-open consistency, and locks also make changes visible across mounts
 
 The data process can crash or be upgraded while the mount stays in use. Everything that has been acknowledged to the
 kernel is therefore recorded in the mount's state directory (open handles, staging files, journals), from which the next
-process continues.
+process continues. None of it is synced: a power failure loses what the application had not synced.
 
 - `filesystem`: the operations of a mount. `open_file`, `handles` and `locks` hold the state of open files.
 - `background`: session renewal and periodic flushes.
 - `admission`, `write_budget`: whether a write may be staged, and whether it has to wait for space in the store.
 - `meta`: requests to the metaservers. `write_behind`: write leases and journals. `read_cache`: read leases.
 - `data`: staging, uploading and reading file content. `cache`: the read cache on the node's disk.
-- `crash_recovery`, `kept_writes`: unsynced writes of a mount that was lost.
 """

@@ -12,13 +12,11 @@ from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.admission import RENEW_INTERVAL
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
-from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.model import INO_BITS
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
 from curve_storage.fs.protocol.requests.gc import FindUnlinked
-from curve_storage.fs.protocol.requests.sessions import DEFAULT_LATE_WRITE_LIMIT, SESSION_TTL, RenewSession
+from curve_storage.fs.protocol.requests.sessions import CONTACT_LIMIT, SESSION_TTL, RenewSession
 from curve_storage.telemetry import logs
 
 FLUSH_DELAY: Final = 5.0
@@ -28,30 +26,16 @@ SESSION_RENEW_INTERVAL: Final = SESSION_TTL / 10
 _log = logs.get("files")
 
 
-async def renew_session(
-    metadata: MetadataClient, stores: StoreSet, partition_ino: int, limit_ms: int, *, open_files_reported: bool = False
-) -> bool:
-    """Start or renew a mount's session in a partition, update its store table, and return whether it is overdue."""
-    renewal = RenewSession(
-        limit=limit_ms,
-        open_files_reported=open_files_reported,
-        stores_version=stores.acknowledged_version,
-    )
-    reply = await metadata.execute(partition_ino, renewal)
-    stores.update(reply.stores)
-    return reply.overdue
-
-
 class BackgroundTasks:
     """Runs the periodic tasks of one mount until its file system is stopped."""
 
-    def __init__(self, filesystem: Filesystem, late_limit: float = DEFAULT_LATE_WRITE_LIMIT) -> None:
+    def __init__(self, filesystem: Filesystem, contact_limit: float = CONTACT_LIMIT) -> None:
         """Prepare the tasks without starting them.
 
-        If the mount is out of contact with the metaservers for more than `late_limit` seconds, its unsynced writes are
-        not applied, but saved on the node for an administrator to export.
+        If the mount is out of contact with the metaservers for more than `contact_limit` seconds, its unsynced writes
+        are dropped.
         """
-        self._limit = int(late_limit * 1000)
+        self._limit = int(contact_limit * 1000)
         self._filesystem = filesystem
         self._metadata = filesystem.metadata
         self._stores = filesystem.objects.stores
@@ -98,15 +82,17 @@ class BackgroundTasks:
         """
         partition, open_inos = partition_ino >> INO_BITS, self._filesystem.handles.by_inode
         await self._retain_unlinked(sorted(ino for ino in open_inos if ino >> INO_BITS == partition))
-        if await renew_session(self._metadata, self._stores, partition_ino, self._limit, open_files_reported=True):
-            await self._set_aside(partition)
+        renewal = RenewSession(
+            limit=self._limit, open_files_reported=True, stores_version=self._stores.acknowledged_version
+        )
+        reply = await self._metadata.execute(partition_ino, renewal)
+        self._stores.update(reply.stores)
+        if reply.overdue:
+            await self._drop_staged_writes(partition)
             await self._metadata.execute(partition_ino, RenewSession(resume=True))
 
-    async def _set_aside(self, partition: int) -> None:
-        """Give up the staged writes in a partition that has found this mount out of contact for too long.
-
-        The writes are not applied. Their staging files are saved on the node for an administrator to export.
-        """
+    async def _drop_staged_writes(self, partition: int) -> None:
+        """Give up the staged writes in a partition that has found this mount out of contact for too long."""
         for ino in [ino for ino in self._filesystem.files if ino >> INO_BITS == partition]:
             with self._filesystem.using(ino) as file:
                 async with file.flushing:

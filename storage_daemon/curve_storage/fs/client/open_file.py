@@ -28,10 +28,9 @@ from curve_storage.errors import CurveError, NoSpace
 from curve_storage.fs.client.cache.cached_file import ReadRange, align_down, align_up
 from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.cache.prefetch import RandomReadPrefetcher
-from curve_storage.fs.client.data.base_version import BaseVersion
 from curve_storage.fs.client.data.object_io import SliceStore, gather_or_undo
 from curve_storage.fs.client.data.reader import ContentReader
-from curve_storage.fs.client.data.staging import StagingFile, sync_removals
+from curve_storage.fs.client.data.staging import StagingFile
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice
@@ -142,36 +141,8 @@ class OpenFile:
             self._current = StagingFile(
                 self._directory, self.ino, self.staging_files[-1].number + 1 if self.staging_files else 1
             )
-            self._current.base_version = self._create_base_version(self._current.number, time)
             self.staging_files.append(self._current)
         self._current.write(offset, data, time)
-
-    def _create_base_version(self, file_number: int, time: int) -> BaseVersion:
-        base_version = BaseVersion(self._metadata.session, self.ino, file_number, time)
-        if not self.staging_files:
-            return base_version.with_inode(self.content.inode)
-        last = self.staging_files[-1]
-        return (
-            base_version
-            if last.base_version is None
-            else base_version._replace(follows=last.base_version.tag(last.written))
-        )
-
-    def _rebase_next(self, stored: StagingFile, commands: int) -> None:
-        """Record the file version that committing `stored` has produced as the base version of the next staging file.
-
-        `commands` is the number of commands in that commit. Nothing is recorded if another mount has written meanwhile,
-        so crash recovery would reject the next staging file.
-        """
-        inode = self.content.inode
-        for staging_file in self.staging_files[1:2]:
-            if (
-                staging_file.base_version
-                and stored.base_version
-                and inode
-                and stored.base_version.leads_to(inode, commands)
-            ):
-                staging_file.set_base_version(staging_file.base_version.with_inode(inode))
 
     def seal(self) -> StagingFile | None:
         """If the current staging file is full, close it to further writes, start its upload and return it.
@@ -183,7 +154,7 @@ class OpenFile:
             return None
         self._current = None
         self._uploads[staging_file] = asyncio.ensure_future(
-            self._upload(staging_file, next(batches_of(staging_file)), check=True)
+            self._upload(staging_file, next(_batches_of(staging_file)), check=True)
         )
         return staging_file
 
@@ -268,8 +239,7 @@ class OpenFile:
     async def drop(self, failure: Exception) -> None:
         """Discard the file's staged writes because of `failure`, and record an error for fsync and close to report.
 
-        If they were rejected because the mount had been out of contact for too long (ETIME), the staging files are
-        first saved for an administrator to export. The caller must hold the `flushing` lock.
+        The caller must hold the `flushing` lock.
         """
         # Record the error before anything is dropped, so that a crash cannot lose both the data and the error.
         with suppress(CurveError):
@@ -280,9 +250,6 @@ class OpenFile:
         # If the mount has stopped, the staging files belong to the next data process.
         if self._metadata.calls.fatal_error is None:
             self._on_dropped(self, failure)
-            if _is_overdue(failure):
-                for staging_file in self.staging_files:
-                    self._metadata.keep_for_export(staging_file.path)
             self._discard()
 
     async def set_write_error(self, error_number: int) -> None:
@@ -300,7 +267,7 @@ class OpenFile:
         if not staging_file.extents:
             # The file may appear empty because its first write is corrupt, in which case this raises EIO.
             list(staging_file.verify())
-        batches = list(batches_of(staging_file))
+        batches = list(_batches_of(staging_file))
         journaled = len(batches) == 1 and self._try_journal(staging_file, batches[0])
         for batch, ranges in enumerate([] if journaled else batches):
             begun = staging_file in self._uploads
@@ -315,7 +282,6 @@ class OpenFile:
             # Record the progress, so that the next data process does not commit this batch again.
             if batch + 1 < len(batches):
                 staging_file.mark_committed(ranges[-1][1])
-        self._rebase_next(staging_file, len(batches))
         staging_file.remove()
         self.staging_files.remove(staging_file)
 
@@ -462,16 +428,12 @@ class OpenFile:
         self.page_versions.clear()
         while self.staging_files:
             self.staging_files.pop().remove()
-        sync_removals(self._directory)
-
-
-def _is_overdue(error: Exception) -> bool:
-    """Return whether a write was rejected because the mount had been out of contact beyond its time limit."""
-    return isinstance(error, OSError) and error.errno == errno.ETIME
 
 
 def _application_error(error: Exception) -> Exception:
-    return OSError(errno.EIO, os.strerror(errno.EIO)) if _is_overdue(error) else error
+    """Translate ETIME, with which the writes of a mount that was out of contact for too long are rejected, to EIO."""
+    is_overdue = isinstance(error, OSError) and error.errno == errno.ETIME
+    return OSError(errno.EIO, os.strerror(errno.EIO)) if is_overdue else error
 
 
 def errno_of(error: Exception) -> int:
@@ -489,7 +451,7 @@ def _split_at_chunks(start: int, end: int) -> list[tuple[int, int]]:
     return list(itertools.pairwise([start, *range((start // CHUNK_SIZE + 1) * CHUNK_SIZE, end, CHUNK_SIZE), end]))
 
 
-def batches_of(staging_file: StagingFile) -> Iterator[list[tuple[int, int]]]:
+def _batches_of(staging_file: StagingFile) -> Iterator[list[tuple[int, int]]]:
     """Split the ranges of a staging file into batches, each of which fits into one command."""
     batch: list[tuple[int, int]] = []
     size = 0

@@ -140,8 +140,8 @@ class _Scan:
         self._partitions = [ino >> INO_BITS for ino in partition_inos]
         self._referenced = BloomFilter(filter_bytes, secrets.randbits(63))
         self._listed = BloomFilter(filter_bytes, secrets.randbits(63))
-        self._sessions: dict[tuple[int, int], tuple[MountSession, int]] = {}
-        """For each (partition number, session ID) that has been looked up, the session and the partition's clock."""
+        self._sessions: dict[tuple[int, int], MountSession] = {}
+        """The sessions that have been looked up, by (partition number, session ID)."""
         self._report = OrphanReport([])
         self._problems = 0
         self._first_problem = ""
@@ -235,10 +235,11 @@ class _Scan:
         if (number, session_id) not in self._sessions:
             key = keys.key(keys.SESSION, session_id)
             async with self._open_view(number) as view:
-                clock = (await view.open()).clock
+                await view.open()
                 found = [value async for pairs in view.read([(key, key + b"\0")]) for _, value in pairs]
-            self._sessions[number, session_id] = sessions.decode(found[0]) if found else MountSession(), clock
-        return _is_orphaned(*self._sessions[number, session_id], int(parts["number"]))
+            self._sessions[number, session_id] = sessions.decode(found[0]) if found else MountSession()
+        # An unknown session may have just started.
+        return not self._sessions[number, session_id].may_commit(int(parts["number"]))
 
     async def _confirm(self, reference: _Reference) -> None:
         """Remove a slice's objects from the candidates, and check that they exist if they should have been listed."""
@@ -270,8 +271,3 @@ def _decode_reference(key: bytes, value: bytes) -> _Reference | None:
         return _Reference(numbers[1], None, decode_slice(value))
     record = sharing.decode(value)
     return None if record.files else _Reference(numbers[0], 0, record.file_slice)
-
-
-def _is_orphaned(session: MountSession, clock: int, number: int) -> bool:
-    """Return whether an unreferenced object is of no further use. An unknown session may have just started."""
-    return not session.may_commit(number) and clock >= session.keep_objects_until

@@ -70,7 +70,7 @@ from curve_storage.fs.protocol.requests.sessions import (
     RenewReply,
     RenewSession,
 )
-from curve_storage.fs.protocol.requests.slices import Allocate, Append, LateWrite, SetWriteError, Write
+from curve_storage.fs.protocol.requests.slices import Allocate, Append, SetWriteError, Write
 from curve_storage.fs.protocol.requests.snapshots import (
     AddSnapshotPage,
     BeginCapture,
@@ -225,8 +225,6 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
 
 def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:
     session.ended, session.replies = True, {}
-    if session.journals:
-        session.on_journal_rejected(partition.state.clock)
     partition.delete(keys.key(keys.OPEN_SESSION, session_id))
     reservations.release_all(partition, session_id)
     return leases.release_leases(partition, session)
@@ -305,9 +303,9 @@ def _execute_mount_command(
     # that journal would be rejected.
     if not isinstance(command, InvalidateInodes):
         partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))
-    if partition.state.captures and isinstance(command, JournaledCommand | Append | LateWrite):
+    if partition.state.captures and isinstance(command, JournaledCommand | Append):
         snapshot_pages.check_not_frozen(partition)
-    if session.overdue and isinstance(command, (Write, LateWrite)):
+    if session.overdue and isinstance(command, Write):
         fail(errno.ETIME)
     if journaled.changes_content(command):
         locks.check_not_revoked(partition, command.ino, session_id)  # type: ignore[union-attr]
@@ -318,9 +316,6 @@ def _execute_mount_command(
             return journaled.apply(partition, command)
         case Append():
             return slices.append(partition, command)
-        case LateWrite():
-            locks.check_late_write(partition, command.write.ino, session_id)
-            return slices.late_write(partition, command)
         case ReserveQuota():
             return reservations.reserve(partition, session_id, command)
         case RecallReservations():

@@ -88,7 +88,6 @@ class Partition:
         lease: The lease that new inodes belong to, or 0.
         unreturned: Leases that cause a conflict even if they have expired, because their journal is outstanding.
         reserving_session: The session whose quota reservation this request may use, or 0.
-        is_late_write: Whether this request commits writes that were recovered after a crash.
     """
 
     def __init__(
@@ -104,7 +103,6 @@ class Partition:
         self.number = number
         self.lease = 0
         self.reserving_session = 0
-        self.is_late_write = False
         self.unreturned: Mapping[int, InodeLease] = {}
         self.prefix = keys.prefix(filesystem, number)
         self.keys: dict[bytes, bytes | None] = {}
@@ -283,9 +281,8 @@ class Partition:
                 return
             if checked and quota_dir.in_trash and (size > 0 or files > 0):
                 fail(errno.ESTALE)
-            # Acknowledged writes must not fail here. Those without a reservation are late writes, and writes to a
-            # directory without a byte limit.
-            limited = files > 0 or (size > 0 and quota_dir.usage.max_bytes > 0 and not self.is_late_write)
+            # Acknowledged writes must not fail here. In a directory without a byte limit, they have no reservation.
+            limited = files > 0 or (size > 0 and quota_dir.usage.max_bytes > 0)
             if checked and limited and self.has_too_much_deleted(quota_dir):
                 fail(errno.ENOSPC)
             self._charge(quota_dir.usage, quota_dir.ino, size, files, checked)

@@ -24,9 +24,6 @@ from curve_storage.fs.protocol.requests.base import RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL, RenewSession
 
-REJECTED_JOURNAL_RETENTION_MS = 7 * 24 * 3600 * 1000
-"""How long the objects of a rejected journal are kept. It equals the default for the journal on its node."""
-
 
 class CachedReply(msgspec.Struct, array_like=True):
     """An encoded reply, with the process generation and sequence number of the command that produced it."""
@@ -66,12 +63,6 @@ class MountSession(msgspec.Struct, array_like=True):
     """The oldest data process whose objects may still be committed. The journals of earlier ones are finished."""
     is_maintenance: bool = False
     """Whether the session belongs to a maintenance worker or command, instead of to a mount."""
-    keep_objects_until: int = 0
-    """The time on the partition's clock before which none of the session's objects counts as orphaned."""
-
-    def on_journal_rejected(self, clock: int) -> None:
-        """Keep the session's uncommitted objects, because an administrator may export a journal that refers to them."""
-        self.keep_objects_until = clock + REJECTED_JOURNAL_RETENTION_MS
 
     def may_commit(self, object_number: int) -> bool:
         """Return whether an object that this session has uploaded can still become part of a file."""

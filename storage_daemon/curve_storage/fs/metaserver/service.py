@@ -56,7 +56,7 @@ from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, Rel
 from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.restores import AddRestoredItems
 from curve_storage.fs.protocol.requests.sessions import EndSession, RenewSession
-from curve_storage.fs.protocol.requests.slices import Append, LateWrite, Write
+from curve_storage.fs.protocol.requests.slices import Append, Write
 from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginSnapshot
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType, split_group
@@ -70,7 +70,6 @@ _GROWING_COMMANDS = (
     CreateInode,
     Link,
     Write,
-    LateWrite,
     Append,
     SetXattr,
     BeginSnapshot,

@@ -13,15 +13,13 @@ from typing import Any
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import CurveError, Fenced
-from curve_storage.fs.client import crash_recovery as salvage
-from curve_storage.fs.client.background import BackgroundTasks, renew_session
+from curve_storage.errors import CurveError
+from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.cache import retained
 from curve_storage.fs.client.cache.cached_file import CacheOwner
 from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.client.kept_writes import KeptWriteStore
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
@@ -30,19 +28,16 @@ from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager, PassthroughPolicy
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests.sessions import DEFAULT_LATE_WRITE_LIMIT, EndSession
+from curve_storage.fs.protocol.requests.sessions import EndSession
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import FuseSession
 from curve_storage.proto import filesystems_pb2 as pb
-from curve_storage.telemetry import logs
 
 _MDS_TIMEOUT = 5.0
 _RETRY_SECONDS = 0.5
 _LEASE_RELEASE_TIMEOUT = 1.0
 """Seconds that an exiting process spends on releasing its leases."""
-
-_log = logs.get("files")
 
 
 class FilesystemMount:
@@ -61,7 +56,6 @@ class FilesystemMount:
         self._metadata = WriteBehindClient(self._remote)
         self._objects = SliceStore(grant.stores(cluster), self._metadata, self.stall, grant.generation)
         self._filesystem: Filesystem | None = None
-        self._late_limit = DEFAULT_LATE_WRITE_LIMIT
 
     @classmethod
     async def open(
@@ -111,14 +105,6 @@ class FilesystemMount:
             "stores": {str(each): stores.statistics[each].as_dict() for each in stores.table.active},
         }
 
-    def limit_late_writes(self, limit: float, kept_writes: KeptWriteStore) -> None:
-        """Configure what happens to unsynced writes if the mount loses contact with the metaservers.
-
-        After `limit` seconds without contact they are no longer applied, but saved in `kept_writes` for export. Call
-        this before `take_over` or `recover_after_crash`.
-        """
-        self._late_limit, self._metadata.kept_writes = limit, kept_writes
-
     async def take_over(
         self, directory: Path, caches: Path, device: int, limits: CacheLimits, policy: PassthroughPolicy,
         *, write_behind: bool = True, read_leases: bool = True, timeouts: CacheTimeouts | None = None,
@@ -139,7 +125,7 @@ class FilesystemMount:
         cache = DiskCache(directory / retained.CACHE_DIRECTORY, limits, owner)
         self._filesystem = filesystem = Filesystem(self._metadata, self._objects, directory, self._cluster.clock, cache)
         filesystem.start(self._grant.run_renewals())
-        self._background = BackgroundTasks(filesystem, self._late_limit)
+        self._background = BackgroundTasks(filesystem)
         self._remote.registration = self._background.registration
         self._metadata.open_journals(
             directory, SmallFileUploader(self._objects, self._cluster.clock), take_leases=write_behind
@@ -189,47 +175,14 @@ class FilesystemMount:
             try:
                 if self.lost is None:
                     await self._metadata.release_leases()
-                    await self._end_session()
+                    await gather_or_cancel(
+                        self._remote.execute(each, EndSession()) for each in self._remote.used_partition_inos
+                    )
                 request = pb.ReleaseRequest(mount_id=self._metadata.session)
                 await self._cluster.mds.filesystems.ReleaseMount(request, timeout=_MDS_TIMEOUT)
                 return
             except CurveError:
                 await asyncio.sleep(_RETRY_SECONDS)
-
-    async def recover_after_crash(self, directory: Path) -> None:
-        """Commit or reject the unsynced writes of a mount whose FUSE connection is lost, then end its session.
-
-        Call it instead of `take_over`. It waits for the cluster indefinitely, unless the mount is released. Raises
-        CurveError or OSError, after which another process may repeat it.
-        """
-        metadata, renewals = self._metadata, asyncio.create_task(self._grant.run_renewals())
-        try:
-            overdue = False
-            for partition_ino in metadata.partition_inos:
-                overdue |= await renew_session(
-                    metadata, self._objects.stores, partition_ino, int(self._late_limit * 1000)
-                )
-            if overdue:
-                _log.error(
-                    "a lost mount was recovered after the time limit; its unsynced writes are not applied",
-                    limit=self._late_limit,
-                )
-                self._keep_all(directory)
-            else:
-                await salvage.recover_mount(directory, metadata, self._objects)
-            await self._end_session()
-        except Fenced:
-            # The session had already ended, or the mount was released.
-            self._keep_all(directory)
-        finally:
-            renewals.cancel()
-
-    async def _end_session(self) -> None:
-        await gather_or_cancel(self._remote.execute(each, EndSession()) for each in self._remote.used_partition_inos)
-
-    def _keep_all(self, directory: Path) -> None:
-        if self._metadata.kept_writes is not None:
-            self._metadata.kept_writes.keep_all(directory)
 
     async def release_leases(self) -> None:
         """Try briefly to release all leases before exiting, so that other mounts need not wait for the next process."""

@@ -25,7 +25,6 @@ from curve_storage.system.mountinfo import Mount, find_topmost, mounts
 from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs import mount_state
-from curve_storage.volumehost.fs.crash_recovery import CrashRecovery
 from curve_storage.volumehost.fs.mount_state import FINISHED, UNRELEASED, MountState
 from curve_storage.volumehost.ipc.client import KeeperClient
 from curve_storage.volumehost.supervisor.supervised import (
@@ -53,7 +52,7 @@ class FileMount(SupervisedProcess):
 
     def __init__(
         self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, spare: WarmSpare, state: MountState,
-        crash_recovery: CrashRecovery, on_gone: Callable[[FileMount], None],
+        on_gone: Callable[[FileMount], None],
     ) -> None:  # fmt: skip
         super().__init__(
             config, keeper, clock, spare, directory=config.mounts / state.name, mount_point=Path(state.path),
@@ -61,7 +60,6 @@ class FileMount(SupervisedProcess):
         )  # fmt: skip
         self.state = state
         self.released = False
-        self._crash_recovery = crash_recovery
         self._on_gone = on_gone
         self._gone = asyncio.Event()
 
@@ -152,8 +150,7 @@ class FileMount(SupervisedProcess):
                 "the file system is unmounted, but its data process has not finished flushing: "
                 f"{self.condition()[1] or 'one of its files is still open'}",
                 where=self.where,
-                todo="Wait for it to finish automatically, or use --force to discard writes that were not closed "
-                "or synced",
+                todo="Wait for it to finish automatically, or use --force to discard writes that were not synced",
             )
         await self.stop_supervising()
         await self._remove()
@@ -166,7 +163,6 @@ class FileMount(SupervisedProcess):
             f"--folder={self._directory}", f"--generation={state.generation}", f"--caches={self._config.caches}",
             f"--cache-size={cache.size}", f"--cache-free={cache.free}", f"--passthrough={cache.passthrough}",
             f"--entry-timeout={cache.entry_timeout}", f"--attribute-timeout={cache.attribute_timeout}",
-            f"--kept={self._config.kept / state.name}", f"--late-limit={self._config.late_writes.limit}",
         ]  # fmt: skip
         if state.read_only:
             arguments.append("--read-only")
@@ -186,11 +182,13 @@ class FileMount(SupervisedProcess):
         for process in await self._find_processes():
             process.kill()
             await process.wait_or_kill(STOP_TIMEOUT)
-        # If this fails, `_tear_down` tries again.
-        with suppress(OSError):
-            self._preserve_local_data(staged=True, last=False)
+        self._retain_cache()
+        # The mount's directory stays until it is unmounted, but no process will send these writes.
+        for part in ("journals", "staged"):
+            await asyncio.to_thread(shutil.rmtree, self._directory / part, ignore_errors=True)
         self._failure = (
-            "the mount is lost: the node was restarted, or its data process and the keeper exited at the same time"
+            "the mount and its unsynced writes are lost: the node was restarted, or the data process and the keeper "
+            "exited at the same time"
         )
 
     async def _supervision_loop(self) -> None:
@@ -234,11 +232,7 @@ class FileMount(SupervisedProcess):
                 process.kill()
             await process.wait_or_kill(CLOSE_TIMEOUT)
         await self._keeper.delete(self._keeper_key)
-        try:
-            self._preserve_local_data(staged=self._failure is not None, last=True)
-        # A full disk must not prevent the unmount.
-        except OSError as error:
-            self._log.error("failed to preserve the unsent writes of a mount; data was lost", reason=str(error))
+        self._retain_cache()
         if find_topmost(self._mount_point, mounts()) in found:
             await unmount(self._mount_point, lazy=True, deadline=PROBE_TIMEOUT)
         if not self.released:
@@ -250,29 +244,13 @@ class FileMount(SupervisedProcess):
         self._gone.set()
         self._on_gone(self)
 
-    def _preserve_local_data(self, *, staged: bool, last: bool) -> None:
-        """Before a mount is removed, move its disk cache away for reuse and its unsent writes to crash recovery.
-
-        No data process may be running.
-
-        Args:
-            staged: Whether to include writes that were neither closed nor synced.
-            last: Whether the mount's directory is no longer needed, so that it may be moved as a whole.
-
-        Raises:
-            OSError: The files could not be moved.
-        """
-        retained.retain(
-            self._config.caches, self._directory / retained.CACHE_DIRECTORY, self.state.id, self._clock.wall()
-        )
-        parts = ("journals", "staged") if staged else ("journals",)
-        try:
-            if not self.released:
-                self._crash_recovery.submit(self._directory, self.state, parts)
-        except OSError:
-            if not last:
-                raise
-            self._crash_recovery.submit_whole_directory(self._directory, self.state, parts)
+    def _retain_cache(self) -> None:
+        """Move the mount's disk cache away, so that the next mount can use it. No data process may be running."""
+        # A full disk must not prevent the unmount.
+        with suppress(OSError):
+            retained.retain(
+                self._config.caches, self._directory / retained.CACHE_DIRECTORY, self.state.id, self._clock.wall()
+            )
 
     def _save(self, **changes: Any) -> None:
         self.state = msgspec.structs.replace(self.state, **changes)

@@ -3,8 +3,7 @@
 Each mount has a directory `mounts/<id as 16 hex digits>`. It contains `state.json` and its mirror copy, the control
 sockets `control.<generation>`, `process.log`, and the files that the data process keeps there (see `fs.client`).
 
-The marker `mounts/<id>.unreleased` exists from the removal of a mount until the MDS has released it. The directory
-`salvage/<id>` contains a state file of the same format (see `crash_recovery`).
+The marker `mounts/<id>.unreleased` exists from the removal of a mount until the MDS has released it.
 """
 
 from __future__ import annotations

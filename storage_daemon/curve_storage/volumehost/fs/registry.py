@@ -17,7 +17,6 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs import mount_state
 from curve_storage.volumehost.fs.cache_gc import RetainedCacheCollector
-from curve_storage.volumehost.fs.crash_recovery import CrashRecovery
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.fs.mount_state import UNRELEASED, MountState
 from curve_storage.volumehost.ipc.client import KeeperClient
@@ -27,8 +26,8 @@ _log = logs.get("mounts")
 _RETRY_INTERVAL = 5.0
 """Seconds between attempts to release a mount at the MDS."""
 _MDS_TIMEOUT = 5.0
-_RECOVERY_WAIT_SECONDS = 10.0
-"""Seconds that a new mount waits for the crash recovery of lost mounts of the same file system."""
+_PREDECESSOR_WAIT_SECONDS = 10.0
+"""Seconds that a new mount waits for the removal of lost mounts of the same file system."""
 
 
 class MountRegistry:
@@ -48,12 +47,11 @@ class MountRegistry:
         self._clock = clock
         self._mds = mds
         self._releases = TaskSet()
-        self._crash_recovery = CrashRecovery(config)
         self._trimming: asyncio.Task[None] | None = None
 
     async def start(self) -> list[str]:
         """Resume all mounts of the previous volume host, and return a message for each one that failed."""
-        problems = self._crash_recovery.start()
+        problems = []
         self._trimming = asyncio.create_task(
             RetainedCacheCollector(self._config.caches, self._config.file_cache).run(self._clock)
         )
@@ -87,7 +85,6 @@ class MountRegistry:
             self._trimming.cancel()
         for mount in list(self.by_id.values()):
             await mount.stop_supervising()
-        await self._crash_recovery.stop()
 
     async def mount(self, filesystem: str, path: str, *, read_only: bool) -> FileMount:
         """Mount a file system at `path`, or return the identical mount that is already there.
@@ -135,15 +132,10 @@ class MountRegistry:
         return mount
 
     async def _wait_for_predecessors(self, filesystem: str) -> None:
-        """Wait a limited time for the crash recovery of this node's lost mounts of the file system.
-
-        Restarted applications should see what they wrote before. If they changed the same files first, the recovered
-        writes would be refused.
-        """
-        until = self._clock.monotonic() + _RECOVERY_WAIT_SECONDS
-        while self._clock.monotonic() < until and (
-            any(each.filesystem == filesystem for each in self._crash_recovery.pending.values())
-            or any(each.state.filesystem == filesystem and each.is_defunct for each in self.by_id.values())
+        """Wait a limited time until this node's lost mounts of the file system have left their caches for reuse."""
+        until = self._clock.monotonic() + _PREDECESSOR_WAIT_SECONDS
+        while self._clock.monotonic() < until and any(
+            each.state.filesystem == filesystem and each.is_defunct for each in self.by_id.values()
         ):
             await asyncio.sleep(0.05)
 
@@ -174,7 +166,7 @@ class MountRegistry:
 
     def _add(self, state: MountState) -> FileMount:
         mount = self.by_id[state.id] = FileMount(
-            self._config, self._keeper, self._clock, self.spare, state, self._crash_recovery, self._on_mount_removed
+            self._config, self._keeper, self._clock, self.spare, state, self._on_mount_removed
         )
         return mount
 
@@ -190,12 +182,8 @@ class MountRegistry:
     async def _release(self, mount_id: int) -> None:
         """Unregister a mount at the MDS, because its data process exited without doing so.
 
-        This first waits until the mount's unsent writes have been recovered, and retries until it succeeds.
+        This retries until it succeeds. The maintenance worker then ends the mount's session at the metaservers.
         """
-        if mount_id in self._crash_recovery.unreadable:
-            # Keep the mount registered, because a later volume host may be able to recover its writes.
-            return
-        await self._crash_recovery.wait_finished(mount_id)
         while True:
             try:
                 await self._mds().filesystems.ReleaseMount(filesystems_pb2.ReleaseRequest(mount_id=mount_id))

@@ -17,7 +17,6 @@ from curve_storage.clock import SystemClock
 from curve_storage.fuse import abi
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.filesystem_process import FilesystemProcess
-from curve_storage.volumehost.fs.crash_recovery import CrashRecovery
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.fs.mount_state import MountState
 from curve_storage.volumehost.worker.lifecycle import WorkerStage
@@ -39,7 +38,6 @@ def process(directory: Path, *, descriptor: int = -1, standby: bool = False) -> 
         standby=standby, takeover=standby, write_behind=True, read_leases=True,
         cache_size=0, cache_free=0, passthrough="never",
         caches=directory / "caches", entry_timeout=1.0, attribute_timeout=1.0,
-        kept=directory / "kept", late_limit=3600.0,
     )  # fmt: skip
     return FilesystemProcess(arguments)
 
@@ -65,7 +63,7 @@ async def test_restarted_volume_host_keeps_serving_process_and_kills_unready_suc
         for each in (process(tmp_path, standby=True), serving)
     ]
     config, state = VolumeHostConfig(root=tmp_path, node="node"), MountState(1, "shared", "/mnt", served=True)
-    mount: Any = FileMount(config, AsyncMock(), SystemClock(), Mock(), state, CrashRecovery(config), Mock())
+    mount: Any = FileMount(config, AsyncMock(), SystemClock(), Mock(), state, Mock())
     mount._find_processes, mount._supervise = AsyncMock(return_value=[new, old]), Mock()
     await mount.resume()
     assert mount.process is old and new.kill.called and not old.kill.called

@@ -14,7 +14,6 @@ import pytest
 from curve_storage.clock import SystemClock
 from curve_storage.errors import StoreReadOnly
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.client.kept_writes import KeptWriteStore
 from curve_storage.fs.client.write_behind.lease_policy import (
     BACKOFF_FACTOR,
     INITIAL_BACKOFF,
@@ -45,7 +44,6 @@ from curve_storage.fs.protocol.requests.sessions import RenewSession
 from curve_storage.fs.protocol.requests.slices import Append, GetSlices
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
-from curve_storage.volumehost.fs import kept_writes
 from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
 
 
@@ -124,7 +122,7 @@ async def test_restarted_data_process_never_replies_from_rejected_journal_entrie
         assert created.inode.ino == (await other.behind.query(work, Lookup(work, b"refused"))).inode.ino
         successor.behind.stop()
     await (await mount(1, 4)).behind.execute(ROOT_INO, RenewSession())
-    assert not list((world.folder / "mount1" / "refused").iterdir())
+    assert not list((world.folder / "mount1" / "journals").iterdir())
 
 
 async def test_a_damaged_journal_is_sent_up_to_the_damage(mount: Mount, world: Any) -> None:
@@ -151,9 +149,8 @@ async def test_journal_of_expired_lease_is_accepted_if_others_only_read(mount: M
     assert await other.names(work) == [b"late"]
 
 
-async def test_a_journal_beyond_the_time_limit_is_refused_and_kept_aside(mount: Mount, world: Any) -> None:
+async def test_a_journal_beyond_the_time_limit_is_refused(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2)
-    one.behind.kept_writes = KeptWriteStore(kept := world.folder / "kept" / "mount1", "shared", "/mnt")
     await one.behind.execute(ROOT_INO, RenewSession(limit=60_000))
     work = await one.busy_in(b"a")
     one.link.up.clear()
@@ -164,9 +161,6 @@ async def test_a_journal_beyond_the_time_limit_is_refused_and_kept_aside(mount: 
         await one.behind.sync(node)
     assert raised.value.errno == errno.EIO
     assert await other.names(work) == []
-    assert kept_writes.export(kept, world.folder / "exported") == []
-    (journal,) = (world.folder / "exported").glob("journal-*")
-    assert '"name":"bGF0ZQ=="' in journal.read_text()
 
 
 @pytest.mark.parametrize("killed", [False, True])

@@ -11,6 +11,9 @@ from curve_storage.fs.client import handles
 from curve_storage.fs.client.data import staging
 from curve_storage.fs.client.data.extents import ExtentMap
 from curve_storage.fs.client.handles import HandleTable
+from curve_storage.fs.client.write_behind.journal import Journal, JournalEntry
+from curve_storage.fs.protocol.requests.base import Reply, encode
+from curve_storage.fs.protocol.requests.leases import ReleaseInode
 from curve_storage.volumehost.fs import mount_state
 
 
@@ -91,3 +94,29 @@ def test_open_handles_and_their_locks_are_restored_from_disk(tmp_path: Path, mon
     again = HandleTable(tmp_path / "handles")
     assert (again.by_inode, again.ever_locked) == ({7: {1: {100}}, 8: {2: set()}}, {7, 8})
     again.close()
+
+
+def _write_journal(directory: Path, name: str) -> Journal:
+    (directory / "journals").mkdir(parents=True, exist_ok=True)
+    journal = Journal(directory / "journals" / name)
+    for ino in range(3):
+        journal.append(JournalEntry(0, ReleaseInode(ino), encode(Reply()), []))
+    journal.close()
+    return journal
+
+
+def test_journal_entry_is_valid_only_at_its_original_position(tmp_path: Path) -> None:
+    journal = _write_journal(tmp_path / "a", "0.1")
+    data, size = journal.path.read_bytes(), journal.size // 3
+    others = [_write_journal(tmp_path / "a", "0.2"), _write_journal(tmp_path / "b", "0.1")]
+    for rest in (data[2 * size :], data[:size], *(each.path.read_bytes()[size:] for each in others)):
+        journal.path.write_bytes(data[:size] + rest)
+        assert len(journal.read()) == 1
+
+
+@pytest.mark.parametrize("count", range(5))
+def test_truncated_journal_keeps_its_first_entries(tmp_path: Path, count: int) -> None:
+    journal = _write_journal(tmp_path, "0.1")
+    journal.truncate(count)
+    journal.close()
+    assert [entry.command for entry in journal.read()] == [ReleaseInode(ino) for ino in range(min(count, 3))]

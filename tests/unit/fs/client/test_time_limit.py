@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import errno
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from curve_storage.fs.client.background import BackgroundTasks
-from curve_storage.fs.client.kept_writes import KeptWriteStore
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.leases import AcquireLease
 from curve_storage.fs.protocol.requests.sessions import RenewSession
-from curve_storage.volumehost.fs import kept_writes
 
 LIMIT = 60
 
@@ -21,7 +18,6 @@ LIMIT = 60
 async def silent_mount(world: Any) -> tuple[Any, BackgroundTasks, int]:
     """Returns a mount with a staged write, its background work (not started), and the open handle."""
     mount = world.mount(1)
-    mount.files.metadata.kept_writes = KeptWriteStore(world.folder / "kept" / f"{1:016x}", "shared", "/mnt")
     background_tasks = BackgroundTasks(mount.files, LIMIT)
     await mount.files.metadata.execute(ROOT_INO, background_tasks.registration)
     handle = await mount.open()
@@ -29,15 +25,8 @@ async def silent_mount(world: Any) -> tuple[Any, BackgroundTasks, int]:
     return mount, background_tasks, handle
 
 
-def exported(world: Any) -> bytes:
-    (kept,) = kept_writes.find(world.folder / "kept")
-    assert (kept.filesystem, kept.path) == ("shared", "/mnt")
-    assert kept_writes.export(world.folder / "kept" / kept.mount, world.folder / "exported") == []
-    return bytes((world.folder / "exported" / f"inode-{world.node}").read_bytes())
-
-
 @pytest.mark.parametrize("flush_first", [False, True])
-async def test_overdue_staged_writes_are_kept_for_export_and_mount_continues(world: Any, flush_first: bool) -> None:
+async def test_overdue_staged_writes_are_dropped_and_mount_continues(world: Any, flush_first: bool) -> None:
     mount, background_tasks, handle = await silent_mount(world)
     world.wait(LIMIT + 1)
     if flush_first:
@@ -49,7 +38,7 @@ async def test_overdue_staged_writes_are_kept_for_export_and_mount_continues(wor
         await mount.sync(handle)
     assert raised.value.errno == errno.EIO
     assert await world.mount(2).read() == b""
-    assert exported(world) == b"old data"
+    assert not list((world.folder / "mount1" / "staged").iterdir())
     await mount.write(b"new")
     await mount.flush()
     assert await world.mount(3).read() == b"new"
@@ -75,12 +64,18 @@ async def test_a_mount_stays_overdue_until_it_resumes_in_time(world: Any) -> Non
     assert not (await change(ROOT_INO, RenewSession(resume=True))).overdue
 
 
-def test_kept_file_and_its_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    synced: list[Path] = []
-    monkeypatch.setattr("curve_storage.fs.client.kept_writes.fsync_directory", synced.append)
-    journal, kept = tmp_path / "mount" / "journals" / "0.1", tmp_path / "kept" / "mount"
-    journal.parent.mkdir(parents=True)
-    journal.write_bytes(b"entries")
-    KeptWriteStore(kept, "shared", "/mnt").keep(journal)
-    assert (kept / "journals" / "0.1").samefile(journal)
-    assert synced == [kept / "journals", kept, kept.parent, tmp_path]
+async def test_close_reports_overdue_writes_that_were_dropped_in_the_background(world: Any) -> None:
+    mount, background_tasks, handle = await silent_mount(world)
+    world.wait(LIMIT + 1)
+    await background_tasks._renew(ROOT_INO)
+    with pytest.raises(OSError) as raised:
+        await mount.files.close(world.node, handle)
+    assert raised.value.errno == errno.EIO
+
+
+async def test_short_disconnection_loses_nothing(world: Any) -> None:
+    mount, background_tasks, handle = await silent_mount(world)
+    world.wait(LIMIT - 1)
+    await background_tasks._renew(ROOT_INO)
+    await mount.sync(handle)
+    assert await world.mount(2).read() == b"old data"

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import Corruption
-from curve_storage.fs.client import crash_recovery
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.protocol.model import CHUNK_SIZE, ROOT_INO, Slice, SliceObjects
@@ -101,13 +100,12 @@ async def test_warm_cache_needs_no_object_after_a_compaction(world: Any, worker:
     assert await reader.read() == content
 
 
-async def test_staged_writes_of_a_lost_mount_are_recovered_after_a_compaction(world: Any, worker: Any) -> None:
+async def test_staged_writes_of_a_crashed_process_are_committed_after_a_compaction(world: Any, worker: Any) -> None:
     writer = world.mount(1)
     content = await write_parts(writer, 21)
     await writer.write(b"staged")
     await worker.compact()
-    successor = world.mount(1, 2).files
-    await crash_recovery.recover_staged_writes(world.folder / "mount1/staged", successor.metadata, successor.objects)
+    await world.mount(1, 2).flush()
     assert await world.mount(2).read() == b"staged" + content[6:]
 
 

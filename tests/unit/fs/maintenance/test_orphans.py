@@ -12,7 +12,7 @@ from curve_storage.errors import Corruption, CurveError, Fenced, Unavailable
 from curve_storage.fs.admin import dump
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.bloom_filter import BloomFilter
-from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata import keys
 from curve_storage.fs.metaserver import exports
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.base import RequestHeader
@@ -131,10 +131,7 @@ async def test_nothing_is_deleted_after_a_read_error_or_a_finding(
 
 
 @pytest.mark.parametrize("cause", ["conflict", "release"])
-async def test_objects_of_a_rejected_journal_are_kept_for_export(
-    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch, cause: str
-) -> None:
-    monkeypatch.setattr(sessions, "REJECTED_JOURNAL_RETENTION_MS", 10_000)
+async def test_objects_of_a_rejected_journal_are_collected(world: Any, worker: Any, cause: str) -> None:
     lost = world.mount(1)
     execute = lost.files.metadata.execute
     lease = (await execute(ROOT_INO, AcquireLease(world.node))).grant.lease
@@ -146,10 +143,8 @@ async def test_objects_of_a_rejected_journal_are_kept_for_export(
             await execute(ROOT_INO, ReplayJournal(lease, 0, [write], True))
         await execute(ROOT_INO, ReplayJournal(lease, 0, [], True))
     await worker.do(EvictSession(1))
-    for remaining in (1, 0):
-        world.wait(6)
-        await orphans.collect(worker.session)
-        assert len(worker.objects()) == remaining
+    await orphans.collect(worker.session)
+    assert not worker.objects()
 
 
 @pytest.mark.parametrize("damaged", [None, b"unreadable"])

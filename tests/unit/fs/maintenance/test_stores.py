@@ -15,7 +15,7 @@ from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.fs.admin import dump, fsck
 from curve_storage.fs.admin.stores import StoreAdmin
-from curve_storage.fs.client.background import renew_session
+from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.maintenance import orphans, tiering
 from curve_storage.fs.maintenance.drain import Drain
 from curve_storage.fs.metaserver.inventory import describe_partition, iter_partitions
@@ -57,7 +57,7 @@ class Site:
         for partition_ino in 2 * self.worker.metadata.partition_inos:
             await self.worker.session.renew(partition_ino)
             if mount:
-                await renew_session(self.mount.files.metadata, self.mount.files.objects.stores, partition_ino, 10**9)
+                await BackgroundTasks(self.mount.files, 10**6)._renew(partition_ino)
 
     async def upload(self) -> Slice:
         """Upload the next block of the file, without committing it."""

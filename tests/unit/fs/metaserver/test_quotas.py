@@ -36,7 +36,7 @@ from curve_storage.fs.protocol.requests.quotas import (
     SetQuota,
 )
 from curve_storage.fs.protocol.requests.sessions import RenewSession
-from curve_storage.fs.protocol.requests.slices import LateWrite, Write
+from curve_storage.fs.protocol.requests.slices import Write
 
 DIRECTORY = stat.S_IFDIR | 0o755
 
@@ -248,20 +248,17 @@ def test_deleted_files_that_wait_for_collection_are_limited(
     assert not problems(replica)
 
 
-@pytest.mark.parametrize("late", [False, True])
 def test_limit_on_deleted_files_does_not_reject_acknowledged_writes(
-    replica: Any, monkeypatch: pytest.MonkeyPatch, late: bool
+    replica: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither a late write nor a write to a directory without a byte limit has a reservation."""
+    """A write to a directory without a byte limit has no reservation."""
     monkeypatch.setattr(model, "DELETED_FILES_ALLOWANCE", 0)
-    top = tree(replica, b"a", 100 if late else 0, 3)
+    top = tree(replica, b"a", 0, 3)
     ino = replica.make(b"staged", parent=top)
     for _ in range(4):
         replica.make(b"file", parent=top)
         replica.do(Remove(top, b"file", False, 1))
     assert replica.do(CreateInode(top, b"file", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
 
-    inode = replica.ask(GetInode(ino)).inode
     staged = Write(ino, [model.Slice(0, 5, data=b"hello")], 1)
-    recovered = LateWrite(staged, inode.version, inode.version_lease, inode.mode, inode.uid, inode.gid)
-    assert not replica.do(recovered if late else staged).errno
+    assert not replica.do(staged).errno

@@ -3,12 +3,10 @@
 A file named `<ino>.<number>` is a sequence of records. Each has an offset (u64), a length (u32), a time (i64), the
 CRC32C of the data and the CRC32C of these fields, all little-endian, followed by the data. The second checksum is
 seeded with the record's position and the first record's checksum, so stale data from another file or position is never
-accepted. The files are never synced; close and fsync commit the data instead. For power failures, see
-`fs.client.crash_recovery`.
+accepted. The files are never synced, and are not read after a reboot; close and fsync commit the data instead.
 
-Two reserved offsets mark records for the next data process. A `_COMMITTED_MARKER` record holds a file offset (u64)
-below which all earlier writes have been committed. A `_BASE_VERSION_MARKER` record holds a `BaseVersion`. It is the
-first record of the file, and a later one replaces it.
+A record whose offset is `_COMMITTED_MARKER` tells the next data process the file offset (u64) below which all earlier
+writes have been committed.
 """
 
 from __future__ import annotations
@@ -24,13 +22,11 @@ from typing import Final
 
 from crc32c import crc32c
 
-from curve_storage.fs.client.data.base_version import BaseVersion
 from curve_storage.fs.client.data.extents import ExtentMap
 
 _FIELDS: Final = Struct("<QIqI")
 _HEADER_SIZE: Final = _FIELDS.size + 4
 _COMMITTED_MARKER: Final = (1 << 64) - 1
-_BASE_VERSION_MARKER: Final = _COMMITTED_MARKER - 1
 
 
 class StagingFile:
@@ -42,8 +38,6 @@ class StagingFile:
         written: The bytes of data that it contains.
         time: The time of the last write.
         resolved: Whether the writes have been committed or dropped.
-        base_version: The version on which the writes are based. Set it before the first write.
-        partly_committed: Whether `mark_committed` has been called.
     """
 
     def __init__(self, directory: Path, ino: int, number: int) -> None:
@@ -55,8 +49,6 @@ class StagingFile:
         self.extents: ExtentMap[int] = ExtentMap()
         self.size = self.written = self.time = 0
         self.resolved = False
-        self.base_version: BaseVersion | None = None
-        self.partly_committed = False
         self._seed = 0
         self._path = directory / f"{ino}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -70,17 +62,15 @@ class StagingFile:
                 self.size = file_size
             elif self.size + _HEADER_SIZE + fields[1] > file_size:
                 break
-            elif fields[0] >= _BASE_VERSION_MARKER:
+            elif fields[0] == _COMMITTED_MARKER:
                 data = os.pread(self._file, fields[1], self.size + _HEADER_SIZE)
-                self._apply_marker(fields[0] if crc32c(data) == fields[3] else 0, data)
+                if crc32c(data) == fields[3]:
+                    self.extents.remove_before(int.from_bytes(data, "little"))
+                self.size += _HEADER_SIZE + fields[1]
             else:
                 self._index_write(*fields[:3])
         if self.size != file_size:
             os.ftruncate(self._file, self.size)
-
-    @property
-    def path(self) -> Path:
-        return self._path
 
     def _read_header(self, at: int) -> tuple[int, ...] | None:
         """Return the fields of the record header at a position, or None if it is corrupt."""
@@ -123,9 +113,6 @@ class StagingFile:
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
         """Append a write, completely or not at all."""
-        if not self.size and self.base_version is not None:
-            self._append(_BASE_VERSION_MARKER, memoryview(note := self.base_version.pack()), 0)
-            self.size += _HEADER_SIZE + len(note)
         self._append(offset, data, time)
         self._index_write(offset, len(data), time)
 
@@ -145,28 +132,12 @@ class StagingFile:
         If the disk is full, the record is not written, and a later data process will not know it.
         """
         self.extents.remove_before(end)
-        self._append_marker(_COMMITTED_MARKER, end.to_bytes(8, "little"))
-
-    def set_base_version(self, base_version: BaseVersion) -> None:
-        """Record the file version to which these writes apply, once the preceding staging file has been committed."""
-        self._append_marker(_BASE_VERSION_MARKER, base_version.pack())
-
-    def _append_marker(self, kind: int, data: bytes) -> None:
-        time = os.fstat(self._file).st_mtime_ns
+        time, data = os.fstat(self._file).st_mtime_ns, end.to_bytes(8, "little")
         with suppress(OSError):
-            self._append(kind, memoryview(data), 0)
-            self._apply_marker(kind, data)
+            self._append(_COMMITTED_MARKER, memoryview(data), 0)
+            self.size += _HEADER_SIZE + len(data)
         # Restore the modification time, because `request_id` depends on it.
         os.utime(self._file, ns=(time, time))
-
-    def _apply_marker(self, kind: int, data: bytes) -> None:
-        number = int.from_bytes(data[:8], "little")
-        if kind == _COMMITTED_MARKER:
-            self.extents.remove_before(number)
-            self.partly_committed = True
-        elif kind == _BASE_VERSION_MARKER:
-            self.base_version = BaseVersion.unpack(data)
-        self.size += _HEADER_SIZE + len(data)
 
     def _index_write(self, offset: int, length: int, time: int) -> None:
         self.extents.cover(offset, offset + length, self.size + _HEADER_SIZE - offset)
@@ -213,16 +184,6 @@ class StagingFile:
         file, self._file = self._file, -1
         if file >= 0:
             os.close(file)
-
-
-def sync_removals(staging_directory: Path) -> None:
-    """Sync the staging directory, so that a power failure cannot bring back files that were dropped."""
-    with suppress(OSError):
-        directory = os.open(staging_directory, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
 
 
 def load_all(directory: Path) -> dict[int, list[StagingFile]]:

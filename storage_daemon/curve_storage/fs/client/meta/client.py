@@ -11,7 +11,6 @@ import os
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container
-from pathlib import Path
 from typing import Final, get_args
 
 from curve_storage.aio import eager
@@ -22,7 +21,6 @@ from curve_storage.client.sequence import RetryNumbering, SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import Clock
 from curve_storage.errors import Cancelled, CurveError, Unavailable
-from curve_storage.fs.client.kept_writes import KeptWriteStore
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, partition_ino_of
 from curve_storage.fs.protocol.requests.base import (
@@ -69,8 +67,6 @@ class MetadataClient(ABC):
     session: int
     clock: Clock
     calls: CopysetClient
-    kept_writes: KeptWriteStore | None = None
-    """Where rejected writes are kept for export. Without it they are dropped."""
 
     @property
     @abstractmethod
@@ -155,11 +151,6 @@ class MetadataClient(ABC):
     def report_loss(self, ino: int) -> None:
         """Raise EIO if the metaserver has rejected journaled changes of this inode. Each loss is reported only once."""
         return None
-
-    def keep_for_export(self, path: Path) -> None:
-        """Save a rejected journal or staging file on the node, so that an administrator can export its writes."""
-        if self.kept_writes is not None:
-            self.kept_writes.keep(path)
 
 
 class RemoteMetadataClient(MetadataClient):

@@ -129,20 +129,13 @@ class WriteBehindClient(MetadataClient):
         return self.remote.used_partition_inos
 
     async def recover(
-        self,
-        directory: Path,
-        uploader: SmallFileUploader | None = None,
-        *,
-        take_leases: bool = True,
-        exclude: Container[str] = (),
+        self, directory: Path, uploader: SmallFileUploader | None = None, *, take_leases: bool = True
     ) -> None:
         """Call `open_journals`, and wait until all partitions have been recovered. Raises CurveError or OSError."""
-        self.open_journals(directory, uploader, take_leases=take_leases, exclude=exclude)
+        self.open_journals(directory, uploader, take_leases=take_leases)
         await gather_or_cancel([self._wait_for_recovery(each) for each in self.partition_inos])
 
-    def open_journals(
-        self, directory: Path, uploader: SmallFileUploader | None, *, take_leases: bool, exclude: Container[str] = ()
-    ) -> None:
+    def open_journals(self, directory: Path, uploader: SmallFileUploader | None, *, take_leases: bool) -> None:
         """Enable write-behind. From now on, the requests to each partition wait for its `start_recovery`.
 
         Call it after the earlier data processes have stopped. Raises OSError.
@@ -151,15 +144,13 @@ class WriteBehindClient(MetadataClient):
             directory: The mount's state directory.
             uploader: Uploads journaled file data. Without it, only inline data is journaled.
             take_leases: Whether to acquire leases from now on.
-            exclude: The names of journals to treat as missing.
         """
         self._uploader = uploader
         self._journals, self._lost_directory = directory / "journals", directory / "lost"
         for each in (self._journals, self._lost_directory):
             each.mkdir(mode=0o700, exist_ok=True)
         self._lost = set(map(int, os.listdir(self._lost_directory)))
-        names = [name for name in os.listdir(self._journals) if name not in exclude]
-        self._unrecovered = sorted([tuple(map(int, name.split("."))) for name in names])
+        self._unrecovered = sorted([tuple(map(int, name.split("."))) for name in os.listdir(self._journals)])
         self._takes_leases = take_leases
 
     def start_recovery(self, ino: int) -> asyncio.Task[None]:
@@ -203,7 +194,6 @@ class WriteBehindClient(MetadataClient):
                 partition_ino_of(ino),
                 on_contention=self._on_contention,
                 on_lost=self._record_loss,
-                on_rejected=self.keep_for_export,
             )
         return context
 

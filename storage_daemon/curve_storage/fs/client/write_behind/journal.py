@@ -3,8 +3,8 @@
 Each entry consists of a length (u32), a CRC32C (u32, both little-endian) and a `JournalEntry` as MessagePack. It is
 written before the kernel gets its reply. The file is never synced; fsync waits for the metaservers instead.
 
-After a power loss, the entries up to the first corrupt one are valid. Each checksum is seeded with the mount, the lease
-and the entry's offset, so stale data from another file or position is never accepted.
+The entries up to the first corrupt one are valid. Each checksum is seeded with the mount, the lease and the entry's
+offset, so stale data from another file or position is never accepted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from crc32c import crc32c
 
 from curve_storage.fs.protocol.requests.base import encode
 from curve_storage.fs.protocol.requests.leases import JournaledCommand
-from curve_storage.system.atomic_file import write_atomic
 from curve_storage.telemetry import logs
 
 _HEADER: Final = Struct("<II")
@@ -47,7 +46,6 @@ class Journal:
         self.path = path
         self.size = 0
         self._file = -1
-        self._refusal = path.parent.parent / "refused" / path.name
         self._seed: int = crc32c("/".join(path.parts[-3:]).encode())
 
     def _checksum(self, body: bytes | memoryview, at: int) -> int:
@@ -79,19 +77,16 @@ class Journal:
             at += _HEADER.size + length
         return entries
 
-    def mark_refused(self, applied: int) -> None:
-        """Record on disk that the metaservers have applied only the first `applied` entries and refused the rest.
-
-        This goes into a separate file, because the journal itself may be hard-linked into the directory of writes saved
-        for export.
-        """
-        self._refusal.parent.mkdir(mode=0o700, exist_ok=True)
-        write_atomic(self._refusal, b"%d" % applied)
-
-    def applied_before_refusal(self) -> int | None:
-        """Return how many entries were applied before the journal was refused, or None if no valid mark says so."""
-        mark = self._refusal.read_bytes() if self._refusal.exists() else b""
-        return int(mark) if mark.isdigit() else None
+    def truncate(self, count: int) -> None:
+        """Remove all entries after the first `count`."""
+        data, size = self.path.read_bytes(), 0
+        for _ in range(count):
+            if size + _HEADER.size <= len(data):
+                size += _HEADER.size + _HEADER.unpack_from(data, size)[0]
+        if self._file < 0:
+            self._file = os.open(self.path, os.O_WRONLY | os.O_CLOEXEC)
+        self.size = min(size, len(data))
+        os.ftruncate(self._file, self.size)
 
     def close(self) -> None:
         file, self._file = self._file, -1
@@ -101,5 +96,3 @@ class Journal:
     def remove(self) -> None:
         self.close()
         self.path.unlink(missing_ok=True)
-        if self._refusal.exists():
-            self._refusal.unlink()

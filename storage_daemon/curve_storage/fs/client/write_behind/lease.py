@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Final, cast
 
 from msgspec.structs import replace
@@ -103,7 +102,6 @@ class LeaseContext:
         partition_ino: Any inode number of the partition.
         on_contention: Called with the directory that another mount needs, or with 0 if it is no particular one.
         on_lost: Called with the inodes whose journaled changes were rejected.
-        on_rejected: Called with the path of a journal that was rejected.
     """
 
     def __init__(
@@ -113,14 +111,12 @@ class LeaseContext:
         *,
         on_contention: Callable[[int], None],
         on_lost: Callable[[list[int]], None],
-        on_rejected: Callable[[Path], None],
     ) -> None:
         self.filesystem = remote.filesystem_id
         self.partition = partition_ino >> INO_BITS
         self.clock = remote.clock
         self.on_contention = on_contention
         self.on_lost = on_lost
-        self.on_rejected = on_rejected
         self.ino_pool = InoPool()
         self.newest_lease_id = 0
         """The highest lease ID that the partition has granted to this process."""
@@ -412,8 +408,8 @@ class HeldLease:
     async def _handle_rejection(self) -> None:
         """End the lease after the metaserver has rejected its journal.
 
-        The lost changes are logged and recorded for fsync to report, the journal is saved for export, and cached copies
-        of the affected inodes are invalidated.
+        The lost changes are logged and recorded for fsync to report, and cached copies of the affected inodes are
+        invalidated.
         """
         self.ending = True
         entries = [each.entry for each in self._unsent]
@@ -424,12 +420,11 @@ class HeldLease:
             changes=len(self._unsent), inos=inos[:100], names=_names(entries)[:100],
         )  # fmt: skip
         self._context.on_lost(inos)
-        self._context.on_rejected(self.journal.path)
         for first in range(0, len(inos), MAX_PAGE_ITEMS):
             await self._context.send(InvalidateInodes(inos[first : first + MAX_PAGE_ITEMS]))
-        # Record how many entries were applied, because the metaservers forget that once the lease is released.
-        with suppress(OSError):  # A full disk must not block the mount.
-            self.journal.mark_refused(self._applied)
+        # Once the lease is released, the next data process takes every entry in the journal as applied.
+        with suppress(OSError):  # A failed disk must not block the mount.
+            self.journal.truncate(self._applied)
         await self._context.send(ReplayJournal(self.id, self._applied, [], last=True))
         self._finish()
 
@@ -462,7 +457,7 @@ class HeldLease:
 
     async def recover(self) -> list[JournalEntry]:
         """Send the rest of an earlier process's journal, end its lease, and return the entries that took effect."""
-        entries = self.journal.read()[: self.journal.applied_before_refusal()]
+        entries = self.journal.read()
         reply = await self._context.send(ReplayJournal(self.id, 0, []))
         self.ending, self._applied = True, reply.applied if reply.journal_open else len(entries)
         for entry in entries[self._applied :]:

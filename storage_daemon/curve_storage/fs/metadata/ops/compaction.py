@@ -1,8 +1,8 @@
 """Commit compactions, and keep the list of chunks that may need one.
 
-A compaction replaces slices of one chunk without changing the file's content, version or times, so caches, locks and
-crash recovery are not affected. The new slices reuse sequence numbers of the replaced ones. Writes that were committed
-in the meantime have higher numbers, and therefore stay on top. `fs.maintenance.policy` chooses the slices.
+A compaction replaces slices of one chunk without changing the file's content, version or times, so caches and locks are
+not affected. The new slices reuse sequence numbers of the replaced ones. Writes that were committed in the
+meantime have higher numbers, and therefore stay on top. `fs.maintenance.policy` chooses the slices.
 """
 
 from __future__ import annotations

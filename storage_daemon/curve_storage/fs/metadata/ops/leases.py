@@ -232,7 +232,6 @@ def replay_journal(
     except OSError:
         # End the lease now, because the mount's following `InvalidateInodes` would otherwise wait for it.
         partition.state.leases.pop(request.lease, None)
-        session.on_journal_rejected(partition.state.clock)
         return ReplayReply(errno.ESTALE)
     applied = session.journals[request.lease] = applied + len(changes)
     if request.last:

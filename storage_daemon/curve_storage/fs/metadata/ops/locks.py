@@ -90,19 +90,6 @@ def check_not_revoked(partition: Partition, ino: int, session: int) -> None:
         fail(errno.EIO)
 
 
-def check_late_write(partition: Partition, ino: int, session: int) -> None:
-    """Fail unless a write recovered from a crashed mount may be applied to the file.
-
-    In addition to `check_not_revoked`, this fails with EBUSY while another mount holds a lock. The crashed mount may
-    have released its own lock and abandoned the write.
-    """
-    check_not_revoked(partition, ino, session)
-    if any(
-        lock.session != session and sessions.is_alive(partition, lock.session) for lock in _load(partition, ino).held
-    ):
-        fail(errno.EBUSY)
-
-
 def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply:
     """Acquire or release an advisory lock on a file. Fails with EAGAIN if a live session holds a conflicting one.
 

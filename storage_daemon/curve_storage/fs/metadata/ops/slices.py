@@ -27,7 +27,7 @@ from curve_storage.fs.protocol.model import (
     Slice,
 )
 from curve_storage.fs.protocol.requests.base import InodeReply, encode
-from curve_storage.fs.protocol.requests.slices import Allocate, Append, LateWrite, SetWriteError, Write
+from curve_storage.fs.protocol.requests.slices import Allocate, Append, SetWriteError, Write
 
 MAX_SLICES_PER_STEP: Final = 512
 """A truncation stops at the next chunk after removing this many slices, because it blocks all other commands."""
@@ -61,7 +61,7 @@ def write(partition: Partition, request: Write) -> InodeReply:
     size = inode.size
     _add_slices(partition, inode, request.slices)
     is_charged = inode.links > 0 or inode.open_unlinked
-    if inode.layout and is_charged and (partition.reserving_session or partition.is_late_write):
+    if inode.layout and is_charged and partition.reserving_session:
         # Compacting a sparse file lowers its usage. A mount that had not seen that yet has acknowledged writes within
         # the file's size without reserving quota, so they must not be refused.
         within_size = min(inode.stored_bytes, size) + inode.xattr_bytes - before
@@ -70,19 +70,6 @@ def write(partition: Partition, request: Write) -> InodeReply:
     charge(partition, inode, before)
     inode.mtime, inode.ctime = request.time, max(inode.ctime, request.time)
     return InodeReply(inode=inode)
-
-
-def late_write(partition: Partition, request: LateWrite) -> InodeReply:
-    """Apply a write that was recovered from a crashed mount. Fails with ESTALE if the file has changed since."""
-    inode = partition.inode(request.write.ino)
-    if (
-        (inode.version, inode.version_lease) != (request.version, request.version_lease)
-        or (inode.mode, inode.uid, inode.gid) != (request.mode, request.uid, request.gid)
-        or partition.get(keys.key(keys.XATTR, inode.ino) + b"security.capability") is not None
-    ):
-        fail(errno.ESTALE)
-    partition.is_late_write = True
-    return write(partition, request.write)
 
 
 def append(partition: Partition, request: Append) -> InodeReply:

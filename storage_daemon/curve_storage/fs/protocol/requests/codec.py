@@ -33,7 +33,7 @@ Command = (
     | leases.AcquireLease | leases.ReplayJournal | leases.InvalidateInodes | leases.ReleaseLeases | locks.SetLock
     | locks.CloseLocks | read_leases.AcquireReadLease | read_leases.ReleaseReadLease | reservations.ReserveQuota
     | reservations.RecallReservations | sessions.RenewSession | sessions.EndSession | slices.Write | slices.Append
-    | slices.Allocate | slices.LateWrite | slices.SetWriteError | space.RequestSpace
+    | slices.Allocate | slices.SetWriteError | space.RequestSpace
 )  # fmt: skip
 Query = (
     SnapshotQuery | attributes.GetInode | attributes.GetXattr | attributes.PeekInode | compaction.ListChangedChunks

@@ -12,8 +12,8 @@ from curve_storage.fs.protocol.store_table import StoreTable
 
 SESSION_TTL: Final = 30.0
 """Seconds without a command after which other mounts may take over a session's locks."""
-DEFAULT_LATE_WRITE_LIMIT: Final = 3600.0
-"""The default for the seconds without contact after which a mount's unsynced writes are no longer applied."""
+CONTACT_LIMIT: Final = 3600.0
+"""Seconds without contact after which a mount's unsynced writes are too old to be applied."""
 
 
 class SessionInfo(msgspec.Struct, array_like=True):

@@ -52,21 +52,6 @@ class Write(BaseCommand[InodeReply], tag=12):
     reserved: bool = False
 
 
-class LateWrite(BaseCommand[InodeReply], tag=25):
-    """Apply a `Write` that was recovered from a crashed mount, if the file has not changed since.
-
-    Fails with ESTALE unless the version, mode and owner match and the file has no capabilities, which the kernel would
-    have removed before a write. Fails with EBUSY if another mount holds a lock on the file.
-    """
-
-    write: Write
-    version: Number
-    version_lease: Number
-    mode: Uint32
-    uid: Uint32
-    gid: Uint32
-
-
 class Append(BaseCommand[InodeReply], tag=13):
     """Add slices consecutively at the end of the file, ignoring their offsets.
 
