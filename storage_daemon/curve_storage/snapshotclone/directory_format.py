@@ -30,8 +30,11 @@ from curve_storage.fs.protocol.model import (
     OBJECT_SIZE,
     Number,
     QuotaUsage,
+    Ranges,
     Slice,
     SliceObjects,
+    is_valid_preallocation,
+    overlap,
 )
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeItem, TreeLink, TreeSlice, TreeXattr
 from curve_storage.fs.snapshots.tree_reader import BYTES_PER_PAGE, ITEMS_PER_PAGE
@@ -177,6 +180,8 @@ class TreeTotals:
         self._uncharged = array("Q")
         """For each inode, the part of its size that does not count towards the quota yet."""
         self._xattr_bytes = array("I")
+        self._preallocated: Ranges = ()
+        """The preallocated ranges of the last inode, which precedes its extents directly."""
 
     @property
     def inodes(self) -> int:
@@ -187,7 +192,9 @@ class TreeTotals:
         if not self._is_valid(item):
             raise Corruption(f"an item of the type {type(item).__name__} for file {item.index} is invalid")
         if isinstance(item, TreeInode):
-            self._uncharged.append(item.size)
+            self._preallocated, size = item.preallocated, overlap(item.preallocated)
+            self._uncharged.append(max([item.size, *(end for _, end in item.preallocated)]) - size)
+            self.usage.bytes += size
             self._xattr_bytes.append(0)
         if isinstance(item, TreeInode | TreeLink):
             self.usage.files += 1
@@ -195,7 +202,9 @@ class TreeTotals:
             self._xattr_bytes[item.index] += (size := xattr_size(item.name, item.value))
             self.usage.bytes += size
         elif isinstance(item, Extent):
-            self._uncharged[item.index] -= (size := min(item.length, self._uncharged[item.index]))
+            ranges = self._preallocated if item.index == self.inodes - 1 else ()
+            outside = item.length - overlap(ranges, item.offset, item.offset + item.length)
+            self._uncharged[item.index] -= (size := min(outside, self._uncharged[item.index]))
             self.usage.bytes += size
             self.data_bytes += item.length
 
@@ -205,7 +214,8 @@ class TreeTotals:
         if isinstance(item, TreeInode | TreeLink) and item.parent >= max(1, self.inodes):
             return False
         if isinstance(item, TreeInode):
-            return item.index == self.inodes and len(item.target) <= MAX_SYMLINK_LENGTH
+            is_next = item.index == self.inodes
+            return is_next and len(item.target) <= MAX_SYMLINK_LENGTH and is_valid_preallocation(item.preallocated)
         if item.index >= self.inodes:
             return False
         if isinstance(item, TreeXattr):

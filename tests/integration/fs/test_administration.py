@@ -77,6 +77,24 @@ def test_file_system_quota_is_enforced_on_all_mounts(files: FsPlayground, mounte
     (mounted.other / "second").write_bytes(bytes(MiB))
 
 
+def test_full_quota_still_allows_overwrites_and_writes_into_preallocated_space(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
+    def run(mount: Path, command: str) -> str:
+        return subprocess.run(command, shell=True, cwd=mount, capture_output=True, text=True).stderr
+
+    files.curve("fs", "quota", mounted.name, "--size", "4Mi")
+    assert not run(mounted.one, "fallocate -l 1M whole; touch log; fallocate -n -l 1M log; head -c 1M /dev/zero >plain")
+    assert "No space" in run(mounted.one, "head -c 4M /dev/zero > filler")
+    # A refused write can leave less than its length free.
+    assert "No space" in run(mounted.one, "dd if=/dev/zero of=rest bs=4k oflag=direct")
+    assert "No space" in run(mounted.other, "fallocate -l 4k more")
+    for mount in (mounted.other, mounted.one):
+        for name in ("plain", "whole", "log"):
+            assert not run(mount, f"dd if=/dev/urandom of={name} bs=64k count=16 conv=notrunc,fsync status=none")
+    assert not run(mounted.other, "truncate -s 0 log; fallocate -l 1M more")
+
+
 @pytest.mark.parametrize("size", [0, MiB])
 def test_write_beyond_the_quota_fails_and_truncation_works(
     files: FsPlayground, mounted: MountedFilesystem, size: int

@@ -332,12 +332,29 @@ def test_holes_use_no_space_and_are_reported_by_lseek(here: Path, there: Path) -
     with opened(here / "file") as file:
         os.pwrite(file, b"x" * 4096, 100 * GiB)
         os.ftruncate(file, 200 * GiB)
-    with opened(there / "file") as file:
+    with opened(there / "file", os.O_RDONLY) as file:
         assert os.fstat(file).st_blocks == 8
         assert os.lseek(file, 0, os.SEEK_DATA) == 100 * GiB
         assert os.lseek(file, 100 * GiB, os.SEEK_HOLE) == 100 * GiB + 4096
         with refused(errno.ENXIO):
             os.lseek(file, 101 * GiB, os.SEEK_DATA)
+
+
+@pytest.mark.parametrize("create", ["fallocate -l", "truncate -s"])
+@pytest.mark.parametrize("copy", ["cp data copy", "tar -Scf archive data && tar -xOf archive > copy"])
+def test_programs_that_skip_holes_copy_what_a_mapping_has_written(here: Path, create: str, copy: str) -> None:
+    data = random.Random(1).randbytes(2 * MiB)
+    subprocess.run([*create.split(), str(len(data)), here / "data"], check=True)
+    # Start the child first, because closing an inherited descriptor would write the pages back.
+    with subprocess.Popen(f"read go; {copy}", shell=True, cwd=here, stdin=subprocess.PIPE) as child:
+        # This makes the kernel cache `st_blocks`.
+        (here / "data").stat()
+        with opened(here / "data") as file:
+            mapping = mmap.mmap(file, 0)
+        with mapping:
+            mapping[:] = data
+            child.communicate(b"\n")
+    assert not child.returncode and (here / "copy").read_bytes() == data
 
 
 def test_a_large_file_is_copied_and_mapped(here: Path, there: Path) -> None:

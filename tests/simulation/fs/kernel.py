@@ -352,6 +352,11 @@ class Kernel:
             if not handle.flags & os.O_DIRECT:
                 pages.update({offset + at: data[at : at + PAGE] for at in range(0, len(data), PAGE)})
 
+    async def preallocate(self, handle: Handle, size: int) -> None:
+        body = abi.FALLOCATE_IN.pack(handle.number, 0, size, abi.Fallocate.KEEP_SIZE, 0)
+        async with self._locked(handle.node):
+            await self._request(Opcode.FALLOCATE, handle.node, body)
+
     async def punch(self, handle: Handle, offset: int, size: int) -> None:
         mode = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.KEEP_SIZE
         async with self._locked(handle.node):

@@ -16,8 +16,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops.slices import decode_slice
 from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir
-from curve_storage.fs.protocol.model import ROOT_INO, XATTR_OVERHEAD
+from curve_storage.fs.protocol.model import ROOT_INO, XATTR_OVERHEAD, Inode
 from tests.simulation.fs.kernel import Handle
 from tests.simulation.fs.workload import KEEP, Workload
 from tests.simulation.fs.world import FileNode, FilesWorld
@@ -90,7 +91,7 @@ class QuotaWorkload(Workload):
         for _, value in partition.scan_prefix(keys.QUOTA_DIR):
             tree = decode_quota_dir(value)
             sizes = {
-                inode.ino: min(inode.stored_bytes, inode.size) + xattrs[inode.ino]
+                inode.ino: _data_charge(partition, inode) + xattrs[inode.ino]
                 for inode in inodes
                 if inode.quota_dir == tree.ino and (names[inode.ino] or inode.open_unlinked)
             }
@@ -102,6 +103,16 @@ class QuotaWorkload(Workload):
             named = sum(size for node, size in sizes.items() if names[node]), sum(names[node] for node in sizes)
             if (named[0] > MAX_BYTES or named[1] > MAX_FILES) and self.undisturbed:
                 self.world.fail(f"the tree exceeds its quota with (bytes, files) {named}")
+
+
+def _data_charge(partition: Partition, inode: Inode) -> int:
+    """Recompute the charge of a file, which in this workload can be preallocated only from its start."""
+    if not inode.preallocated:
+        return min(inode.stored_bytes, inode.size)
+    ((_, end),) = inode.preallocated
+    stored = [decode_slice(value) for _, value in partition.scan_prefix(keys.key(keys.SLICE, inode.ino))]
+    beyond = sum(max(0, each.end - max(end, each.offset)) for each in stored if not each.is_hole)
+    return min(end + beyond, max(end, inode.size))
 
 
 class _Program:
@@ -188,6 +199,12 @@ class _Program:
 
     async def _fill(self, handle: Handle) -> WrittenFile:
         file, offset, accepted = WrittenFile(handle.node), 0, []
+        promised = self._rng.choice(_SIZES) if self._rng.random() < 0.2 else 0
+        if promised:
+            work = self._kernel.preallocate(handle, promised)
+            error, _ = await self._try(f"preallocate {promised} of {handle.node}", work, handle.node)
+            promised = 0 if error else promised
+            self._world.counts["preallocations"] += not error
         for _ in range(self._rng.randint(0, 3)):
             data = bytes([self._rng.randint(1, 255)]) * self._rng.choice(_SIZES)
             work = self._kernel.write_through(handle, offset, data)
@@ -195,6 +212,8 @@ class _Program:
             if not error:
                 accepted.append((offset, data))
             elif error == errno.ENOSPC:
+                if offset + len(data) <= promised and self._load.undisturbed and not self._world.store.headroom:
+                    self._world.fail(f"a write into the preallocated space of inode {handle.node} is refused")
                 file.refused.append((offset, data))
             offset += len(data)
             await asyncio.sleep(self._rng.choice((0.0, 0.0, 0.3)))

@@ -255,6 +255,11 @@ def xattrs_are_not_charged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(attributes, "xattr_size", lambda name, value: 0)
 
 
+@mutation("A write into preallocated space is charged to the quota again", FILES, "quotas")
+def preallocated_writes_are_charged(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(slices, "overlap", lambda *_: 0)
+
+
 @mutation("Removing an open file frees its quota", FILES, "quotas")
 def open_unlinked_files_are_not_charged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Filesystem, "charge_if_open", _nothing)

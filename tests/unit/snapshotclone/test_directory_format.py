@@ -47,7 +47,7 @@ def test_stored_items_and_chunk_boundaries_do_not_change() -> None:
     items = [TOP, TreeLink(1, 0, b"l"), TreeXattr(1, b"k", b"v"), *(TreeSlice(1, 50, each) for each in slices)]
     (chunk,) = pack(items, Content.FILE_METADATA)
     assert msgspec.msgpack.decode(chunk.pieces[0]) == [
-        [1, 0, 0, b"", 0o40755, 1, 2, 3, 4, 5, 4096, 0, b""],
+        [1, 0, 0, b"", 0o40755, 1, 2, 3, 4, 5, 4096, 0, b"", []],
         [2, 1, 0, b"l"],
         [3, 1, b"k", b"v"],
         [5, 1, 9, 4 * MiB],
@@ -86,10 +86,18 @@ def test_totals_count_overwritten_data_as_the_quota_does() -> None:
     assert (totals.inodes, totals.usage.files, totals.usage.bytes, totals.data_bytes) == (2, 3, 134, 160)
 
 
+def test_totals_count_preallocated_ranges_once() -> None:
+    totals, file = TreeTotals(), replace(FILE, size=MiB, preallocated=((0, 4096), (2 * MiB, 3 * MiB)))
+    for item in (TOP, file, Extent(1, 0, 4000), Extent(1, 0, 4196)):
+        totals.add(item)
+    assert totals.usage.bytes == 4096 + MiB + 100
+
+
 @pytest.mark.parametrize(
     "item",
     [
         replace(FILE, index=2),
+        replace(FILE, preallocated=((8, 4),)),
         replace(FILE, parent=1),
         replace(FILE, name=b"n" * 256),
         replace(FILE, target=b"t" * 4096),

@@ -23,6 +23,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from curve_storage.aio import eager
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
@@ -36,7 +38,7 @@ from curve_storage.fs.client.handles import HandleTable
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile, errno_of
 from curve_storage.fs.client.write_budget import WriteBudgets
-from curve_storage.fs.protocol.model import MAX_INT64, MAX_JOURNALED_DATA, Inode
+from curve_storage.fs.protocol.model import MAX_INT64, MAX_JOURNALED_DATA, Inode, overlap
 from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply
 from curve_storage.fs.protocol.requests.gc import CloseUnlinked, OpenUnlinked
@@ -54,6 +56,8 @@ _SYNC_FLAGS: Final = os.O_DSYNC | os.O_DIRECT
 """The open flags that make a write synchronous."""
 _UNCACHED: Final = 1 << 62
 """Set in a handle that bypasses the page cache. It keeps doing so if fcntl(2) changes the flags of the open file."""
+_MAPPABLE: Final = 1 << 61
+"""Set in a handle that was opened with O_RDWR, as a shared, writable mapping requires."""
 _CAPABILITY: Final = b"security.capability"
 _NO_XATTR: Final = (errno.ENODATA,)
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
@@ -176,6 +180,20 @@ class Filesystem:
         file = self.files.get(inode.ino)
         return inode if file is None else file.local_view(inode)
 
+    def _may_be_mapped(self, ino: int) -> bool:
+        """Return whether a mapping may have changed pages of a file that the kernel has not written back.
+
+        The kernel reports neither mappings nor changed pages, but it keeps a mapping's handle open even after close(2).
+        """
+        handles = self.handles.by_inode.get(ino)
+        return handles is not None and any(handle & _MAPPABLE for handle in handles)
+
+    def with_mapped_data(self, inode: Inode) -> Inode:
+        """Return an inode for a reply to the kernel, without holes in `st_blocks` if a mapping may have filled them."""
+        if not self._may_be_mapped(inode.ino):
+            return inode
+        return replace(inode, stored_bytes=inode.stored_bytes + inode.size - overlap(inode.preallocated, 0, inode.size))
+
     async def query_inode(self, ino: int, query: BaseQuery[InodeReply]) -> Inode:
         """Send a query that returns an inode, and return the local view of that inode."""
         return self.local_view((await self.metadata.query(ino, query)).inode)
@@ -263,7 +281,10 @@ class Filesystem:
     def add_handle(self, request_id: int, inode: Inode, flags: int) -> int:
         """Record an open file and return its handle. A resent request gets the same handle."""
         handle = request_id << 1 | (flags & os.O_ACCMODE != os.O_RDONLY) | (_UNCACHED if bypasses_cache(flags) else 0)
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            handle |= _MAPPABLE
         self.handles.on_open(inode.ino, handle)
+        self._invalidate_blocks(inode, handle)
         file = self._get_open_file(inode.ino)
         # With staged writes, `inode` is the local view, which must not be mistaken for the committed state.
         if not file.staging_files:
@@ -272,6 +293,11 @@ class Filesystem:
         if len(self.handles.by_inode[inode.ino]) == 1:
             file.kernel_size, file.announced_version = inode.size, inode.version
         return handle
+
+    def _invalidate_blocks(self, inode: Inode, handle: int) -> None:
+        """Make the kernel forget `st_blocks` if opening or releasing a handle changes it. See `with_mapped_data`."""
+        if handle & _MAPPABLE and inode.size and (inode.stored_bytes < inode.size or inode.preallocated):
+            self.kernel.invalidate_attributes(inode.ino)
 
     async def read(self, ino: int, offset: int, size: int, flags: int) -> Buffer:
         with self.using(ino) as file:
@@ -442,11 +468,15 @@ class Filesystem:
 
     async def seek(self, ino: int, offset: int, *, data: bool) -> int:
         """Return the offset for lseek(2) with SEEK_DATA or, if `data` is false, SEEK_HOLE."""
+        # Check this first, because the last pages of a mapping that ends during the flush could miss it.
+        may_be_mapped = self._may_be_mapped(ino)
         with self.using(ino) as file:
             await self._flush_quietly(file)
             size = (await file.content.refresh()).size
             found = MAX_INT64
-            if 0 <= offset < size:
+            if 0 <= offset < size and may_be_mapped:
+                found = offset if data else size
+            elif 0 <= offset < size:
                 found = (
                     await file.content.next_data(offset) if data else min(size, await file.content.next_hole(offset))
                 )
@@ -464,6 +494,8 @@ class Filesystem:
             finally:
                 version = file.page_versions.pop(handle, None)
             self.handles.on_release(ino, handle)
+            if file.content.inode is not None:
+                self._invalidate_blocks(file.content.inode, handle)
             if version is not None:
                 _remember(self._cached_versions, ino, version)
         await self.uncharge_if_closed(ino)

@@ -33,7 +33,7 @@ from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.data.staging import StagingFile
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.write_budget import WriteBudgets
-from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice
+from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice, overlap
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.slices import MAX_SLICES_PER_COMMAND, Allocate, Append, SetWriteError, Write
 from curve_storage.fuse.ops import Buffer
@@ -111,7 +111,7 @@ class OpenFile:
             return inode
         time = self.staging_files[-1].time or inode.mtime
         size = max(inode.size, *(staging_file.extents.end for staging_file in self.staging_files))
-        stored = inode.stored_bytes + sum(staging_file.size for staging_file in self.staging_files)
+        stored = inode.stored_bytes + sum(each.size - each.preallocated for each in self.staging_files)
         return replace(inode, size=size, stored_bytes=stored, mtime=time, ctime=max(inode.ctime, time))
 
     def growth(self, offset: int = 0, length: int = 0) -> int:
@@ -120,10 +120,15 @@ class OpenFile:
         `offset` and `length` describe one more write to include.
         """
         inode = self.content.update_inode(None)
-        size, stored = max(inode.size, offset + length), inode.stored_bytes + length
+        size, written = max(inode.size, offset + length), length - self._preallocated(offset, length)
         for staging_file in self.staging_files:
-            size, stored = max(size, staging_file.extents.end), stored + staging_file.written
-        return min(size, stored) - inode.used_bytes
+            size = max(size, staging_file.extents.end)
+            written += staging_file.written - staging_file.preallocated
+        return inode.allocated_after(size, written) - inode.allocated_bytes
+
+    def _preallocated(self, offset: int, length: int) -> int:
+        inode = self.content.inode
+        return overlap(inode.preallocated, offset, offset + length) if inode is not None and inode.preallocated else 0
 
     @property
     def fullness(self) -> float:
@@ -143,6 +148,7 @@ class OpenFile:
             )
             self.staging_files.append(self._current)
         self._current.write(offset, data, time)
+        self._current.preallocated += self._preallocated(offset, len(data))
 
     def seal(self) -> StagingFile | None:
         """If the current staging file is full, close it to further writes, start its upload and return it.

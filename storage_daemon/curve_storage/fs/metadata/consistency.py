@@ -27,7 +27,17 @@ from curve_storage.fs.metadata.ops import (
 )
 from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inode, QuotaUsage, Slice, SpaceUsage
+from curve_storage.fs.protocol.model import (
+    CHUNK_SIZE,
+    INO_BITS,
+    ROOT_INO,
+    Inode,
+    QuotaUsage,
+    Slice,
+    SpaceUsage,
+    is_valid_preallocation,
+    overlap,
+)
 
 _SCAN_BATCH_SIZE: Final = 1000
 _MAX_PATH_DEPTH: Final = 100
@@ -303,17 +313,23 @@ class _ConsistencyCheck:
             xattr_bytes += attributes.xattr_size(name[9:], content)
         counts.append(("bytes in extended attribute names", inode.xattr_list_size, name_bytes))
         counts.append(("bytes in extended attributes", inode.xattr_bytes, xattr_bytes))
-        stored = 0
+        if not is_valid_preallocation(inode.preallocated):
+            yield ino, "the preallocated ranges overlap, are out of order or are too many"
+        stored = in_preallocated = 0
         for place, encoded in iter_pairs(partition, keys.key(keys.SLICE, ino)):
             (_, chunk, seq), file_slice = keys.unpack(place, 3), slices.decode_slice(encoded)
-            stored += 0 if file_slice.is_hole else file_slice.length
+            if not file_slice.is_hole:
+                stored += file_slice.length
+                in_preallocated += overlap(inode.preallocated, file_slice.offset, file_slice.end)
             if (
                 seq > inode.last_slice_seq
                 or file_slice.offset // CHUNK_SIZE != chunk
                 or not (file_slice.is_hole or slices.is_valid_slice(file_slice))
             ):
                 yield ino, f"slice {seq} of chunk {chunk} is invalid"
-        for what, recorded, found in (*counts, ("bytes in slices", inode.stored_bytes, stored)):
+        counts.append(("bytes in slices", inode.stored_bytes, stored))
+        counts.append(("bytes stored in preallocated ranges", inode.stored_in_preallocated, in_preallocated))
+        for what, recorded, found in counts:
             if recorded != found:
                 yield ino, f"the inode records {recorded} {what}, but has {found}"
 

@@ -13,7 +13,15 @@ from curve_storage.errors import InvalidArgument
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.state import InodeLease, PartitionState, Reservation
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, QuotaDirectory, QuotaUsage, SpaceUsage
+from curve_storage.fs.protocol.model import (
+    INO_BITS,
+    MAX_INT64,
+    MAX_QUOTA_USAGE,
+    Inode,
+    QuotaDirectory,
+    QuotaUsage,
+    SpaceUsage,
+)
 from curve_storage.fs.protocol.requests.base import LeaseConflict, Reply, Request, RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import reply_type
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
@@ -294,6 +302,8 @@ class Partition:
     def _charge(self, usage: QuotaUsage, quota_dir: int, size: int, files: int, checked: bool) -> None:
         usage.bytes += size
         usage.files += files
+        if checked and size > 0 and usage.bytes > MAX_QUOTA_USAGE:
+            fail(errno.ENOSPC)
         free_bytes = usage.max_bytes - usage.bytes if size > 0 and usage.max_bytes else MAX_INT64
         free_files = usage.max_files - usage.files if files > 0 and usage.max_files else MAX_INT64
         if not checked or free_bytes == free_files == MAX_INT64:
@@ -358,7 +368,9 @@ class Partition:
     def store_inodes(self) -> None:
         """Store the changed inodes, and add the usage that follows from them to `space_changes`."""
         for ino, inode in self.inodes.items():
-            self._count_deleted(inode, None if inode.links or inode.open_unlinked else inode.charged_bytes)
+            # Preallocation leaves nothing for garbage collection.
+            is_charged = inode.links > 0 or inode.open_unlinked
+            self._count_deleted(inode, None if is_charged else inode.used_bytes + inode.xattr_bytes)
             self._count_space(inode, deleted=False)
             self.put(keys.key(keys.INODE, ino), encode(inode))
 

@@ -140,7 +140,7 @@ class FilesystemOperations(Operations):
         `since` is the value of `KernelCache.epoch` at the start of the request.
         """
         name_timeout = self._cache.cache_name(parent, name, inode, since)
-        return replies.entry(inode, name_timeout, self._attribute_timeout(inode, since))
+        return replies.entry(self._files.with_mapped_data(inode), name_timeout, self._attribute_timeout(inode, since))
 
     async def _is_stale(self, ino: int, names: list[tuple[int, bytes]]) -> bool:
         """Return whether one of these names no longer leads to the inode.
@@ -370,7 +370,7 @@ class FilesystemOperations(Operations):
         # Any lock expires all cached attributes, and if that overtakes this reply, the kernel discards it and reads on
         # with its old size and pages. A reply that reports a change is therefore not cached, so no lock expires it.
         timeout = 0.0 if self._files.announce_version(inode) else self._attribute_timeout(inode, since)
-        return replies.attributes(self._on_attributes_sent(inode), timeout)
+        return replies.attributes(self._files.with_mapped_data(self._on_attributes_sent(inode)), timeout)
 
     async def _setattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
@@ -397,7 +397,8 @@ class FilesystemOperations(Operations):
         self._files.check_not_replaced(inode)
         if command.size is not None:
             await self._refresh_passthrough(ino)
-        return replies.attributes(self._on_attributes_sent(inode), self._attribute_timeout(inode, since))
+        inode = self._files.with_mapped_data(self._on_attributes_sent(inode))
+        return replies.attributes(inode, self._attribute_timeout(inode, since))
 
     async def _getxattr(self, request: Request, ino: int, body: memoryview) -> bytes | int:
         name = _xattr_name(body, abi.XATTR_SIZE.size)
@@ -526,9 +527,8 @@ class FilesystemOperations(Operations):
             raise _error(errno.EOPNOTSUPP)
         how = bool(mode & _CLEARING), bool(mode & abi.Fallocate.KEEP_SIZE)
         await privileges.before_write(self._files, inode, keeps_setid=not request.uid)
-        await self._files.flush_and_execute(
-            request.fuse_request_id, Allocate(inode, offset, length, *how, self._files.now())
-        )
+        command = Allocate(inode, offset, length, *how, self._files.now(), not mode & abi.Fallocate.PUNCH_HOLE)
+        await self._files.flush_and_execute(request.fuse_request_id, command)
         await self._refresh_passthrough(inode)
 
     async def _lseek(self, request: Request, ino: int, body: memoryview) -> bytes:

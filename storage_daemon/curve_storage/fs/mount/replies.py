@@ -21,7 +21,7 @@ _SECOND: Final = 10**9
 
 def _attributes(inode: Inode, links: int = 0) -> bytes:
     atime, mtime, ctime = divmod(inode.atime, _SECOND), divmod(inode.mtime, _SECOND), divmod(inode.ctime, _SECOND)
-    blocks = -(-inode.used_bytes // BLOCK_SIZE) * (BLOCK_SIZE // 512)
+    blocks = -(-inode.allocated_bytes // BLOCK_SIZE) * (BLOCK_SIZE // 512)
     return abi.ATTR.pack(
         inode.ino, inode.size, blocks, atime[0], mtime[0], ctime[0], atime[1], mtime[1], ctime[1],
         inode.mode, inode.links + links, inode.uid, inode.gid, inode.device, _PREFERRED_IO_SIZE, 0,

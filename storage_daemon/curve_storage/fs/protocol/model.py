@@ -48,6 +48,10 @@ MAX_XATTR_BYTES: Final = 128 * KiB
 XATTR_OVERHEAD: Final = 32
 """Bytes that each extended attribute is charged in addition to its name and value."""
 MAX_LINKS: Final = 65000
+MAX_PREALLOCATED_RANGES: Final = 128
+"""The maximum number of separate preallocated ranges in one file."""
+MAX_QUOTA_USAGE: Final = 1 << 56
+"""The most bytes that a partition charges even without a quota. Preallocation could otherwise overflow its counters."""
 FIRST_POSITION: Final = 1 << 62
 """The listing position of a directory's first entry.
 
@@ -59,6 +63,8 @@ Number = Annotated[int, Meta(ge=0, le=MAX_INT64)]
 PartitionTotal = Annotated[int, Meta(ge=0, le=MAX_INT64 // MAX_PARTITIONS)]
 Uint32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
 Time = Annotated[int, Meta(ge=-MAX_INT64, le=MAX_INT64)]
+Ranges = tuple[tuple[Number, Number], ...]
+"""Sorted (start, end) byte ranges of a file that neither overlap nor touch."""
 DELETED_BYTES_ALLOWANCE: Final = 16 << 30
 """Bytes of deleted files, in addition to its quota, that a quota directory may have waiting for garbage collection."""
 DELETED_FILES_ALLOWANCE: Final = 4_000_000
@@ -68,6 +74,17 @@ DELETED_FILES_ALLOWANCE: Final = 4_000_000
 def partition_ino_of(ino: int) -> int:
     """Return the inode number that stands for the partition of an inode. For partition 0, that is ROOT_INO."""
     return ino >> INO_BITS << INO_BITS | ROOT_INO
+
+
+def overlap(ranges: Ranges, start: int = 0, end: int = MAX_INT64) -> int:
+    """Return how many bytes from `start` to `end` are within the ranges."""
+    return sum(min(high, end) - max(low, start) for low, high in ranges if low < end and start < high) if ranges else 0
+
+
+def is_valid_preallocation(ranges: Ranges) -> bool:
+    """Return whether ranges are well-formed and few enough. One place is always kept for a range that starts at 0."""
+    bounds = [bound for each in ranges for bound in each]
+    return sum(low > 0 for low, _ in ranges) < MAX_PREALLOCATED_RANGES and bounds == sorted(set(bounds))
 
 
 class SpaceUsage(msgspec.Struct, array_like=True):
@@ -183,6 +200,10 @@ class Inode(msgspec.Struct, array_like=True):
     """Incremented by each compaction, which replaces slices without changing the content or `version`."""
     trash_links: int = 0
     """The number of the inode's former names that are in the trash. They keep it from being removed."""
+    preallocated: Ranges = ()
+    """The ranges that fallocate(2) has charged to the quotas, whether or not they have been written since."""
+    stored_in_preallocated: int = 0
+    """The part of `stored_bytes` that is within `preallocated`."""
 
     @property
     def is_directory(self) -> bool:
@@ -201,8 +222,26 @@ class Inode(msgspec.Struct, array_like=True):
 
     @property
     def used_bytes(self) -> int:
-        """The bytes of data that count for `du` and for quotas. Holes do not count."""
-        return min(self.stored_bytes, self.size)
+        """An upper bound on the bytes of data that applications can read. Holes do not count."""
+        if not self.preallocated:
+            return min(self.stored_bytes, self.size)
+        overwritten = max(0, self.stored_in_preallocated - overlap(self.preallocated))
+        return min(self.stored_bytes - overwritten, self.size)
+
+    @property
+    def allocated_bytes(self) -> int:
+        """The bytes that count for `du` and for quotas: the preallocated ranges, and the data outside them.
+
+        A write within those ranges never changes this.
+        """
+        return self.allocated_after(self.size, 0)
+
+    def allocated_after(self, size: int, written: int) -> int:
+        """Return `allocated_bytes` at another file size, after writes of `written` bytes outside `preallocated`."""
+        if not self.preallocated:
+            return min(self.stored_bytes + written, size)
+        outside = self.stored_bytes - self.stored_in_preallocated + written
+        return min(outside + overlap(self.preallocated), max(size, self.preallocated[-1][1]))
 
     @property
     def space(self) -> SpaceUsage:
@@ -215,8 +254,8 @@ class Inode(msgspec.Struct, array_like=True):
 
     @property
     def charged_bytes(self) -> int:
-        """The bytes that the inode takes from a quota: its data and its extended attributes."""
-        return self.used_bytes + self.xattr_bytes
+        """The bytes that the inode takes from a quota: its allocated space and its extended attributes."""
+        return self.allocated_bytes + self.xattr_bytes
 
     @property
     def charged_files(self) -> int:

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from curve_storage.fs.protocol.model import Number, QuotaUsage, Slice, Time, Uint32
+from curve_storage.fs.protocol.model import Number, QuotaUsage, Ranges, Slice, Time, Uint32
 
 
 class TreeInode(msgspec.Struct, array_like=True, tag=1):
@@ -28,6 +28,7 @@ class TreeInode(msgspec.Struct, array_like=True, tag=1):
     size: Number
     device: Uint32 = 0
     target: bytes = b""
+    preallocated: Ranges = ()
 
 
 class TreeLink(msgspec.Struct, array_like=True, tag=2):

@@ -105,8 +105,9 @@ class TreeReader:
             self._linked[inode.ino] = index
         times = (inode.atime, inode.mtime, inode.ctime)
         return TreeInode(
-            index, parent, name, inode.mode, inode.uid, inode.gid, *times, inode.size, inode.device, inode.target
-        )
+            index, parent, name, inode.mode, inode.uid, inode.gid, *times, inode.size, inode.device, inode.target,
+            inode.preallocated,
+        )  # fmt: skip
 
 
 def _ranges(kind: bytes, inos: Iterable[int]) -> list[KeyRange]:

@@ -174,7 +174,7 @@ class ChunkScanner:
 
     async def _wastes_quota(self, inode: Inode) -> bool:
         """Return whether a file is sparse, so that its hidden bytes count towards a quota, which is nearly used up."""
-        if inode.stored_bytes >= inode.size:
+        if inode.stored_bytes >= inode.size and not inode.preallocated:
             return False
         usage = (await self._metadata.query(inode.ino, GetUsage(inode.ino), expected=(errno.ESTALE,))).usage
         return usage is not None and 0 < usage.max_bytes * _NEAR_QUOTA_PERCENT <= usage.bytes * 100

@@ -36,9 +36,9 @@ from curve_storage.fs.protocol.requests.base import Reply, RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import Command, Query, decode_reply
 from curve_storage.fs.protocol.requests.directories import Link
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL, AcquireLease
-from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.quotas import GetUsage, SetQuota
 from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewMaintenance
-from curve_storage.fs.protocol.requests.slices import Append, Write
+from curve_storage.fs.protocol.requests.slices import Allocate, Append, Write
 from curve_storage.fs.protocol.requests.snapshots import (
     AddSnapshotPage,
     BeginCapture,
@@ -105,6 +105,26 @@ async def add_every_kind_of_file(trees: Trees) -> None:
         await trees.metadata.execute(ino, Link(ino, directory, name, 3))
     for each in (ino, directory, await trees.ino("a")):
         await trees.metadata.execute(each, SetXattr(each, b"user.note", b"%d" % each, 4))
+
+
+async def test_preallocation_survives_clones_copies_and_compaction(trees: Trees) -> None:
+    ino = await trees.ino("a/one")
+    await trees.truncate("a/one", 10 * MiB)
+    for offset in (0, 20 * MiB):
+        await trees.metadata.execute(ino, Allocate(ino, offset, MiB, False, True, 1, preallocate=True))
+    for _ in range(3):
+        await trees.write("a/one", offset=100)
+        await trees.write("a/one", offset=101, length=BLOCK - 2)
+    await capture.create(trees.session, "s", "a")
+    await restore.restore(trees.session, "s", Target("clone"))
+    await trees.copy("a", "copy")
+    trees.world.node = ino
+    await trees.worker.compact()
+    for name in ("a", "clone", "copy"):
+        inode = await paths.resolve(trees.metadata, f"{name}/one")
+        assert inode.preallocated == ((0, MiB), (20 * MiB, 21 * MiB))
+        assert (await trees.metadata.query(inode.ino, GetUsage(inode.ino))).usage.bytes == 2 * MiB + BLOCK
+    assert trees.worker.problems() == []
 
 
 async def test_restore_returns_the_tree_of_the_snapshot_without_copying_objects(trees: Trees) -> None:

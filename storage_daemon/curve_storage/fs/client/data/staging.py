@@ -36,6 +36,7 @@ class StagingFile:
         extents: The written ranges. Adding a range's value to a file offset gives the position of its data here.
         size: The size of the staging file in bytes.
         written: The bytes of data that it contains.
+        preallocated: The part of `written` that is known to need no quota. The writer counts it.
         time: The time of the last write.
         resolved: Whether the writes have been committed or dropped.
     """
@@ -47,7 +48,7 @@ class StagingFile:
         """
         self.number = number
         self.extents: ExtentMap[int] = ExtentMap()
-        self.size = self.written = self.time = 0
+        self.size = self.written = self.preallocated = self.time = 0
         self.resolved = False
         self._seed = 0
         self._path = directory / f"{ino}.{number}"

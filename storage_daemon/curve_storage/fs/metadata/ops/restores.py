@@ -15,7 +15,16 @@ from msgspec.structs import replace
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import attributes, directories, quotas, sharing, slices
 from curve_storage.fs.metadata.partition import Partition, fail
-from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inode, QuotaDirectory, QuotaUsage
+from curve_storage.fs.protocol.model import (
+    CHUNK_SIZE,
+    INO_BITS,
+    ROOT_INO,
+    Inode,
+    QuotaDirectory,
+    QuotaUsage,
+    is_valid_preallocation,
+    overlap,
+)
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply, encode
 from curve_storage.fs.protocol.requests.restores import (
     AbortRestore,
@@ -62,6 +71,7 @@ def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
                 fail(errno.EINVAL)
             _create_inode(partition, top, item, get_inode(item.parent) if item.index else None)
             restore.created += 1
+            size += overlap(item.preallocated)
             files += 1
             continue
         inode = get_inode(item.index)
@@ -86,9 +96,12 @@ def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
 def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode | None) -> None:
     if item.mode > 0xFFFF or stat.S_IFMT(item.mode) not in (directories.INODE_TYPES if parent else (stat.S_IFDIR,)):
         fail(errno.EINVAL)
+    if item.preallocated and not (stat.S_ISREG(item.mode) and is_valid_preallocation(item.preallocated)):
+        fail(errno.EINVAL)
     links = 2 if stat.S_ISDIR(item.mode) else 1
     inode = Inode(top + item.index, item.mode, item.uid, item.gid, links, item.atime, item.mtime, item.ctime, item.size)
     inode.device, inode.target, inode.quota_dir = item.device, item.target, top
+    inode.preallocated = item.preallocated
     partition.mark_changed(inode)
     if parent is None:
         inode.parent = ROOT_INO

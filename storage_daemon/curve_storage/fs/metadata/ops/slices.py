@@ -1,4 +1,4 @@
-"""Operations on file content: writing, appending, truncating and punching holes.
+"""Operations on file content: writing, appending, truncating, preallocating and punching holes.
 
 A file's size and slices change together in one command, after the client has uploaded the objects. Two invariants hold:
 
@@ -22,12 +22,16 @@ from curve_storage.fs.protocol.model import (
     INLINE_LIMIT,
     MAX_INT64,
     MAX_JOURNALED_DATA,
+    MAX_PREALLOCATED_RANGES,
     PIECE_SIZE,
     Inode,
     Slice,
+    is_valid_preallocation,
+    overlap,
 )
 from curve_storage.fs.protocol.requests.base import InodeReply, encode
 from curve_storage.fs.protocol.requests.slices import Allocate, Append, SetWriteError, Write
+from curve_storage.units import BLOCK_SIZE
 
 MAX_SLICES_PER_STEP: Final = 512
 """A truncation stops at the next chunk after removing this many slices, because it blocks all other commands."""
@@ -64,7 +68,7 @@ def write(partition: Partition, request: Write) -> InodeReply:
     if inode.layout and is_charged and partition.reserving_session:
         # Compacting a sparse file lowers its usage. A mount that had not seen that yet has acknowledged writes within
         # the file's size without reserving quota, so they must not be refused.
-        within_size = min(inode.stored_bytes, size) + inode.xattr_bytes - before
+        within_size = inode.allocated_after(size, 0) + inode.xattr_bytes - before
         partition.charge_quota(inode, within_size, checked=False)
         before += within_size
     charge(partition, inode, before)
@@ -91,9 +95,9 @@ def append(partition: Partition, request: Append) -> InodeReply:
 
 
 def allocate(partition: Partition, request: Allocate) -> InodeReply:
-    """Extend a file or zero a range of it, as fallocate(2) does.
+    """Preallocate, zero or deallocate a range of a file, as fallocate(2) does.
 
-    Replies with EINPROGRESS if the range is only partly zeroed, and the client must repeat the command.
+    Replies with EINPROGRESS if only a part of the range is done, and the client must repeat the command.
     """
     inode, end = partition.inode(request.ino), request.offset + request.length
     if end > MAX_INT64:
@@ -101,10 +105,70 @@ def allocate(partition: Partition, request: Allocate) -> InodeReply:
     before = _new_version(partition, inode)
     inode.mtime = inode.ctime = request.time
     done = not request.clear or _zero_range(partition, inode, request.offset, min(end, inode.size)) <= request.offset
+    if done and request.preallocate:
+        done = _preallocate(partition, inode, request.offset - request.offset % BLOCK_SIZE, _round_up(end))
+    elif done and request.clear:
+        _deallocate(partition, inode, _round_up(request.offset), end - end % BLOCK_SIZE)
     if done and not request.keep_size:
         inode.size = max(inode.size, end)
-    charge(partition, inode, before)
+    # Punching a hole must work when the quota is exhausted.
+    charge(partition, inode, before, checked=request.preallocate or not request.keep_size)
     return InodeReply(inode=inode) if done else InodeReply(errno.EINPROGRESS)
+
+
+def _round_up(offset: int) -> int:
+    """Round up to a whole block. Preallocation covers whole blocks, because a mapping is written back in pages."""
+    return min(offset + -offset % BLOCK_SIZE, MAX_INT64)
+
+
+def _preallocate(partition: Partition, inode: Inode, start: int, end: int) -> bool:
+    """Add a range to a file's preallocation. Return False if it has so many slices that another step is needed."""
+    ranges = inode.preallocated
+    for low, high in ranges:
+        if low <= start < high:
+            start = high
+    if start >= end:
+        return True
+    if len(ranges) >= MAX_PREALLOCATED_RANGES - 1:
+        # Extend the preceding range instead, or start at 0, for which a place is always free.
+        start = max([0] + [high for _, high in ranges if high <= start])
+    stop, found = end, _scan_range(partition, inode, start, end, MAX_SLICES_PER_STEP)
+    if len(found) == MAX_SLICES_PER_STEP:
+        stop = min(end, _chunk_end(keys.unpack(found[-1][0], 2)[1]))
+    joined = [(start, stop)] + [(low, high) for low, high in ranges if low <= stop and start <= high]
+    others = [(low, high) for low, high in ranges if high < start or stop < low]
+    merged = min([low for low, _ in joined]), max([high for _, high in joined])
+    _set_preallocated(partition, inode, [*others, merged], start, stop)
+    return stop == end
+
+
+def _deallocate(partition: Partition, inode: Inode, start: int, end: int) -> None:
+    """Remove a zeroed range from a file's preallocation, unless that would split it into too many ranges."""
+    if start >= end or not overlap(inode.preallocated, start, end):
+        return
+    ranges = [(low, min(high, start)) for low, high in inode.preallocated if low < start]
+    ranges += [(max(low, end), high) for low, high in inode.preallocated if end < high]
+    if is_valid_preallocation(tuple(ranges)):
+        _set_preallocated(partition, inode, ranges, start, end)
+
+
+def _set_preallocated(partition: Partition, inode: Inode, ranges: list[tuple[int, int]], start: int, end: int) -> None:
+    """Replace a file's preallocated ranges with others that differ only from `start` to `end`."""
+    old, new = inode.preallocated, tuple(sorted(ranges))
+    for key, value in _scan_range(partition, inode, start, end, MAX_INT64):
+        each = decode_slice(value)
+        # The scan also returns the slices that this command has removed.
+        if not each.is_hole and partition.get(key) is not None:
+            inode.stored_in_preallocated += overlap(new, each.offset, each.end) - overlap(old, each.offset, each.end)
+    inode.preallocated = new
+
+
+def _scan_range(partition: Partition, inode: Inode, start: int, end: int, limit: int) -> list[tuple[bytes, bytes]]:
+    """Return the stored slices of all chunks that a range touches."""
+    if not inode.last_slice_seq:
+        return []
+    first, after = start // CHUNK_SIZE, (end - 1) // CHUNK_SIZE + 1
+    return partition.scan(keys.key(keys.SLICE, inode.ino, first), keys.key(keys.SLICE, inode.ino, after), limit)
 
 
 def set_write_error(partition: Partition, request: SetWriteError) -> InodeReply:
@@ -116,13 +180,18 @@ def set_write_error(partition: Partition, request: SetWriteError) -> InodeReply:
 
 
 def resize(partition: Partition, inode: Inode, size: int) -> bool:
-    """Set a file's size. Return False if it was only partly truncated and another step is needed."""
-    before = _new_version(partition, inode)
+    """Set a file's size. Return False if it was only partly truncated and another step is needed.
+
+    Unless the file grows, this ends the preallocation beyond the new size, as on ext4.
+    """
+    before, grows = _new_version(partition, inode), size > inode.size
     if not size:
         # Truncation would have removed the dropped writes anyway.
         inode.write_error = 0
     inode.size = _zero_range(partition, inode, size, MAX_INT64, inode.size) if size < inode.size else size
-    charge(partition, inode, before)
+    if inode.size == size and not grows:
+        _deallocate(partition, inode, _round_up(size), MAX_INT64)
+    charge(partition, inode, before, checked=grows)
     return inode.size == size
 
 
@@ -139,16 +208,16 @@ def _new_version(partition: Partition, inode: Inode) -> int:
     return inode.charged_bytes
 
 
-def charge(partition: Partition, inode: Inode, before: int) -> None:
+def charge(partition: Partition, inode: Inode, before: int, *, checked: bool = True) -> None:
     """Update the quota usage after the bytes that an inode uses have changed from `before` to their current value.
 
-    Fails with ENOSPC if that exceeds a quota.
+    With `checked`, this fails with ENOSPC if that exceeds a quota.
     """
     if inode.links or inode.open_unlinked:
-        partition.charge_quota(inode, inode.charged_bytes - before)
+        partition.charge_quota(inode, inode.charged_bytes - before, checked=checked)
     # An unlinked file that grows must be open.
     elif inode.charged_bytes > before:
-        charge_unlinked(partition, inode)
+        charge_unlinked(partition, inode, checked=checked)
 
 
 def charge_unlinked(partition: Partition, inode: Inode, *, checked: bool = True) -> None:
@@ -218,6 +287,7 @@ def store_slice(partition: Partition, inode: Inode, seq: int, file_slice: Slice)
     partition.put(keys.key(keys.SLICE, inode.ino, file_slice.offset // CHUNK_SIZE, seq), encode(file_slice))
     if not file_slice.is_hole:
         inode.stored_bytes += file_slice.length
+        inode.stored_in_preallocated += overlap(inode.preallocated, file_slice.offset, file_slice.end)
     if file_slice.is_temporarily_inline:
         partition.space_change(inode.quota_dir).inline += file_slice.length
     if file_slice.objects is not None and file_slice.objects.origin:
@@ -231,6 +301,7 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
     partition.delete(key)
     if not file_slice.is_hole:
         inode.stored_bytes -= file_slice.length
+        inode.stored_in_preallocated -= overlap(inode.preallocated, file_slice.offset, file_slice.end)
     if file_slice.is_temporarily_inline:
         partition.space_change(inode.quota_dir).inline -= file_slice.length
     if file_slice.objects is not None:

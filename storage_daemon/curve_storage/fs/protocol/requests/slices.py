@@ -65,7 +65,12 @@ class Append(BaseCommand[InodeReply], tag=13):
 
 
 class Allocate(BaseCommand[InodeReply], tag=14):
-    """Perform fallocate(2), without reserving space. Repeat the command while it returns EINPROGRESS."""
+    """Perform fallocate(2). Repeat the command while it returns EINPROGRESS.
+
+    Attributes:
+        clear: Whether to zero the range.
+        preallocate: Whether to charge the range to the quotas. Otherwise its preallocation ends, which needs `clear`.
+    """
 
     ino: Number
     offset: Number
@@ -73,6 +78,7 @@ class Allocate(BaseCommand[InodeReply], tag=14):
     clear: bool
     keep_size: bool
     time: Time
+    preallocate: bool = False
 
 
 class SetWriteError(BaseCommand[InodeReply], tag=28):
