@@ -23,6 +23,7 @@ from pathlib import Path
 
 from curve_storage.fs.client.write_behind.lease import InoPool
 from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.commands import CommandOutcome
 from curve_storage.fs.metaserver import state_machine
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.kv_store import shared_cache
@@ -63,7 +64,8 @@ async def fill(replica: MetadataStateMachine, files: int) -> list[int]:
         nonlocal logged
         number, payload = next(numbers), encode(command)
         header = state_machine.encode_header(RequestHeader(1, 1, 0, session, 1, number, number).pack(), time.time())
-        result = replica.apply(replica.applied + 1, 1, header, memoryview(payload))
+        outcome = replica.apply(replica.applied + 1, 1, header, memoryview(payload))
+        result = outcome.result if isinstance(outcome, CommandOutcome) else outcome
         assert isinstance(result, bytes), result
         reply = decode_reply(command, result)
         assert not reply.errno, reply

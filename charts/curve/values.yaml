@@ -322,7 +322,6 @@ csi:
     #   size: the size limit (10Gi)
     #   free: the fraction of the disk to leave free (0.2)
     #   passthrough: which cached files the kernel reads directly (never, unwritable or always)
-    #   entry_timeout, attribute_timeout: seconds for which the kernel caches names and attributes (0 to 1; default 1)
     fileCache: {}
     # Let file system mounts apply changes locally under a lease. If false, every change and close waits for the
     # metaservers.

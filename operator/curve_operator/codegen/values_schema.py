@@ -191,8 +191,6 @@ def _csi() -> Schema:
                 size={**_matching(r"[0-9]+(\.[0-9]+)?([KMGTP]i?)?"), "type": ["string", "integer"], "minimum": 0},
                 free=FRACTION,
                 keep={"type": "number", "minimum": 0},
-                entry_timeout=FRACTION,
-                attribute_timeout=FRACTION,
                 passthrough=_one_of("never", "unwritable", "always"),
             ),
             expectedVolumes=_integer(0, 1000),

@@ -30,12 +30,6 @@ class FileCacheConfig(ConfigModel):
         description="Which cached files the kernel reads directly (FUSE passthrough). `unwritable`: files without "
         "write permission, and all files of a read-only mount",
     )
-    entry_timeout: float = Field(
-        default=1.0, ge=0, le=1, description="Seconds for which the kernel caches a file name, from 0 to 1"
-    )
-    attribute_timeout: float = Field(
-        default=1.0, ge=0, le=1, description="Seconds for which the kernel caches a file's attributes, from 0 to 1"
-    )
 
 
 class VolumeHostConfig(ConfigModel):

@@ -16,7 +16,6 @@ from curve_storage.client.config import load_client_config
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.client.cache.disk_cache import CacheLimits
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
-from curve_storage.fs.mount.kernel_cache import CacheTimeouts
 from curve_storage.fs.mount.mount import FilesystemMount, LostMountOperations
 from curve_storage.fs.mount.passthrough import PassthroughPolicy
 from curve_storage.fuse.abi import Opcode
@@ -82,7 +81,6 @@ class FilesystemProcess(Worker):
                     arguments.passthrough,
                     write_behind=arguments.write_behind,
                     read_leases=arguments.read_leases,
-                    timeouts=CacheTimeouts(arguments.entry_timeout, arguments.attribute_timeout),
                 )
             except (FailedPrecondition, InvalidArgument) as error:
                 if not self._arguments.takeover:
@@ -99,7 +97,7 @@ class FilesystemProcess(Worker):
 
     def _on_negotiated(self, facts: SessionParameters) -> None:
         if self._requests is not None:
-            self._requests.granted = facts.flags
+            self._requests.on_negotiated(facts.flags)
         super()._on_negotiated(facts)
 
     def _on_fenced(self, error: CurveError) -> None:
@@ -200,8 +198,6 @@ def main() -> None:
     )
     parser.add_argument("--cache-size", type=int, default=0, help="size limit of the file cache in bytes")
     parser.add_argument("--cache-free", type=float, default=0.0, help="fraction of the disk that the cache leaves free")
-    parser.add_argument("--entry-timeout", type=float, default=1.0, help="seconds for which names are cached")
-    parser.add_argument("--attribute-timeout", type=float, default=1.0, help="seconds for which attributes are cached")
     parser.add_argument(
         "--passthrough",
         choices=get_args(PassthroughPolicy),

@@ -56,7 +56,7 @@ log: Final = logs.get("wire.server")
 class Request:
     """One received request. `payload` stays valid for as long as it, or a view of it, is referenced."""
 
-    __slots__ = ("_answered", "_connection", "_id", "_oneway", "identity", "meta", "payload", "type")
+    __slots__ = ("_answered", "_connection", "_counted", "_id", "_oneway", "identity", "meta", "payload", "type")
 
     def __init__(
         self,
@@ -69,6 +69,7 @@ class Request:
     ) -> None:
         self._connection = connection
         self._answered = False
+        self._counted = not oneway
         self._id = request_id
         self._oneway = oneway
         self.type = kind
@@ -100,9 +101,10 @@ class Request:
         if self._oneway:
             return
         connection = self._connection
-        server = connection.server
-        server.inflight -= 1
-        server.inflight_bytes -= len(self.payload)
+        if self._counted:
+            server = connection.server
+            server.inflight -= 1
+            server.inflight_bytes -= len(self.payload)
         if connection.transport is not None:
             if flush and connection.is_receiving:
                 connection.flush_after_frames, flush = True, False
@@ -120,8 +122,14 @@ class Request:
             raise Internal(f"request {self._id} of type {self.type} answered twice")
         self._answered = True
         if not self._oneway:
-            self._connection.server.release(len(self.payload))
+            self.stop_counting()
             self._connection.refuse(self.type, self._id, error)
+
+    def stop_counting(self) -> None:
+        """Exempt an unanswered long poll from the server's limits on requests in flight. The caller must bound them."""
+        if self._counted:
+            self._counted = False
+            self._connection.server.release(len(self.payload))
 
 
 Handler = Callable[[Request], None]

@@ -23,7 +23,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, OBJECT_SIZE
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -165,13 +164,10 @@ def main() -> None:
         assert got == expected, f"data differ: {got!r}, not {expected!r}, after {done[-15:]}"
         print(".", end="", flush=True)
         if len(done) > stay and not ours:
-            # Wait until the kernel's cache for the other mount has expired.
-            time.sleep(MAX_CACHE_SECONDS)
             mount, other, stay = other, mount, len(done) + 300
             assert tree_after_others(mount) == tree(local), f"data differ in the other mount, after {done[-15:]}"
     for file in ours:
         os.close(file)
-    time.sleep(MAX_CACHE_SECONDS)
     assert tree(mount) == tree_after_others(other) == tree(local), "data differ at the end"
     print(f"\n{len(done)} {longest:.2f}")
 

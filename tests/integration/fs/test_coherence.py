@@ -126,7 +126,7 @@ def test_open_finds_the_replacement_while_the_data_process_is_replaced(
         assert reading.result() == "new"
 
 
-def test_lock_discards_cached_attributes(here: Path, there: Path) -> None:
+def test_lock_holder_sees_current_attributes(here: Path, there: Path) -> None:
     (here / "journal").touch()
     (here / "lock").touch()
     with (there / "lock").open() as lock:
@@ -179,7 +179,7 @@ def test_call_by_path_does_not_reach_a_rotated_file(here: Path, there: Path, cal
     assert (rotated.st_size, rotated.st_mode, rotated.st_nlink) == (3, mode, 1)
 
 
-def test_lock_discards_cached_names(here: Path, there: Path) -> None:
+def test_lock_holder_sees_current_names(here: Path, there: Path) -> None:
     for name in ("current", "next"):
         (here / name).mkdir()
         (here / name / "version").write_text(name)
@@ -218,16 +218,6 @@ def test_locks_command_names_the_holder(files: FsPlayground, mounted: MountedFil
         (row,) = files.data("fs", "locks", mounted.name, "/lock")
         assert (row["pid"], row["type"], row["mode"], row["range"]) == (os.getpid(), "fcntl", "write", "5-14")
         assert row["node"]
-
-
-def test_nothing_is_cached_with_timeouts_of_zero(files: FsPlayground) -> None:
-    with files.configured(entry_timeout=0.0, attribute_timeout=0.0), files.made("uncached") as mounted:
-        (mounted.one / "file").touch()
-        assert (mounted.other / "file").stat().st_size == 0
-        (mounted.one / "file").write_text("text")
-        assert (mounted.other / "file").stat().st_size == 4
-        (mounted.one / "file").rename(mounted.one / "moved")
-        assert not (mounted.other / "file").exists()
 
 
 @pytest.mark.parametrize("locked", ["log", "lock"])

@@ -117,14 +117,6 @@ def up(
             "It takes the S3 endpoint and credentials from the AWS variables of the environment.",
         ),
     ] = None,
-    cache_timeout: Annotated[
-        float | None,
-        typer.Option(
-            min=0,
-            max=1,
-            help="Seconds for which mounts cache names and attributes. Applies when the volume host next starts.",
-        ),
-    ] = None,
     timeout: Annotated[float, typer.Option(help="Seconds to wait for the cluster to become healthy.")] = 90.0,
 ) -> None:
     """Start a local cluster (etcd, three MDSs, chunkservers, a volume host) and wait until it is healthy.
@@ -139,9 +131,6 @@ def up(
         volumehost=volumehost,
         files=files,
         backup_store=backups,
-        file_cache=None
-        if cache_timeout is None
-        else {"entry_timeout": cache_timeout, "attribute_timeout": cache_timeout},
     )
     playground, steps = _playground(directory)
     try:

@@ -1,6 +1,6 @@
 """The file operations of one mount, as served by one data process.
 
-Names and attributes are requested from the metadata client every time; only the kernel caches them, for up to a second.
+Names and attributes are requested from the metadata client every time; only the kernel and the leases cache them.
 File content has close-to-open consistency. close returns once the metadata client has accepted the slices, with their
 data either uploaded or journaled. open checks whether the kernel's cached pages belong to the current version. Methods
 raise OSError for errors that an application should see, and CurveError for all others.
@@ -17,7 +17,7 @@ import asyncio
 import errno
 import os
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -214,11 +214,6 @@ class Filesystem:
                 self.handles.set_inode_error(inode.ino, 0)
         return inode
 
-    def check_not_replaced(self, inode: Inode) -> None:
-        """Raise ESTALE for an unlinked file that is not open here, so that the kernel looks up its name again."""
-        if not inode.links and inode.is_file and inode.ino not in self.handles.by_inode:
-            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-
     async def get_xattr(self, ino: int, name: bytes | None) -> bytes | None:
         """Return an extended attribute's value, or None if it is missing. If `name` is None, return all names."""
         file = self.files.get(ino)
@@ -230,39 +225,25 @@ class Filesystem:
 
     # ---- Open files
 
-    async def open(
-        self, request_id: int, ino: int, flags: int, kernel_size: int | None = None,
-        *, check: Callable[[Inode], Awaitable[None]] | None = None,
-        kernel_has: Callable[[Inode], bool] | None = None, just_resolved: bool = False,
-    ) -> tuple[int, bool]:  # fmt: skip
+    async def open(self, request_id: int, ino: int, flags: int, likely_size: int = 0) -> tuple[int, bool]:
         """Open a file, and return its handle and whether the kernel may keep its cached pages.
 
-        Args:
-            kernel_size: The file size that the kernel has cached. If the file is larger, the open fails with ESTALE, so
-                that the kernel refreshes the size and retries.
-            check: Called with the current inode. It can refuse the open by raising OSError.
-            kernel_has: Returns whether the attributes that the kernel has cached are those of the given inode.
-            just_resolved: Whether the name was looked up during this system call. The open then succeeds even if the
-                file has been unlinked since, as on a local file system.
+        As on a local file system, this succeeds even if the file has been unlinked since its lookup. `likely_size` only
+        decides whether the slices are fetched at once.
         """
         slices: SlicesReply | None = None
-        is_small = kernel_size is not None and 0 < kernel_size <= _MAX_PRELOADED_SIZE
+        is_small = 0 < likely_size <= _MAX_PRELOADED_SIZE
         if is_small and flags & os.O_ACCMODE == os.O_RDONLY and ino not in self._cached_versions:
             slices = await self.metadata.query(ino, GetSlices(ino, 0))
-        inode = await self.query_inode(ino, GetInode(ino)) if slices is None else self.local_view(slices.inode)
-        if check is not None:
-            await check(inode)
+            inode = self.local_view(slices.inode)
+        else:
+            inode = await self.query_inode(ino, GetInode(ino, uncached=True))
         # A negative time means that garbage collection has begun to remove the file.
-        if not just_resolved or inode.last_open_time < 0:
-            self.check_not_replaced(inode)
-        if kernel_size is not None and kernel_size < inode.size:
-            self.kernel.invalidate_attributes(ino)
+        if inode.last_open_time < 0 and ino not in self.handles.by_inode:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
         keep = self._cached_versions.get(ino) == inode.version
         if not keep:
             self._cached_versions.pop(ino, None)
-            if kernel_has is None or not kernel_has(inode):
-                self.kernel.invalidate_attributes(ino)
         handle = self.add_handle(request_id, inode, flags)
         if slices is not None:
             self.files[ino].content.preload(slices)

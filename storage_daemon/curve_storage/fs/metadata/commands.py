@@ -6,6 +6,7 @@ The result is the same on every replica, because it depends only on the stored k
 from __future__ import annotations
 
 import errno
+from collections.abc import Collection
 from typing import NamedTuple, assert_never
 
 from msgspec.structs import replace
@@ -105,11 +106,16 @@ class CommandOutcome(NamedTuple):
         result: The encoded reply, or the error that the client gets instead.
         changes: The new value of each changed key, or None if the key is deleted.
         ranges: Key ranges to delete before the changes are applied.
+        stale_names, ended_leases: See `Partition`.
+        is_duplicate: Whether the result is the cached reply to an earlier attempt.
     """
 
     result: bytes | CurveError
     changes: dict[bytes, bytes | None]
     ranges: tuple[KeyRange, ...] = ()
+    stale_names: Collection[int] = ()
+    ended_leases: Collection[int] = ()
+    is_duplicate: bool = False
 
 
 def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Command) -> CommandOutcome:
@@ -141,7 +147,7 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
         try:
             reply = _execute_admin_command(partition, command)
             read_leases.check_changes(stored, partition, write_leases)
-            return CommandOutcome(encode(reply), partition.changes())
+            return CommandOutcome(encode(reply), partition.changes(), stale_names=partition.stale_names)
         except (OSError, LeaseConflictError) as error:
             reply = error_reply(command, error)
         changes = _roll_back(stored, partition, wall, reply).changes() if reply.leased else {}
@@ -151,6 +157,7 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
         return CommandOutcome(refusal, {})
     silent = session.check_silence(partition.state, command)
     result = session.on_command(header, partition.state.clock)
+    is_duplicate = result is not None
     if result is None:
         if isinstance(command, RenewSession) and command.resume and not silent:
             session.overdue = False
@@ -171,7 +178,7 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
         elif reply.errno not in _CONTINUATION_ERRNOS or not header.request_id:
             session.cache_reply(header, result)
     sessions.store(partition, header.session, session)
-    return CommandOutcome(result, partition.changes())
+    return CommandOutcome(result, partition.changes(), (), partition.stale_names, partition.ended_leases, is_duplicate)
 
 
 def _roll_back(stored: KeyReader, failed: Partition, wall: int, reply: Reply) -> Partition:

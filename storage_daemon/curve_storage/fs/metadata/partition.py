@@ -92,6 +92,8 @@ class Partition:
     Attributes:
         keys: The keys that the request has changed, with their prefix.
         inodes: The inodes that the request has changed.
+        stale_names: The inodes whose names other mounts must stop caching.
+        ended_leases: The quota directories in which the request has ended a lease.
         space_changes: What the request adds to the space usage, by quota directory.
         lease: The lease that new inodes belong to, or 0.
         unreturned: Leases that cause a conflict even if they have expired, because their journal is outstanding.
@@ -115,6 +117,8 @@ class Partition:
         self.prefix = keys.prefix(filesystem, number)
         self.keys: dict[bytes, bytes | None] = {}
         self.inodes: dict[int, Inode] = {}
+        self.stale_names: set[int] = set()
+        self.ended_leases: set[int] = set()
         self._stored = stored
         self._bypass_session = bypass_session
         self._inodes: dict[int, Inode] = {}
@@ -223,6 +227,7 @@ class Partition:
     def delete_inode(self, inode: Inode) -> None:
         self._count_deleted(inode, None)
         self._count_space(inode, deleted=True)
+        self.stale_names.add(inode.ino)
         self.inodes.pop(inode.ino, None)
         self._inodes.pop(inode.ino, None)
         self.delete(keys.key(keys.INODE, inode.ino))

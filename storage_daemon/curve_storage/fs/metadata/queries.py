@@ -60,6 +60,7 @@ from curve_storage.fs.protocol.requests.gc import (
     GetDeletionBacklog,
     GetGcWork,
 )
+from curve_storage.fs.protocol.requests.invalidations import InvalidationsReply, WatchInvalidations
 from curve_storage.fs.protocol.requests.leases import RecallLease, RecallReply, WatchLease, WatchReply
 from curve_storage.fs.protocol.requests.locks import GetLock, ListLocks, ListLocksReply, LockReply
 from curve_storage.fs.protocol.requests.partitions import DescribePartition, ExportPage, PartitionReply
@@ -165,6 +166,8 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case WatchLease():
             # Recalls are not replicated, so the metaserver's service answers this query once it has been validated.
             return WatchReply()
+        case WatchInvalidations():
+            return InvalidationsReply()
         case GetLock():
             return LockReply(lock=locks.find_conflict(partition, query.ino, query.lock))
         case ListLocks():

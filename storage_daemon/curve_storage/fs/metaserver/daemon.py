@@ -46,7 +46,8 @@ class MetaServer:
         """
         config, daemon = self.config, self.daemon
         await daemon.open()
-        machines = MetadataReplicaFactory(ReplicaContext(shared_cache(config.cache_size), daemon.io))
+        context = ReplicaContext(shared_cache(config.cache_size), daemon.io, daemon.clock)
+        machines = MetadataReplicaFactory(context)
         daemon.closing.callback(machines.close)
         # Callbacks run in reverse order. Stop the I/O threads before closing the databases, because one may be
         # flushing.
@@ -64,7 +65,7 @@ class MetaServer:
         await daemon.replay(self.copysets)
         service.loading = False
         daemon.publish(DeletionBacklogCollector(host, self.copysets.by_group))
-        daemon.publish(ServerCollector(store, service.answered))
+        daemon.publish(ServerCollector(store, service.answered, context.invalidations))
         daemon.start(disk_full.watch(host, self.copysets.by_group, disk.failed))
         daemon.start_heartbeats(self.copysets, store)
         daemon.started(self.copysets)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
@@ -27,6 +28,11 @@ _BACKLOG_AGE = scraped.gauge(
     _PARTITION,
 )
 _REQUESTS = scraped.counter("curve_metaserver_requests_total", "Answered commands and queries", (*_PARTITION, "kind"))
+_INVALIDATIONS = scraped.counter(
+    "curve_metaserver_invalidations_total",
+    "Changes that waited for another mount's cache, by whether that mount `acknowledged` them or its cache `expired`",
+    ("outcome",),
+)
 _DATABASE = scraped.gauge("curve_metaserver_database_bytes", "Size of the RocksDB tables of all replicas")
 _FULL = scraped.gauge("curve_metaserver_disk_full", "1 while the disk is too full to accept more metadata")
 
@@ -57,12 +63,17 @@ class DeletionBacklogCollector(ScrapeCollector):
 class ServerCollector(ScrapeCollector):
     """Exports the state of the disk and `MetaService.answered`, which is cheaper than a Prometheus counter."""
 
-    def __init__(self, store: MetaStore, answered: Mapping[tuple[int, int, str], int]) -> None:
+    def __init__(
+        self, store: MetaStore, answered: Mapping[tuple[int, int, str], int], invalidations: Counter[str]
+    ) -> None:
         self._store = store
+        self._invalidations = invalidations
         self._answered = answered
 
     def samples(self) -> Iterator[Sample]:
         for labels, count in self._answered.items():
             yield _REQUESTS.sample(count, *labels)
+        for outcome in ("acknowledged", "expired"):
+            yield _INVALIDATIONS.sample(self._invalidations[outcome], outcome)
         yield _DATABASE.sample(self._store.used)
         yield _FULL.sample(self._store.full)

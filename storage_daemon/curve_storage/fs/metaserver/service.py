@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -40,6 +41,7 @@ from curve_storage.fs.protocol.requests.base import (
 from curve_storage.fs.protocol.requests.codec import Query, decode_command, decode_query
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link
 from curve_storage.fs.protocol.requests.gc import CloseUnlinked
+from curve_storage.fs.protocol.requests.invalidations import WatchInvalidations
 from curve_storage.fs.protocol.requests.leases import (
     AcquireLease,
     RecallLease,
@@ -152,12 +154,17 @@ class MetaService:
             request.reply(b"", encode(Reply()))
             return
 
-        def on_done(result: Any, error: CurveError | None) -> None:
-            if error is None:
-                self.answered[header.filesystem, header.partition, "command"] += 1
-                request.reply(b"", result)
-            else:
+        def on_done(outcome: Any, error: CurveError | None) -> None:
+            if error is not None:
                 request.fail(error)
+                return
+            try:
+                holders = self._machine(header.group).cache_holders(header)
+            except CurveError as failure:
+                request.fail(Unavailable(f"this replica has failed: {failure.what}", todo="Retry"))
+                return
+            self.answered[header.filesystem, header.partition, "command"] += 1
+            holders.on_applied(header, command, outcome, partial(request.reply, b"", outcome.result))
 
         self._host.submit(
             header.group, state_machine.encode_header(bytes(request.meta), self._clock.wall()), payload, on_done
@@ -181,7 +188,15 @@ class MetaService:
         """Answer a query. `allowed` raises if the read barrier has failed."""
         try:
             allowed()
-            reply = self._machine(header.group).query(header, query)
+            machine = self._machine(header.group)
+            reply = machine.query(header, query)
+            if isinstance(query, WatchInvalidations):
+                # Each mount has at most one poll, and hundreds of them must not make the server look overloaded.
+                request.stop_counting()
+                machine.cache_holders(header).watch(header.session, query, lambda r: request.reply(b"", encode(r)))
+                return
+            if header.cached:
+                machine.cache_holders(header).on_answered(header, query, reply)
             if isinstance(query, WatchLease):
                 self._watch(request, header.group, (header.filesystem, header.partition, query.lease))
                 return

@@ -8,9 +8,10 @@ Each command is written as one batch together with its log index.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from concurrent.futures import Executor
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from struct import Struct
@@ -19,17 +20,20 @@ from typing import Final
 import msgspec
 from rocksdict import Cache
 
+from curve_storage.clock import Clock, SystemClock
 from curve_storage.consensus.api import CheckpointPolicy, Membership, SnapshotSink, SnapshotSource
 from curve_storage.errors import Corruption, CurveError, NewerVersion, StoreReadOnly
-from curve_storage.fs.metadata import commands, keys, queries
-from curve_storage.fs.metadata.partition import KeyReader
+from curve_storage.fs.metadata import commands, keys, queries, sessions
+from curve_storage.fs.metadata.partition import KeyReader, Partition
 from curve_storage.fs.metaserver import raft_snapshot
+from curve_storage.fs.metaserver.cache_holders import CacheHolders
 from curve_storage.fs.metaserver.deferred_writes import DeferredWrites
 from curve_storage.fs.metaserver.exports import ExportViews
 from curve_storage.fs.metaserver.kv_store import KvStore
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.requests.base import REQUEST_HEADER, Reply, RequestHeader
 from curve_storage.fs.protocol.requests.codec import Query, decode_command
+from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from curve_storage.fs.protocol.requests.partitions import ExportPage
 from curve_storage.fs.protocol.requests.snapshots import ReadView
 from curve_storage.replica_server import snapshot_install
@@ -47,10 +51,13 @@ _PACE: Final = CheckpointPolicy(after_bytes=8 * MiB, after_seconds=60.0)
 
 @dataclass(frozen=True, slots=True)
 class ReplicaContext:
-    """What all replicas of one daemon share: the block cache, and the threads for blocking disk I/O."""
+    """What all replicas of one daemon share, such as the block cache and the threads for blocking disk I/O."""
 
     cache: Cache
     io: Executor
+    clock: Clock = field(default_factory=SystemClock)
+    invalidations: Counter[str] = field(default_factory=Counter)
+    """The number of notices to mounts, by outcome. See `CacheHolders`."""
 
 
 def encode_header(head: bytes, wall: float) -> bytes:
@@ -101,6 +108,7 @@ class MetadataStateMachine:
         self._context = context
         self._closed = False
         self._sources: list[raft_snapshot.ReplicaSource] = []
+        self.on_role(False, 0)
         self._open()
 
     def _open(self) -> None:
@@ -122,7 +130,7 @@ class MetadataStateMachine:
     def durable_index(self) -> int:
         return self._durable
 
-    def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> bytes | CurveError | None:
+    def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> commands.CommandOutcome | CurveError:
         if self.corruption is not None:
             raise self.corruption
         stored = self._deferred or self.kv_store
@@ -136,7 +144,7 @@ class MetadataStateMachine:
         self.applied = index
         for source in self._sources:
             source.record(index, outcome.changes, outcome.ranges)
-        return outcome.result
+        return outcome.result if isinstance(outcome.result, CurveError) else outcome
 
     def write_deferred(self) -> None:
         """Write the changes that were buffered in memory while the disk was full to the database.
@@ -166,7 +174,18 @@ class MetadataStateMachine:
         """Do nothing, because `apply` leaves no work to finish at the end of a batch."""
 
     def on_role(self, leader: bool, term: int) -> None:
-        """Do nothing, because the leader has no state of its own."""
+        self._term, self._inherited_until = term, self._context.clock.monotonic() + HOLD_SECONDS
+        self._holders: dict[tuple[int, int], CacheHolders] = {}
+
+    def cache_holders(self, head: RequestHeader) -> CacheHolders:
+        """Return the leader's record of what mounts cache of an existing partition."""
+        key, clock = (head.filesystem, head.partition), self._context.clock
+        if key not in self._holders:
+            is_new = clock.monotonic() < self._inherited_until
+            mounts = sessions.list_mounts(Partition(self._deferred or self.kv_store, *key)) if is_new else []
+            counts = self._context.invalidations
+            self._holders[key] = CacheHolders(clock, self._term, counts, mounts, self._inherited_until)
+        return self._holders[key]
 
     def on_membership(self, membership: Membership) -> None:
         """Do nothing, because the state does not depend on the membership."""

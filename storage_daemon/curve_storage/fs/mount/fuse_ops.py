@@ -10,9 +10,7 @@ import errno
 import fcntl
 import os
 import stat
-from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Any, Final
 
 from curve_storage.fs.client.cache.warmer import CacheWarmer
@@ -20,11 +18,8 @@ from curve_storage.fs.client.filesystem import Filesystem, bypasses_cache, may_w
 from curve_storage.fs.client.locks import LockManager, run_uninterrupted
 from curve_storage.fs.mount import privileges, replies
 from curve_storage.fs.mount.directory_statistics import DirectoryStatistics
-from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
+from curve_storage.fs.mount.kernel_cache import UNCACHEABLE, KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager
-from curve_storage.fs.mount.retries import RetryTracker
-from curve_storage.fs.mount.size_cache import KernelSizeCache
-from curve_storage.fs.mount.xattr_cache import NegativeXattrCache
 from curve_storage.fs.protocol.model import FIRST_POSITION, MAX_INT64, FileLock, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
@@ -44,13 +39,13 @@ _DOT, _DOT_DOT = 1, 2
 _END_OF_LISTING: Final = FIRST_POSITION
 """A position that no entry follows. Listings end with the oldest entry, which has the highest position."""
 _SHORT_ENTRY: Final = abi.DIRENT.size + 16
-_MAX_STALE_LOOKUPS: Final = 1024
 _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 _SECOND_COMMAND: Final = 1 << 61
 """Set in the request ID of a request's second command. Above the kernel's IDs, and below those of staging files."""
 _SELINUX_LABEL: Final = b"security.selinux"
 """Not supported, because a FUSE mount has one label for all files. `ls -l` then stops requesting it per file."""
+_ACL_PREFIX: Final = b"system.posix_acl_"
 _MISSING: Final = (errno.ENOENT, errno.ESTALE)
 # Use plain integers, because every operation on an enum flag creates a new object.
 _MODE: Final = int(SetAttr.MODE)
@@ -61,7 +56,6 @@ _ATIME: Final = int(SetAttr.ATIME)
 _MTIME: Final = int(SetAttr.MTIME)
 _ATIME_NOW: Final = int(SetAttr.ATIME_NOW)
 _MTIME_NOW: Final = int(SetAttr.MTIME_NOW)
-_BY_HANDLE: Final = int(SetAttr.FH)
 _EXPIRE_ONLY: Final = int(Init.HAS_EXPIRE_ONLY)
 _KILLPRIV: Final = int(Init.HANDLE_KILLPRIV_V2)
 _KEEP_CACHE: Final = int(abi.Open.KEEP_CACHE)
@@ -98,7 +92,7 @@ class FilesystemOperations(Operations):
     def __init__(
         self, filesystem: Filesystem, passthrough: PassthroughManager | None = None, cache: KernelCache | None = None
     ) -> None:
-        self._cache = cache or KernelCache(filesystem, CacheTimeouts(), inherited=False)
+        self._cache = cache or KernelCache(filesystem, inherited=False)
         self.handlers = HANDLERS
         self.granted = 0
         self.directories = DirectoryStatistics(filesystem)
@@ -108,112 +102,36 @@ class FilesystemOperations(Operations):
         self._files = filesystem
         self._metadata = filesystem.metadata
         self._locks = LockManager(filesystem)
-        self._retries = RetryTracker(filesystem.directory / "retries")
-        self._opendir_retries = RetryTracker(filesystem.directory / "opendir-retries")
-        """Tracks the threads whose OPENDIR request failed with ESTALE and will be retried by the kernel.
 
-        The kernel can fail a retry without sending another OPENDIR. If files shared this tracker, the thread's next
-        open of a file would be mistaken for that retry, and its name would not be revalidated.
-        """
-        self._sizes = KernelSizeCache(filesystem.clock, self._retries)
-        self._stale_lookups: deque[tuple[int, int]] = deque(maxlen=_MAX_STALE_LOOKUPS)
-        """The (thread, directory) pairs whose lookup in a removed directory has already failed with ESTALE."""
-        self._missing_in_retry: dict[int, tuple[int, bytes]] = {}
-        """The (directory, name) of each thread's last failed lookup, if it was part of a retry."""
-        self._xattr_cache = NegativeXattrCache(filesystem.clock, self._cache.timeouts.attributes)
+    def on_negotiated(self, flags: int) -> None:
+        """Record the flags that FUSE_INIT has negotiated."""
+        self.granted = flags
+        self._cache.can_expire_names = bool(flags & _EXPIRE_ONLY)
 
     def statistics_for(self, inode: int) -> SessionStatistics | None:
         return self.directories.find(inode)
 
-    def _on_attributes_sent(self, inode: Inode) -> Inode:
-        """Record that the kernel is about to receive this inode's attributes, and return the inode."""
-        self._xattr_cache.on_inode(inode)
+    def _entry(self, parent: int, name: bytes, inode: Inode, since: float) -> bytes:
+        """Encode the FUSE reply for a name and its inode. `since` is the result of `KernelCache.begin`."""
         self.directories.on_sent(inode)
-        return self._sizes.on_sent(inode)
+        name_timeout = self._cache.cache_name(parent, name, inode.ino, since)
+        return replies.entry(self._files.with_mapped_data(inode), name_timeout, self._cache.cache_attributes(inode, since))
 
-    def _attribute_timeout(self, inode: Inode, since: int) -> float:
-        return self._cache.cache_attributes(inode.ino, since) if self._sizes.attribute_timeout(inode) else 0.0
-
-    def _entry(self, parent: int, name: bytes, inode: Inode, since: int) -> bytes:
-        """Encode the FUSE reply for a name and its inode, with the timeouts for which the kernel may cache them.
-
-        `since` is the value of `KernelCache.epoch` at the start of the request.
-        """
-        name_timeout = self._cache.cache_name(parent, name, inode, since)
-        return replies.entry(self._files.with_mapped_data(inode), name_timeout, self._attribute_timeout(inode, since))
-
-    async def _is_stale(self, ino: int, names: list[tuple[int, bytes]]) -> bool:
-        """Return whether one of these names no longer leads to the inode.
-
-        Such names are expired. Otherwise they would also fail the retry of a call that uses another name of the inode.
-        """
-        stale = []
-        for parent, name in names:
-            reply = await self._metadata.query(parent, Lookup(parent, name), expected=_MISSING)
-            if reply.inode is None or reply.inode.ino != ino:
-                stale.append((parent, name))
-        if stale:
-            await self._cache.expire_names(stale, can_expire_names=bool(self.granted & _EXPIRE_ONLY))
-        return bool(stale)
-
-    async def _check_opened(self, request: Request, inode: Inode) -> None:
-        """Raise ESTALE if the kernel may have reached the inode by a stale name. It then resolves the path again.
-
-        Removing or moving a name changes the inode, so names of an unchanged inode need no lookup. An unknown name
-        counts as stale, except for threads with PID 0, whose retries cannot be recognized. An open through
-        /proc/PID/fd succeeds on the retry, which is not checked.
-        """
-        names = self._cache.doubtful_names(inode)
-        is_unknown = names is None or self._cache.has_inherited_names()
-        if not inode.links or (is_unknown and request.pid) or await self._is_stale(inode.ino, names or []):
-            raise _error(errno.ESTALE)
-
-    async def _expire_stale_names(self, inode: Inode) -> None:
-        """Expire the stale names of a file whose open is retried. They would fail the SETATTR request of O_TRUNC."""
-        await self._is_stale(inode.ino, self._cache.doubtful_names(inode) or [])
-
-    async def _check_path(self, request: Request, ino: int) -> None:
-        """Raise ESTALE if the kernel has reached the inode that it wants to change through a name that is now stale.
-
-        The kernel then resolves the path again and retries. Retries are not checked. Nor are threads with PID 0,
-        because their retries could not be recognized.
-        """
-        if not request.pid or self._sizes.consume_retry(request, ino) or request.resent:
-            return
-        if await self._is_stale(ino, self._cache.names_of(ino)):
-            self._sizes.on_refused(request, ino)
-            raise _error(errno.ESTALE)
+    def _attributes(self, inode: Inode, since: float, *, is_getattr: bool) -> bytes:
+        self.directories.on_sent(inode)
+        timeout = self._cache.cache_attributes(inode, since, is_getattr=is_getattr)
+        return replies.attributes(self._files.with_mapped_data(inode), timeout)
 
     # ---- Names
 
     async def _lookup(self, request: Request, ino: int, body: memoryview) -> bytes | int:
-        """Look up a name in a directory.
-
-        If another mount has removed the directory, ESTALE makes the kernel resolve the path again. A thread that
-        returns to the same directory holds it by descriptor or as its working directory, and gets ENOENT.
-        """
-        name, since = _names(body)[0], self._cache.epoch
+        name, since = _names(body)[0], self._cache.begin(request)
         reply = await self._metadata.query(ino, Lookup(ino, name), expected=_MISSING)
-        if reply.inode is None or not reply.inode.is_directory:
-            # The retry of an OPENDIR may end with this reply, so the thread's next one must be checked.
-            self._opendir_retries.consume_retry(request)
         if reply.errno:
-            self._cache.forget((ino, name))
-        if reply.errno == errno.ESTALE and (request.pid, ino) not in self._stale_lookups:
-            self._stale_lookups.append((request.pid, ino))
-            return errno.ESTALE
-        if reply.errno:
-            # A retry ends with this ENOENT, unless it goes on to create this name.
-            self._missing_in_retry.pop(request.pid, None)
-            if self._sizes.consume_retry(request, ino):
-                self._missing_in_retry[request.pid] = ino, name
-                if len(self._missing_in_retry) > _MAX_STALE_LOOKUPS:
-                    del self._missing_in_retry[next(iter(self._missing_in_retry))]
             return errno.ENOENT
         inode = self._files.local_view(reply.inode)
-        self._retries.on_resolved(request.pid, inode.ino)
         await self._files.invalidate_before_growth(inode)
-        return self._entry(ino, name, self._on_attributes_sent(inode), since)
+        return self._entry(ino, name, inode, since)
 
     async def _create_inode(
         self, request: Request, parent: int, name: bytes | None, mode: int, umask: int,
@@ -221,22 +139,22 @@ class FilesystemOperations(Operations):
     ) -> Inode:  # fmt: skip
         now = self._files.now()
         command = CreateInode(parent, name, mode, umask, request.uid, request.gid, now, device, target, or_open)
-        return self._on_attributes_sent(await self._files.change_inode(parent, command, request.fuse_request_id))
+        return await self._files.change_inode(parent, command, request.fuse_request_id)
 
     async def _mknod(self, request: Request, ino: int, body: memoryview) -> bytes:
         mode, device, umask, _ = abi.MKNOD_IN.unpack_from(body)
-        name, since = _names(body, abi.MKNOD_IN.size)[0], self._cache.epoch
+        name, since = _names(body, abi.MKNOD_IN.size)[0], self._cache.begin(request)
         return self._entry(ino, name, await self._create_inode(request, ino, name, mode, umask, device=device), since)
 
     async def _mkdir(self, request: Request, ino: int, body: memoryview) -> bytes:
         mode, umask = abi.MKDIR_IN.unpack_from(body)
-        name, since = _names(body, abi.MKDIR_IN.size)[0], self._cache.epoch
+        name, since = _names(body, abi.MKDIR_IN.size)[0], self._cache.begin(request)
         inode = await self._create_inode(request, ino, name, stat.S_IFDIR | stat.S_IMODE(mode), umask)
         return self._entry(ino, name, inode, since)
 
     async def _symlink(self, request: Request, ino: int, body: memoryview) -> bytes:
         name, target = _names(body)[:2]
-        since = self._cache.epoch
+        since = self._cache.begin(request)
         inode = await self._create_inode(request, ino, name, stat.S_IFLNK | 0o777, 0, target=target)
         return self._entry(ino, name, inode, since)
 
@@ -248,13 +166,12 @@ class FilesystemOperations(Operations):
         """
         flags, mode, umask, how = abi.CREATE_IN.unpack_from(body)
         name, or_open = _names(body, abi.CREATE_IN.size)[0], not flags & os.O_EXCL
-        since = self._cache.epoch
+        since = self._cache.begin(request)
         try:
             inode = await self._create_inode(request, ino, name, mode, umask, or_open=or_open)
         except FileExistsError:
             if not or_open:
                 raise
-            self._sizes.on_refused(request)
             raise _error(errno.ESTALE) from None
         if inode.size and flags & os.O_TRUNC:
             await privileges.before_write(self._files, inode.ino, keeps_setid=not how & abi.OPEN_KILL_SUIDGID)
@@ -276,11 +193,10 @@ class FilesystemOperations(Operations):
         return await self._open_reply(inode.ino, handle, flags, keep=False)
 
     async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:
-        linked, name, since = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0], self._cache.epoch
-        if self._missing_in_retry.pop(request.pid, (0, b"")) != (ino, name):
-            await self._check_path(request, linked)
+        linked, name = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0]
+        since = self._cache.begin(request)
         inode = await self._files.change_inode(ino, Link(linked, ino, name, self._files.now()), request.fuse_request_id)
-        return self._entry(ino, name, self._on_attributes_sent(inode), since)
+        return self._entry(ino, name, inode, since)
 
     async def _unlink(self, request: Request, ino: int, body: memoryview, directory: bool = False) -> bytes:
         command = Remove(ino, _names(body)[0], directory, self._files.now())
@@ -304,32 +220,15 @@ class FilesystemOperations(Operations):
             raise _error(errno.EINVAL)
         how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
         command = Rename(source, names[0], target, names[1], self._files.now(), *how)
-        self._cache.on_rename_started((source, names[0]), (target, names[1]))
         reply = await self._metadata.execute(source, command, request.fuse_request_id)
         self._cache.on_renamed((source, names[0]), (target, names[1]), exchange=how[1])
         await self._files.charge_if_open(reply.unlinked)
         return b""
 
     async def _readlink(self, request: Request, ino: int, body: memoryview) -> bytes:
-        return (await self._files.query_inode(ino, GetInode(ino))).target
+        return (await self._files.query_inode(ino, GetInode(ino, uncached=True))).target
 
     async def _opendir(self, request: Request, ino: int, body: memoryview) -> bytes:
-        """Open a directory, or raise ESTALE if the name that the kernel has cached no longer refers to it.
-
-        Otherwise `rm -r` would empty a directory that another mount has renamed. As in `_check_path`, retries and
-        threads with PID 0 are not checked. Unlike for files, an unknown name does not count as stale, because mount
-        points and working directories are opened without one, and overlayfs does not retry.
-        """
-        # The retry of a file's open ends here if a directory has replaced the file.
-        self._retries.consume_retry(request)
-        if request.pid and not self._opendir_retries.consume_retry(request):
-            name = self._cache.newest_name_of(ino)
-            if name is not None and await self._is_stale(ino, [name]):
-                # The kernel has now expired the name, so it must not fail opens that reach the directory another way.
-                if name == self._cache.newest_name_of(ino):
-                    self._cache.forget(name)
-                self._opendir_retries.on_refused(request)
-                raise _error(errno.ESTALE)
         return abi.OPEN_OUT.pack(0, 0, 0)
 
     async def _readdir(self, request: Request, ino: int, body: memoryview, plus: bool = False) -> bytes:
@@ -337,7 +236,7 @@ class FilesystemOperations(Operations):
         if after >= _END_OF_LISTING:
             return b""
         limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), MAX_PAGE_ITEMS))
-        requested_at, since = self._files.clock.monotonic(), self._cache.epoch
+        since = self._cache.begin(request)
         reply = await self._metadata.query(ino, ListDirectory(ino, after, limit))
         assert reply.inode is not None
         dots = [(b".", _DOT, ino, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
@@ -350,10 +249,6 @@ class FilesystemOperations(Operations):
         for *_, inode in found if plus else ():
             if inode.ino in self._files.files:
                 await self._files.invalidate_before_growth(inode)
-            self.directories.on_sent(inode)
-            self._sizes.on_sent(inode)
-        if since == self._cache.epoch:
-            self._xattr_cache.on_listing((inode for *_, inode in found), requested_at)
         return replies.listing(
             [*dots, *found], size, plus=plus, encode=lambda name, inode: self._entry(ino, name, inode, since)
         )
@@ -364,22 +259,17 @@ class FilesystemOperations(Operations):
     # ---- Attributes
 
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
-        since = self._cache.epoch
-        inode = await self._files.query_inode(ino, GetInode(ino))
+        since, cached = self._cache.begin(request), self._cache.may_cache_getattr(ino)
+        inode = await self._files.query_inode(ino, GetInode(ino, uncached=not cached))
         await self._files.invalidate_before_growth(inode)
-        # Any lock expires all cached attributes, and if that overtakes this reply, the kernel discards it and reads on
-        # with its old size and pages. A reply that reports a change is therefore not cached, so no lock expires it.
-        timeout = 0.0 if self._files.announce_version(inode) else self._attribute_timeout(inode, since)
-        return replies.attributes(self._files.with_mapped_data(self._on_attributes_sent(inode)), timeout)
+        # If an invalidation overtakes this reply, the kernel discards it and reads on with its old size and pages. A
+        # reply that reports a change of an open file is therefore not cached, so that nothing invalidates it.
+        is_changed = self._files.announce_version(inode)
+        return self._attributes(inode, since if cached and not is_changed else UNCACHEABLE, is_getattr=True)
 
     async def _setattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
-        since = self._cache.epoch
-        # The kernel does not retry fchmod(2) and the like after ESTALE, and they look like changes by path. So only
-        # truncate(2) and changes of regular files that are not open here can be checked.
-        is_closed_file = ino not in self._files.handles.by_inode and self._sizes.cached_size(ino) is not None
-        if not valid & _BY_HANDLE and (valid & _SIZE or is_closed_file):
-            await self._check_path(request, ino)
+        since = self._cache.begin(request)
         if self.granted & _KILLPRIV:
             await privileges.before_setattr(self._files, ino, valid, request.uid)
         now = self._files.now()
@@ -394,22 +284,26 @@ class FilesystemOperations(Operations):
             now if valid & _MTIME_NOW else _time(mtime, mns) if valid & _MTIME else None,
         )
         inode = await self._files.flush_and_execute(request.fuse_request_id, command)
-        self._files.check_not_replaced(inode)
         if command.size is not None:
             await self._refresh_passthrough(ino)
-        inode = self._files.with_mapped_data(self._on_attributes_sent(inode))
-        return replies.attributes(inode, self._attribute_timeout(inode, since))
+        return self._attributes(inode, since, is_getattr=False)
 
     async def _getxattr(self, request: Request, ino: int, body: memoryview) -> bytes | int:
         name = _xattr_name(body, abi.XATTR_SIZE.size)
         if self._warmer is not None and name.startswith(WARMUP_PREFIX):
             return _xattr_reply(await self._warmer.serve(ino, name), body)
-        value = None if self._xattr_cache.has_none(ino) else await self._files.get_xattr(ino, name)
+        if self._cache.has_no_xattrs(ino):
+            return errno.ENODATA
+        if is_acl := name.startswith(_ACL_PREFIX):
+            self._cache.on_acl_requested(ino, exists=False)
+        value = await self._files.get_xattr(ino, name)
+        if is_acl:
+            self._cache.on_acl_requested(ino, exists=value is not None)
         return errno.ENODATA if value is None else _xattr_reply(value, body)
 
     async def _listxattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         names = (
-            [] if self._xattr_cache.has_none(ino) else (await self._files.get_xattr(ino, None) or b"").split(b"\0")[:-1]
+            [] if self._cache.has_no_xattrs(ino) else (await self._files.get_xattr(ino, None) or b"").split(b"\0")[:-1]
         )
         return _xattr_reply(b"".join(n + b"\0" for n in names if not (request.uid and n.startswith(b"trusted."))), body)
 
@@ -421,13 +315,15 @@ class FilesystemOperations(Operations):
         command = SetXattr(ino, _xattr_name(body, start), value, self._files.now(), flags, drop)
         if command.name.startswith(WARMUP_PREFIX):
             raise _error(errno.EPERM)
-        with self._xattr_cache.changing(ino):
-            self._files.check_not_replaced(await self._files.change_inode(ino, command, request.fuse_request_id))
+        try:
+            await self._files.change_inode(ino, command, request.fuse_request_id)
+        finally:
+            self._cache.on_xattr_set(ino)
         return b""
 
     async def _removexattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         command = SetXattr(ino, _xattr_name(body, 0), None, self._files.now())
-        self._files.check_not_replaced(await self._files.change_inode(ino, command, request.fuse_request_id))
+        await self._files.change_inode(ino, command, request.fuse_request_id)
         return b""
 
     async def _statfs(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -439,22 +335,7 @@ class FilesystemOperations(Operations):
 
     async def _open(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
-        # Close-to-open consistency also applies to extended attributes.
-        self._xattr_cache.forget(ino)
-        is_retry = self._sizes.consume_retry(request, ino)
-        kernel_size = None if is_retry else self._sizes.cached_size(ino)
-        check: Callable[[Inode], Awaitable[None]] = partial(self._check_opened, request)
-        if is_retry:
-            check = self._expire_stale_names
-        try:
-            handle, keep = await self._files.open(
-                request.fuse_request_id, ino, flags, kernel_size, check=check, kernel_has=self._sizes.is_current,
-                just_resolved=is_retry and self._retries.has_resolved(request.pid, ino),
-            )  # fmt: skip
-        except OSError as error:
-            if error.errno == errno.ESTALE and not is_retry:
-                self._sizes.on_refused(request, ino)
-            raise
+        handle, keep = await self._files.open(request.fuse_request_id, ino, flags, self._cache.recent_size(ino))
         return await self._open_reply(ino, handle, flags, keep=keep)
 
     async def _open_reply(self, ino: int, handle: int, flags: int, *, keep: bool) -> bytes:
@@ -489,7 +370,6 @@ class FilesystemOperations(Operations):
             await self._refresh_passthrough(inode)
         if not request.write_flags & abi.WRITE_CACHE:
             await self._files.invalidate_after_write(inode, handle, offset + len(data))
-        self._sizes.on_write(inode, offset + len(data))
         return len(data)
 
     async def _flush(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -561,10 +441,7 @@ class FilesystemOperations(Operations):
         return b""
 
     async def _refresh_after_lock(self, ino: int) -> None:
-        """Expire all cached names and attributes, because a lock on one file may protect any other."""
-        self._xattr_cache.clear()
         self._files.kernel.invalidate_attributes(ino)
-        await self._cache.expire(can_expire_names=bool(self.granted & _EXPIRE_ONLY))
         await self._refresh_passthrough(ino)
 
     async def _setlkw(self, request: Request, ino: int, body: memoryview) -> bytes:

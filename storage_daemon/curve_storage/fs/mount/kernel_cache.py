@@ -1,196 +1,274 @@
-"""Track the names and attributes that the kernel has cached, so that locks can expire them and opens can check them.
+"""Keep the names and attributes in the kernel's cache current when other clients change them.
 
-Attributes are expired with a notification that never blocks. Names are expired with FUSE_EXPIRE_ONLY (Linux 6.2). The
-other ways to invalidate a name, a plain FUSE_NOTIFY_INVAL_ENTRY and FUSE_NOTIFY_INC_EPOCH, also detach whatever is
-mounted on or below it. On older kernels a lock therefore waits until the cached names have timed out, and names are not
-cached while locks are in use. A new data process waits in the same way for what its predecessor has handed out.
+The leader of a partition tells the mount which inodes have changed, and delays its reply to the change until the mount
+has acknowledged that. See `fs.metaserver.cache_holders`. Missing names and listings are not cached by the kernel.
+
+Attributes are expired with a notification that never blocks. Names are expired with FUSE_EXPIRE_ONLY (Linux 6.2), which
+needs the lock of their directory. The other ways to invalidate a name, a plain FUSE_NOTIFY_INVAL_ENTRY and
+FUSE_NOTIFY_INC_EPOCH, also detach whatever is mounted on or below it. If the kernel is too old or the lock is held, the
+mount waits until the names have timed out, and then avoids further waits by not caching such names for a while.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from dataclasses import dataclass
 from typing import Final
 
+from curve_storage.aio.tasks import ignore_exception
+from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import Inode
+from curve_storage.fs.protocol.requests.invalidations import CACHE_SECONDS, HOLD_SECONDS, WatchInvalidations
+from curve_storage.fuse.request import Request
 
-_MARGIN: Final = 0.1
-"""Seconds added to a timeout, because the kernel starts it only when it processes the reply."""
-_TRACKING_SECONDS: Final = 2.0 * MAX_CACHE_SECONDS
-"""Seconds for which a name is tracked. An open may arrive some time after the kernel has resolved its path."""
-_UNCACHED_AFTER_LOCK: Final = 30.0
-"""Seconds after a lock during which a kernel without FUSE_EXPIRE_ONLY may not cache names."""
+SETTLE_SECONDS: Final = 0.02
+"""Seconds that the kernel gets to process a reply before it is invalidated.
 
+The calling thread does that when it next runs. An invalidation that overtakes the reply has no effect, or makes the
+kernel discard the reply and go on with older attributes.
+"""
+UNCACHED_REPLIES: Final = 64
+"""The number of GETATTR replies that are not cached after an invalidation. Further changes then need not wait."""
+UNCACHED_NAMES_SECONDS: Final = 30.0
+"""Seconds for which names are not cached where the mount has had to wait for their timeout."""
+_ALL_DIRECTORIES: Final = 0
+_MAX_ACL_INODES: Final = 65536
+_RETRY_SECONDS: Final = 0.25
+_NEVER: Final = float("-inf")
+UNCACHEABLE: Final = _NEVER
+"""The value of `since` for a reply that the kernel may not cache."""
 
-@dataclass(frozen=True)
-class CacheTimeouts:
-    """The seconds for which the kernel may cache names and attributes. Neither may exceed MAX_CACHE_SECONDS."""
-
-    entry: float = float(MAX_CACHE_SECONDS)
-    attributes: float = float(MAX_CACHE_SECONDS)
+NameKey = tuple[int, bytes]
+"""The inode number of a directory, and a name in it."""
 
 
 class _CachedName:
-    """A name that was sent to the kernel, with the state of its inode at the time of the lookup."""
+    """A name that the kernel may use until the monotonic time `until`."""
 
-    def __init__(self, ino: int, change: int, ctime: int, sent_at: float) -> None:
+    def __init__(self, ino: int, sent_at: float, until: float) -> None:
         self.ino = ino
-        self.change = change
-        self.ctime = ctime
         self.sent_at = sent_at
+        self.until = until
+
+
+class _SentInode:
+    """The last attributes that the kernel has received for an inode. Times are monotonic.
+
+    Attributes:
+        until: When the kernel stops using the attributes or the ACL.
+        no_xattrs_until: Until when the inode is known to have no extended attributes, unless `had_xattrs` is set.
+        settled_at: When the kernel has processed the last reply that an invalidation must not overtake.
+        uncached_replies: The number of GETATTR replies that are still not to be cached.
+    """
+
+    def __init__(self) -> None:
+        self.inode: Inode | None = None
+        self.used_at = self.until = self.no_xattrs_until = self.settled_at = _NEVER
+        self.had_xattrs = False
+        self.uncached_replies = 0
 
 
 class KernelCache:
-    """Tracks the names and attributes that the kernel has cached, and decides for how long it may cache them.
+    """Decides for how long the kernel may cache names and attributes, and invalidates them.
 
-    A request reads `epoch` before it queries the metaserver and passes it in as `since`. If a file lock was granted in
-    between, the reply may be older than the lock, and the kernel may not cache it.
+    A request calls `begin` before it asks for metadata, and passes the result in as `since`. `inherited` means that the
+    kernel may still use the replies of an earlier data process.
     """
 
-    def __init__(self, filesystem: Filesystem, timeouts: CacheTimeouts, *, inherited: bool) -> None:
-        self.epoch = 0
+    def __init__(self, filesystem: Filesystem, *, inherited: bool) -> None:
+        self.can_expire_names = True
         self._files = filesystem
         self._now = filesystem.clock.monotonic
-        self.timeouts = timeouts
-        self._names: OrderedDict[tuple[int, bytes], _CachedName] = OrderedDict()
-        """The names that were sent to the kernel recently, even if they have expired since."""
-        self._cached_until: dict[tuple[int, bytes], float] = {}
-        """When each of those names times out, unless it was expired on request."""
-        self._names_of: dict[int, set[tuple[int, bytes]]] = {}
-        self._attributes: OrderedDict[int, float] = OrderedDict()
-        self._wait_until = self._now() + MAX_CACHE_SECONDS + _MARGIN if inherited else float("-inf")
-        self._inherited_until = self._wait_until
-        self._uncached_until = float("-inf")
-        self._expiring: dict[asyncio.Task[None], float] = {}
-        """The running requests to expire names, each with a time by which its names have timed out anyway."""
+        self._inherited_until = self._now() + HOLD_SECONDS if inherited else _NEVER
+        self._invalidated_at = _NEVER
+        self._names: OrderedDict[NameKey, _CachedName] = OrderedDict()
+        self._names_of: dict[int, set[NameKey]] = {}
+        self._inodes: OrderedDict[int, _SentInode] = OrderedDict()
+        self._with_acl: OrderedDict[int, None] = OrderedDict()
+        self._uncached_until: dict[int, float] = {}
+        """For each directory, until when its names are not cached."""
+        self._watch_until: dict[int, float] = {}
 
-    def cache_attributes(self, ino: int, since: int) -> float:
+    # ---- Replies to the kernel
+
+    def begin(self, request: Request) -> float:
+        """Return the time from which the reply's timeouts count. A resent request may get an old, stored reply."""
+        return UNCACHEABLE if request.resent else self._now()
+
+    def _timeout(self, since: float, now: float) -> float:
+        # A reply that was in flight during an invalidation may be older than it.
+        return 0.0 if since <= self._invalidated_at else max(0.0, since + CACHE_SECONDS - now)
+
+    def _track(self, ino: int, now: float) -> _SentInode:
+        sent = self._inodes.pop(ino, None) or _SentInode()
+        sent.used_at, self._inodes[ino] = now, sent
+        while next(iter(self._inodes.values())).used_at < now - HOLD_SECONDS:
+            self._inodes.popitem(last=False)
+        return sent
+
+    def cache_attributes(self, inode: Inode, since: float, *, is_getattr: bool = False) -> float:
         """Record that the kernel is sent an inode's attributes, and return the seconds for which it may cache them."""
-        if since != self.epoch or not self.timeouts.attributes:
-            return 0.0
         now = self._now()
-        self._attributes[ino] = now + self.timeouts.attributes + _MARGIN
-        self._attributes.move_to_end(ino)
-        while next(iter(self._attributes.values())) < now:
-            self._attributes.popitem(last=False)
-        return self.timeouts.attributes
+        sent, timeout = self._track(inode.ino, now), self._timeout(since, now)
+        # The kernel orders GETATTR replies and invalidations itself, and an unchanged reply may as well be discarded.
+        if not is_getattr or sent.inode is None or _access_state(sent.inode) != _access_state(inode):
+            sent.settled_at = now + SETTLE_SECONDS
+        sent.inode = inode
+        # With an ACL, the mode's group bits are its mask. An older reply must never pair them with a missing ACL.
+        sent.had_xattrs = sent.had_xattrs or inode.xattr_list_size > 0
+        if timeout:
+            sent.until, sent.no_xattrs_until = now + HOLD_SECONDS, now + timeout
+        # A lookup of a new name would extend the life of an old ACL, which the kernel drops before a GETATTR request.
+        return timeout if is_getattr or not (sent.had_xattrs or inode.ino in self._with_acl) else 0.0
 
-    def cache_name(self, parent: int, name: bytes, inode: Inode, since: int) -> float:
-        """Record that the kernel is sent a directory entry, and return the seconds for which it may cache it."""
+    def may_cache_getattr(self, ino: int) -> bool:
+        """Return whether the next GETATTR reply for an inode may be cached. Call this once for each request."""
+        sent = self._inodes.get(ino)
+        if sent is None or not sent.uncached_replies:
+            return True
+        sent.uncached_replies -= 1
+        return False
+
+    def recent_size(self, ino: int) -> int:
+        """Return the file size that the kernel has last received, or 0 if that is not known."""
+        sent = self._inodes.get(ino)
+        return 0 if sent is None or sent.inode is None else sent.inode.size
+
+    def has_no_xattrs(self, ino: int) -> bool:
+        """Return whether an inode is known to have no extended attributes. `ls -l` asks for those of every entry."""
+        sent = self._inodes.get(ino)
+        return sent is not None and not sent.had_xattrs and self._now() < sent.no_xattrs_until
+
+    def on_xattr_set(self, ino: int) -> None:
+        """Record that this mount has set an extended attribute, which replies in flight may not show yet."""
+        self._track(ino, self._now()).had_xattrs = True
+
+    def on_acl_requested(self, ino: int, *, exists: bool) -> None:
+        """Record that the kernel caches an inode's ACL or its absence. Call this before and after the query."""
         now = self._now()
-        timeout = 0.0 if since != self.epoch or now < self._uncached_until else self.timeouts.entry
-        # No application can rename a quota directory. Expiring its name would need the lock of the root directory,
-        # which a lookup in any unavailable partition can hold.
-        if inode.quota_dir == inode.ino:
-            return timeout
-        key = parent, name
-        until = now + timeout + _MARGIN if timeout else self._cached_until.get(key)
-        self._add(key, _CachedName(inode.ino, inode.change, inode.ctime, now), until)
-        while next(iter(self._names.values())).sent_at < now - _TRACKING_SECONDS:
-            self.forget(next(iter(self._names)))
+        self._track(ino, now).until = now + HOLD_SECONDS
+        if exists:
+            self._with_acl[ino] = None
+            if len(self._with_acl) > _MAX_ACL_INODES:
+                self._with_acl.popitem(last=False)
+
+    def cache_name(self, parent: int, name: bytes, ino: int, since: float) -> float:
+        """Record that the kernel is sent a directory entry, and return the seconds for which it may cache it."""
+        now, uncached = self._now(), self._uncached_until
+        if uncached and now < max(uncached.get(parent, _NEVER), uncached.get(_ALL_DIRECTORIES, _NEVER)):
+            return 0.0
+        timeout = self._timeout(since, now)
+        if timeout:
+            self._add((parent, name), _CachedName(ino, now, since + HOLD_SECONDS))
+            while next(iter(self._names.values())).until < now:
+                self.forget(next(iter(self._names)))
         return timeout
 
-    def _add(self, key: tuple[int, bytes], name: _CachedName, cached_until: float | None) -> None:
+    def _add(self, key: NameKey, name: _CachedName) -> None:
         self.forget(key)
         self._names[key] = name
-        if cached_until is not None:
-            self._cached_until[key] = cached_until
         self._names_of.setdefault(name.ino, set()).add(key)
 
-    def forget(self, key: tuple[int, bytes]) -> None:
-        """Stop tracking a directory entry, given as (parent inode, name), because the kernel no longer caches it."""
-        if (name := self._names.pop(key, None)) is not None:
-            self._cached_until.pop(key, None)
+    def forget(self, key: NameKey) -> _CachedName | None:
+        """Stop tracking a name, because the kernel no longer caches it, and return its record."""
+        name = self._names.pop(key, None)
+        if name is not None:
             self._names_of[name.ino].remove(key)
             if not self._names_of[name.ino]:
                 del self._names_of[name.ino]
+        return name
 
-    def on_rename_started(self, source: tuple[int, bytes], target: tuple[int, bytes]) -> None:
-        """Track both names of a rename in progress as cached, so that a file lock granted meanwhile expires both."""
-        for known, other in ((source, target), (target, source)):
-            if known in self._cached_until and other not in self._cached_until:
-                self._add(other, self._names[known], self._cached_until[known])
-
-    def on_renamed(self, source: tuple[int, bytes], target: tuple[int, bytes], *, exchange: bool) -> None:
+    def on_renamed(self, source: NameKey, target: NameKey, *, exchange: bool) -> None:
         """Record a rename in this mount. The kernel moves the cached name and keeps its timeout."""
-        moved, replaced = self._names.get(source), self._names.get(target)
-        moved_until, replaced_until = self._cached_until.get(source), self._cached_until.get(target)
-        self.forget(source)
-        self.forget(target)
+        # A lookup in flight would renew the moved name, but be tracked under the old one.
+        self._invalidated_at = self._now()
+        moved, replaced = self.forget(source), self.forget(target)
         if moved is not None:
-            self._add(target, moved, moved_until)
+            self._add(target, moved)
         if exchange and replaced is not None:
-            self._add(source, replaced, replaced_until)
+            self._add(source, replaced)
 
-    def names_of(self, ino: int) -> list[tuple[int, bytes]]:
-        """Return the (parent inode, name) entries through which the kernel's cache currently leads to an inode."""
-        now = self._now()
-        return [key for key in sorted(self._names_of.get(ino, ())) if self._cached_until.get(key, now) > now]
+    # ---- Invalidations
 
-    def newest_name_of(self, ino: int) -> tuple[int, bytes] | None:
-        """Return the last (parent inode, name) entry that the kernel received for an inode.
+    def watch(self, metadata: MetadataClient, partition_ino: int) -> None:
+        """Poll a partition for invalidations during the next HOLD_SECONDS. An idle mount therefore sends nothing."""
+        is_watching = partition_ino in self._watch_until
+        self._watch_until[partition_ino] = self._now() + HOLD_SECONDS
+        if not is_watching:
+            self._files.start(self._poll(metadata, partition_ino))
 
-        Returns None if it received none within _TRACKING_SECONDS. The kernel keeps only this name for a directory.
-        Expired names are included, because an open in progress may have used one.
-        """
-        oldest = self._now() - _TRACKING_SECONDS
-        recent = [key for key in sorted(self._names_of.get(ino, ())) if self._names[key].sent_at >= oldest]
-        return max(recent, key=lambda key: self._names[key].sent_at, default=None)
+    async def _poll(self, metadata: MetadataClient, partition_ino: int) -> None:
+        query = WatchInvalidations()
+        while metadata.calls.fatal_error is None and (query.number or self._now() < self._watch_until[partition_ino]):
+            try:
+                reply = await metadata.query_partition(partition_ino, query)
+                if reply.number:
+                    await self.invalidate(reply.attributes, reply.names)
+                query = WatchInvalidations(reply.term, reply.number)
+                continue
+            except (CurveError, OSError):
+                # Without an acknowledgement, the leader waits for the kernel's timeouts.
+                query = WatchInvalidations()
+            await asyncio.sleep(_RETRY_SECONDS)
+        del self._watch_until[partition_ino]
 
-    def has_inherited_names(self) -> bool:
-        """Return whether the kernel may still use names from the previous data process, which are not tracked."""
-        return self._now() < self._inherited_until
-
-    def doubtful_names(self, current: Inode) -> list[tuple[int, bytes]] | None:
-        """Return the names by which an open may have reached an inode, and since whose lookup the inode has changed.
-
-        Returns None if no name is known, for example because an earlier data process has answered the lookup.
-        """
-        if current.ino not in self._names_of:
-            return None
-        state = current.change, current.ctime
-        keys = sorted(self._names_of[current.ino])
-        return [key for key in keys if (self._names[key].change, self._names[key].ctime) != state]
-
-    async def expire(self, *, can_expire_names: bool) -> None:
-        """Invalidate all names and attributes that the kernel has cached, and wait until it has stopped using them.
-
-        If the kernel cannot expire names on request (`can_expire_names` is false), this waits for their timeouts
-        instead.
-        """
-        self.epoch += 1
-        inos, self._attributes = self._attributes, OrderedDict()
-        for ino in inos:
+    async def invalidate(self, attributes: list[int], names: list[int]) -> None:
+        """Wait until the kernel has stopped using the attributes of some inodes and the names of others."""
+        now = self._invalidated_at = self._now()
+        cached, settled_at = [], self._inherited_until
+        for ino in attributes:
+            sent = self._inodes.get(ino)
+            if sent is not None and now < sent.until:
+                sent.until = sent.no_xattrs_until = _NEVER
+                sent.uncached_replies = UNCACHED_REPLIES
+                settled_at = max(settled_at, sent.settled_at)
+                cached.append(ino)
+        for name in self._names_sent_until(now, names).values():
+            settled_at = max(settled_at, name.sent_at + SETTLE_SECONDS)
+        if now < settled_at:
+            await asyncio.sleep(settled_at - now)
+        for ino in cached:
             self._files.kernel.invalidate_attributes(ino)
-        if not can_expire_names:
-            self._uncached_until = self._now() + _UNCACHED_AFTER_LOCK
-        await self.expire_names(list(self._cached_until), can_expire_names=can_expire_names)
+        # A rename in this mount can move a name while the kernel waits for the lock of its directory.
+        while stale := self._names_sent_until(now, names):
+            await self._expire(stale)
+            for key, name in stale.items():
+                if self._names.get(key) is name:
+                    self.forget(key)
 
-    async def expire_names(self, names: list[tuple[int, bytes]], *, can_expire_names: bool) -> None:
-        """Like `expire`, but only for these (parent inode, name) entries."""
-        cached = {key: self._cached_until.pop(key) for key in names if key in self._cached_until}
-        if can_expire_names:
-            await self._request_expiry(list(cached))
-        else:
-            self._wait_until = max([self._wait_until, *cached.values()])
-        if (remaining := self._wait_until - self._now()) > 0:
-            await asyncio.sleep(remaining)
+    def _names_sent_until(self, time: float, inos: list[int]) -> dict[NameKey, _CachedName]:
+        """Return the names of these inodes that the kernel has received up to `time` and may still use."""
+        now = self._now()
+        found = [(key, self._names[key]) for ino in inos for key in sorted(self._names_of.get(ino, ()))]
+        return {key: name for key, name in found if name.sent_at <= time and now < name.until}
 
-    async def _request_expiry(self, names: list[tuple[int, bytes]]) -> None:
-        """Ask the kernel to expire names, but wait no longer than until they time out.
+    async def _expire(self, names: dict[NameKey, _CachedName]) -> None:
+        """Ask the kernel to expire names, or wait until they have timed out.
 
-        The kernel needs the lock of each directory, which a request to an unavailable partition can hold indefinitely.
+        A directory's lock may be held by a change that waits for another mount, which in turn waits for this one.
         """
-        if names:
-            started = asyncio.create_task(self._files.expire_names(names))
-            self._expiring[started] = self._now() + self.timeouts.entry + _MARGIN
-            started.add_done_callback(self._expiring.pop)
-        # Earlier calls count too, because the names that they have taken may not have expired yet.
-        for task, deadline in list(self._expiring.items()):
-            if (remaining := deadline - self._now()) > 0:
-                await asyncio.wait([task], timeout=remaining)
-            if task.done():
-                task.result()
+        started = self._now()
+        timeout = max([name.until for name in names.values()]) - started
+        if not self.can_expire_names:
+            self._stop_caching([_ALL_DIRECTORIES])
+            await asyncio.sleep(timeout)
+            return
+        expiring = asyncio.create_task(self._files.expire_names(list(names)))
+        expiring.add_done_callback(ignore_exception)
+        await asyncio.wait([expiring], timeout=timeout)
+        if self._now() - started > CACHE_SECONDS / 2:
+            self._stop_caching([parent for parent, _ in names])
+        if expiring.done():
+            expiring.result()
+
+    def _stop_caching(self, directories: list[int]) -> None:
+        now = self._now()
+        self._uncached_until = {ino: until for ino, until in self._uncached_until.items() if now < until}
+        self._uncached_until.update(dict.fromkeys(directories, now + UNCACHED_NAMES_SECONDS))
+
+
+def _access_state(inode: Inode) -> tuple[int, int, int, int]:
+    """Return what the kernel needs for permission checks and reads. stat(2) takes its result from the reply."""
+    return inode.mode, inode.uid, inode.gid, inode.version

@@ -7,6 +7,7 @@ import errno
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
-from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
+from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager, PassthroughPolicy
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.sessions import EndSession
@@ -107,7 +108,7 @@ class FilesystemMount:
 
     async def take_over(
         self, directory: Path, caches: Path, device: int, limits: CacheLimits, policy: PassthroughPolicy,
-        *, write_behind: bool = True, read_leases: bool = True, timeouts: CacheTimeouts | None = None,
+        *, write_behind: bool = True, read_leases: bool = True,
     ) -> FilesystemOperations:  # fmt: skip
         """Fence earlier processes, resume from their state, and return the handler for FUSE requests.
 
@@ -132,13 +133,15 @@ class FilesystemMount:
         )
         self._metadata.read_cache.enabled = read_leases
         self._metadata.read_cache.on_prefetched = filesystem.prefetch
+        # This precedes the recovery, because the kernel may still use replies from the leases that it releases.
+        kernel_cache = KernelCache(filesystem, inherited=self._grant.generation > 1)
+        self._remote.watch_invalidations = partial(kernel_cache.watch, self._remote)
         await self._recover_first_partition()
         if self._read_only and policy == "unwritable":
             policy = "always"
         passthrough = PassthroughManager(filesystem, cache, directory / "passed", device, policy)
         filesystem.start(cache.run())
         filesystem.start(passthrough.run())
-        kernel_cache = KernelCache(filesystem, timeouts or CacheTimeouts(), inherited=self._grant.generation > 1)
         return FilesystemOperations(filesystem, passthrough, kernel_cache)
 
     async def _recover_first_partition(self) -> None:

@@ -10,8 +10,6 @@ from curve_storage.fs.protocol.model import MAX_NAME_LENGTH, Inode, QuotaUsage
 from curve_storage.fuse import abi
 from curve_storage.units import BLOCK_SIZE, KiB
 
-MAX_CACHE_SECONDS: Final = 1
-"""The default and maximum seconds for which the kernel caches names and attributes. Missing names are not cached."""
 _PREFERRED_IO_SIZE: Final = 128 * KiB
 _UNLIMITED_BYTES: Final = 1 << 50
 _UNLIMITED_FILES: Final = 1 << 32

@@ -162,7 +162,6 @@ class FileMount(SupervisedProcess):
             f"--filesystem={state.filesystem}", f"--mount={state.id}", f"--path={state.path}",
             f"--folder={self._directory}", f"--generation={state.generation}", f"--caches={self._config.caches}",
             f"--cache-size={cache.size}", f"--cache-free={cache.free}", f"--passthrough={cache.passthrough}",
-            f"--entry-timeout={cache.entry_timeout}", f"--attribute-timeout={cache.attribute_timeout}",
         ]  # fmt: skip
         if state.read_only:
             arguments.append("--read-only")

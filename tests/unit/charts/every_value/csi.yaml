@@ -66,7 +66,7 @@ volumehost:
   priorityClassName: volumehost-class
   podAnnotations: {example.com/volumehost-note: noted}
   updateStrategy: {type: OnDelete, rollingUpdate: {maxUnavailable: 42%}}
-  fileCache: {size: 37Gi, free: 0.25, keep: 77, passthrough: always, entry_timeout: 0.375, attribute_timeout: 0.625}
+  fileCache: {size: 37Gi, free: 0.25, keep: 77, passthrough: always}
   writeBehind: false
   expectedVolumes: 9
   config: {watchdog: 7}

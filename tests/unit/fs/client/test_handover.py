@@ -37,7 +37,7 @@ def process(directory: Path, *, descriptor: int = -1, standby: bool = False) -> 
         descriptor=descriptor,
         standby=standby, takeover=standby, write_behind=True, read_leases=True,
         cache_size=0, cache_free=0, passthrough="never",
-        caches=directory / "caches", entry_timeout=1.0, attribute_timeout=1.0,
+        caches=directory / "caches",
     )  # fmt: skip
     return FilesystemProcess(arguments)
 

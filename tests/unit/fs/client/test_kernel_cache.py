@@ -1,62 +1,218 @@
-"""The tracking of the kernel's cached names, in cases that are hard to produce with a real kernel."""
+"""The timeouts and invalidations of the kernel's cache, in cases that are hard to produce with a real kernel."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
-from pathlib import Path
+import os
+import stat
+from types import SimpleNamespace
 from typing import Any
 
-from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
-from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
-from curve_storage.fs.mount.retries import RetryTracker
-from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests.attributes import GetInode
+import pytest
+
+from curve_storage.clock import ManualClock
+from curve_storage.fs.mount.kernel_cache import SETTLE_SECONDS, UNCACHED_NAMES_SECONDS, UNCACHED_REPLIES, KernelCache
+from curve_storage.fs.protocol.model import ROOT_INO, Inode
+from curve_storage.fs.protocol.requests.attributes import SetXattr
+from curve_storage.fs.protocol.requests.invalidations import (
+    CACHE_SECONDS,
+    HOLD_SECONDS,
+    InvalidationsReply,
+    WatchInvalidations,
+)
 from curve_storage.fuse import abi
+from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.request import Request
 
-
-async def test_lock_waits_for_cached_names_on_a_kernel_that_cannot_expire_them(world: Any) -> None:
-    files = world.mount(1).files
-    inode, now = await files.query_inode(world.node, GetInode(world.node)), files.clock.monotonic
-    cache, start = KernelCache(files, CacheTimeouts(entry=0.2), inherited=False), now()
-    assert cache.cache_name(ROOT_INO, b"file", inode, cache.epoch) == 0.2
-    await cache.expire(can_expire_names=False)
-    assert now() - start >= 0.2
-    assert cache.cache_name(ROOT_INO, b"file", inode, cache.epoch) == 0
+DIRECTORY, FILE = 5, 7
 
 
-async def test_lock_waits_for_a_locked_directory_only_until_its_names_time_out(world: Any) -> None:
-    files, unlocked = world.mount(1).files, threading.Event()
-    files.kernel.expire_names = lambda _: unlocked.wait()
-    inode = await files.query_inode(world.node, GetInode(world.node))
-    cache, start = KernelCache(files, CacheTimeouts(entry=0.05), inherited=False), files.clock.monotonic()
-    cache.cache_name(ROOT_INO, b"file", inode, cache.epoch)
-    try:
-        await asyncio.wait_for(cache.expire(can_expire_names=True), 30)
-        assert files.clock.monotonic() - start >= 0.05
-    finally:
-        unlocked.set()
+def inode(xattr_list_size: int = 0, mode: int = 0o100644) -> Inode:
+    return Inode(FILE, mode, 0, 0, 1, 0, 0, 0, xattr_list_size=xattr_list_size)
 
 
-async def test_lock_waits_for_cache_entries_of_previous_data_process_to_expire(world: Any) -> None:
-    files = world.mount(1).files
-    start = files.clock.monotonic()
-    await KernelCache(files, CacheTimeouts(), inherited=True).expire(can_expire_names=True)
-    assert files.clock.monotonic() - start >= MAX_CACHE_SECONDS
+class Mount:
+    """A `KernelCache` with a clock that only sleeping advances, and the notifications that its kernel has received."""
+
+    def __init__(self) -> None:
+        self.clock = ManualClock()
+        self.notified: list[Any] = []
+        self.tasks: list[asyncio.Task[None]] = []
+        self.files: Any = SimpleNamespace(
+            clock=self.clock,
+            kernel=SimpleNamespace(invalidate_attributes=self.notified.append),
+            expire_names=self._expire_names,
+            start=lambda work: self.tasks.append(asyncio.create_task(work)),
+        )
+        self.cache = KernelCache(self.files, inherited=False)
+
+    async def _expire_names(self, names: list[Any]) -> None:
+        self.notified += names
+
+    def begin(self, *, resent: bool = False) -> float:
+        self.clock.advance(2**-10)
+        return self.cache.begin(Request(0, resent, 0, 0, 0))
+
+    def look_up(self, parent: int = DIRECTORY) -> float:
+        return self.cache.cache_name(parent, b"file", FILE, self.begin())
+
+    async def seconds_to_invalidate(self) -> float:
+        start = self.clock.monotonic()
+        await self.cache.invalidate([FILE], [FILE])
+        return self.clock.monotonic() - start
 
 
-async def test_reply_that_was_requested_before_a_lock_is_not_cached(world: Any) -> None:
-    files = world.mount(1).files
-    cache = KernelCache(files, CacheTimeouts(), inherited=False)
-    since, inode = cache.epoch, await files.query_inode(world.node, GetInode(world.node))
-    await cache.expire(can_expire_names=True)
-    assert (cache.cache_name(ROOT_INO, b"file", inode, since), cache.cache_attributes(inode.ino, since)) == (0, 0)
-    assert cache.cache_name(ROOT_INO, b"file", inode, cache.epoch) == MAX_CACHE_SECONDS
+@pytest.fixture
+def mount(monkeypatch: pytest.MonkeyPatch) -> Mount:
+    made = Mount()
+
+    async def sleep(seconds: float) -> None:
+        made.clock.advance(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    return made
+
+
+def test_timeouts_count_from_the_start_of_the_request(mount: Mount) -> None:
+    since = mount.begin()
+    mount.clock.advance(0.75)
+    assert (
+        mount.cache.cache_name(DIRECTORY, b"file", FILE, since) == mount.cache.cache_attributes(inode(), since) == 0.25
+    )
+    mount.clock.advance(0.75)
+    assert mount.cache.cache_attributes(inode(), since) == 0
+
+
+def test_reply_to_a_resent_request_is_not_cached(mount: Mount) -> None:
+    assert mount.cache.cache_attributes(inode(), mount.begin(resent=True)) == 0
+
+
+async def test_reply_that_was_in_flight_during_an_invalidation_is_not_cached(mount: Mount) -> None:
+    since = mount.begin()
+    assert await mount.seconds_to_invalidate() == 0
+    assert mount.cache.cache_name(DIRECTORY, b"file", FILE, since) == mount.cache.cache_attributes(inode(), since) == 0
+    assert mount.look_up() == CACHE_SECONDS
+
+
+async def test_invalidation_does_not_overtake_a_recent_reply(mount: Mount) -> None:
+    mount.cache.cache_attributes(inode(), mount.begin())
+    mount.look_up()
+    assert await mount.seconds_to_invalidate() == pytest.approx(SETTLE_SECONDS)
+    assert mount.notified == [FILE, (DIRECTORY, b"file")]
+
+
+@pytest.mark.parametrize(("mode", "seconds"), [(0o100644, 0), (0o100600, SETTLE_SECONDS)])
+async def test_getattr_reply_may_be_overtaken_only_if_unchanged(mount: Mount, mode: int, seconds: float) -> None:
+    mount.cache.cache_attributes(inode(), mount.begin())
+    mount.clock.advance(0.5)
+    mount.cache.cache_attributes(inode(mode=mode), mount.begin(), is_getattr=True)
+    assert await mount.seconds_to_invalidate() == pytest.approx(seconds)
+
+
+async def test_changed_inode_is_not_cached_for_some_replies(mount: Mount) -> None:
+    mount.cache.cache_attributes(inode(), mount.begin())
+    await mount.seconds_to_invalidate()
+    assert [mount.cache.may_cache_getattr(FILE) for _ in range(UNCACHED_REPLIES + 1)][-2:] == [False, True]
+
+
+async def test_old_kernel_waits_for_the_timeout_and_then_caches_no_names(mount: Mount) -> None:
+    mount.cache.can_expire_names = False
+    assert mount.look_up() == CACHE_SECONDS
+    assert await mount.seconds_to_invalidate() == pytest.approx(HOLD_SECONDS)
+    assert (mount.notified, mount.look_up(ROOT_INO)) == ([], 0)
+    mount.clock.advance(UNCACHED_NAMES_SECONDS)
+    assert mount.look_up() == CACHE_SECONDS
+
+
+async def test_locked_directory_is_awaited_only_until_its_names_time_out(mount: Mount) -> None:
+    unlocked = asyncio.Event()
+
+    async def expire_names(_: Any) -> None:
+        mount.clock.advance(CACHE_SECONDS)
+        await unlocked.wait()
+
+    mount.files.expire_names = expire_names
+    mount.look_up()
+    mount.clock.advance(HOLD_SECONDS - 0.01)
+    await mount.seconds_to_invalidate()
+    assert (mount.look_up(), mount.look_up(ROOT_INO)) == (0, CACHE_SECONDS)
+    unlocked.set()
+
+
+async def test_name_is_expired_where_a_concurrent_rename_has_moved_it(mount: Mount) -> None:
+    async def expire_names(names: list[Any]) -> None:
+        if not mount.notified:
+            mount.cache.on_renamed((DIRECTORY, b"file"), (DIRECTORY, b"moved"), exchange=False)
+        mount.notified += names
+
+    mount.files.expire_names = expire_names
+    mount.look_up()
+    await mount.seconds_to_invalidate()
+    assert mount.notified[-1] == (DIRECTORY, b"moved")
+
+
+async def test_new_data_process_waits_for_the_replies_of_its_predecessor(mount: Mount) -> None:
+    mount.cache = KernelCache(mount.files, inherited=True)
+    assert await mount.seconds_to_invalidate() == HOLD_SECONDS
+
+
+async def test_mount_acknowledges_invalidations_and_stops_polling_when_idle(mount: Mount) -> None:
+    polls: list[WatchInvalidations] = []
+
+    async def query(ino: int, poll: WatchInvalidations) -> InvalidationsReply:
+        polls.append(poll)
+        mount.clock.advance(HOLD_SECONDS)
+        return InvalidationsReply(attributes=[FILE], term=3, number=9) if len(polls) == 1 else InvalidationsReply()
+
+    metadata: Any = SimpleNamespace(query_partition=query, calls=SimpleNamespace(fatal_error=None))
+    for _ in range(2):
+        mount.cache.watch(metadata, ROOT_INO)
+    await asyncio.gather(*mount.tasks)
+    assert polls == [WatchInvalidations(), WatchInvalidations(3, 9)]
+
+
+@pytest.mark.parametrize("event", ["timeout", "invalidation", "own change", "newer reply"])
+async def test_absence_of_extended_attributes_is_cached_until(mount: Mount, event: str) -> None:
+    cache, since = mount.cache, mount.begin()
+    cache.cache_attributes(inode(), since)
+    assert cache.has_no_xattrs(FILE) and not cache.has_no_xattrs(DIRECTORY)
+    if event == "timeout":
+        mount.clock.advance(CACHE_SECONDS)
+    elif event == "invalidation":
+        await mount.seconds_to_invalidate()
+    elif event == "own change":
+        cache.on_xattr_set(FILE)
+    else:
+        cache.cache_attributes(inode(7), mount.begin())
+    cache.cache_attributes(inode(), since)
+    assert not cache.has_no_xattrs(FILE)
+
+
+@pytest.mark.parametrize("how", ["LOOKUP", "GETATTR", "SETATTR", "LINK", "CREATE"])
+async def test_mode_of_an_inode_with_an_acl_never_comes_without_it(world: Any, how: str) -> None:
+    """With an ACL, the group bits of the mode are its mask. Without the ACL they would admit the whole group."""
+    requests, node = world.mount(1).requests, world.node
+    requests._cache._now = lambda: 1.0
+
+    async def ask(opcode: Opcode, node: int, body: bytes) -> Any:
+        request = Request(next(world.numbers), False, 0, 0, 0)
+        return await requests.handlers[opcode](requests, request, node, memoryview(body))
+
+    await ask(Opcode.READDIRPLUS, ROOT_INO, abi.IO_IN_START.pack(0, 0, 4096))
+    await world.mount(2).files.change_inode(node, SetXattr(node, b"user.a", b"new", 1), 0)
+    assert await ask(Opcode.LISTXATTR, node, abi.XATTR_SIZE.pack(99, 0)) == b""
+    about = {
+        "LOOKUP": (ROOT_INO, b"file\0"),
+        "LINK": (ROOT_INO, abi.LINK_IN.pack(node) + b"second\0"),
+        "CREATE": (ROOT_INO, abi.CREATE_IN.pack(os.O_CREAT, stat.S_IFREG, 0, 0) + b"file\0"),
+    }
+    await ask(Opcode[how], *about.get(how, (node, bytes(abi.SETATTR_IN.size))))
+    assert await ask(Opcode.GETXATTR, node, abi.XATTR_SIZE.pack(99, 0) + b"user.a\0") == b"new"
 
 
 async def test_reply_that_reports_another_mounts_change_of_an_open_file_is_not_cached(world: Any) -> None:
     reader, writer = world.mount(1), world.mount(2)
+    reader.requests._cache._now = lambda: 1.0
 
     async def getattr_timeout() -> int:
         reply = await reader.requests._getattr(Request(0, False, 0, 0, 0), world.node, memoryview(b""))
@@ -69,26 +225,3 @@ async def test_reply_that_reports_another_mounts_change_of_an_open_file_is_not_c
     await writer.write(b"new")
     await writer.flush()
     assert [await getattr_timeout(), await getattr_timeout()] == [0, 1]
-
-
-async def test_open_that_a_lock_has_overtaken_still_checks_its_name(world: Any) -> None:
-    files, writer = world.mount(1).files, world.mount(2)
-    files.kernel.expire_names = lambda _: None
-    cache = KernelCache(files, CacheTimeouts(), inherited=False)
-    inode = await files.query_inode(world.node, GetInode(world.node))
-    assert cache.doubtful_names(inode) is None
-    cache.cache_name(ROOT_INO, b"file", inode, cache.epoch)
-    assert cache.doubtful_names(inode) == []
-    await writer.write(b"new")
-    await writer.flush()
-    await cache.expire(can_expire_names=True)
-    assert cache.doubtful_names(await files.query_inode(world.node, GetInode(world.node))) == [(ROOT_INO, b"file")]
-
-
-def test_next_data_process_recognizes_a_retry(tmp_path: Path) -> None:
-    def is_retry(request_id: int, thread: int = 70_000) -> bool:
-        return RetryTracker(tmp_path / "retries").consume_retry(Request(request_id, True, 0, 0, thread))
-
-    RetryTracker(tmp_path / "retries").on_refused(Request(2, False, 0, 0, 70_000))
-    assert not is_retry(4, thread=7)
-    assert [is_retry(request_id) for request_id in (2, 6, 6, 8)] == [False, True, True, False]

@@ -46,8 +46,8 @@ class Replica:
         result = self.machine.apply(self.machine.applied + 1, 1, header, memoryview(encode(command)))
         if isinstance(result, CurveError):
             return result
-        reply = decode_reply(command, result)
-        assert encode(reply) == result, "the reply has a field that the command's reply type lacks"
+        reply = decode_reply(command, result.result)
+        assert encode(reply) == result.result, "the reply has a field that the command's reply type lacks"
         return reply
 
     def do(self, command: Command, session: int = 1, filesystem: int = 1) -> Reply:

@@ -101,7 +101,7 @@ class ContentReader:
 
     async def refresh(self) -> Inode:
         """Fetch the inode from the metadata client and return the newest known copy."""
-        return self.update_inode((await self._metadata.query(self.ino, GetInode(self.ino))).inode)
+        return self.update_inode((await self._metadata.query(self.ino, GetInode(self.ino, uncached=True))).inode)
 
     async def get_inode(self) -> Inode:
         """Return the known inode, fetching it if there is none yet."""

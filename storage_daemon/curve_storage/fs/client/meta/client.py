@@ -23,6 +23,7 @@ from curve_storage.clock import Clock
 from curve_storage.errors import Cancelled, CurveError, Unavailable
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, partition_ino_of
+from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes
 from curve_storage.fs.protocol.requests.base import (
     META_OP,
     META_READ,
@@ -35,10 +36,18 @@ from curve_storage.fs.protocol.requests.base import (
     encode,
 )
 from curve_storage.fs.protocol.requests.codec import decode_reply
-from curve_storage.fs.protocol.requests.directories import ListDirectory, ListedEntry, ListReply, Lookup
-from curve_storage.fs.protocol.requests.leases import LEASE_TTL, RecallLease
+from curve_storage.fs.protocol.requests.directories import (
+    CreateInode,
+    Link,
+    ListDirectory,
+    ListedEntry,
+    ListReply,
+    Lookup,
+)
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL, RecallLease, ReleaseLeases, ReplayJournal
 from curve_storage.fs.protocol.requests.privileged import AdminCommand
 from curve_storage.fs.protocol.requests.quotas import SetQuota
+from curve_storage.fs.protocol.requests.read_leases import ReleaseReadLease
 from curve_storage.fs.protocol.requests.reservations import RecallReservations
 from curve_storage.fs.protocol.requests.sessions import RenewReply, RenewSession
 from curve_storage.fs.protocol.requests.slices import Write
@@ -48,6 +57,11 @@ ANY_ERRNO: Final = range(4096)
 _RESERVATION_POLL_SECONDS: Final = 0.05
 _MDS_RETRY_SECONDS: Final = 0.5
 _ADMIN_COMMANDS: Final = frozenset(get_args(AdminCommand))
+_CACHED_REQUESTS: Final = frozenset({
+    Lookup, GetInode, ListDirectory, GetXattr, CreateInode, Link, SetAttributes, ReplayJournal, ReleaseReadLease,
+    ReleaseLeases,
+})  # fmt: skip
+"""The requests whose reply a kernel may cache, and those that end a lease from which it has been answered."""
 _OPERATION_NAMES: Final = {META_OP: "metadata command", META_READ: "metadata query"}
 
 
@@ -166,6 +180,8 @@ class RemoteMetadataClient(MetadataClient):
 
     on_own_lease: Callable[[int, LeaseConflict], Awaitable[None]] | None = None
     """Resolves a conflict with a lease of this very mount, given an inode of the partition and the conflict."""
+    watch_invalidations: Callable[[int], None] | None = None
+    """Set if a kernel caches the replies. Called with the partition before and after each request that it may cache."""
 
     def __init__(
         self, cluster: Cluster, grant: AccessGrant, stall: StallMonitor, *, session: int = 0, timeout: float | None
@@ -202,14 +218,16 @@ class RemoteMetadataClient(MetadataClient):
         await eager.ensure_task()
         if ino >> INO_BITS not in self._groups:
             await self._start_session(ino)
-        header = self._header(ino)
+        header = self._header(ino, query)
         packed, payload = header.pack(), encode(query)
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
             return packed
 
         while True:
+            self._watch_if_cached(header)
             response = await self.calls.call(META_READ, header.group, pack, payload, length=ANY_LENGTH)
+            self._watch_if_cached(header)
             if (reply := decode_reply(query, response.payload)).leased is None:
                 return check_errno(reply, expected)
             await self.wait_for_lease(ino, reply.leased)
@@ -219,7 +237,7 @@ class RemoteMetadataClient(MetadataClient):
         await eager.ensure_task()
         if ino >> INO_BITS not in self._groups:
             await self._start_session(ino)
-        return await self._send_command(self._header(ino), command, 0)
+        return await self._send_command(self._header(ino, command), command, 0)
 
     async def execute(
         self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
@@ -227,7 +245,7 @@ class RemoteMetadataClient(MetadataClient):
         await eager.ensure_task()
         if ino >> INO_BITS not in self._groups:
             await self._start_session(ino)
-        header = self._header(ino)
+        header = self._header(ino, command)
         if type(command) in _ADMIN_COMMANDS:
             header = header._replace(session=0)
         while (reply := await self._send_command(header, command, request_id)).leased is not None:
@@ -260,7 +278,9 @@ class RemoteMetadataClient(MetadataClient):
 
         kept = bool(request_id)
         try:
+            self._watch_if_cached(header)
             response = await self.calls.call(META_OP, header.group, pack, encode(command), length=ANY_LENGTH)
+            self._watch_if_cached(header)
             reply = decode_reply(command, response.payload)
             kept = kept and reply.leased is None
             return reply
@@ -335,9 +355,15 @@ class RemoteMetadataClient(MetadataClient):
             self._stall.done(key)
         raise self.calls.fatal_error
 
-    def _header(self, ino: int) -> RequestHeader:
+    def _header(self, ino: int, request: object = None) -> RequestHeader:
         partition = ino >> INO_BITS
-        return RequestHeader(self._groups[partition], self._grant.filesystem.id, partition, self.session)
+        is_cacheable = type(request) in _CACHED_REQUESTS and not (isinstance(request, GetInode) and request.uncached)
+        cached = is_cacheable and self.watch_invalidations is not None
+        return RequestHeader(self._groups[partition], self._grant.filesystem.id, partition, self.session, cached=cached)
+
+    def _watch_if_cached(self, header: RequestHeader) -> None:
+        if header.cached and self.watch_invalidations is not None:
+            self.watch_invalidations(header.partition << INO_BITS | ROOT_INO)
 
     def stop(self) -> None:
         self.calls.fail_all(Cancelled("the file system is closed", where=self._grant.where))

@@ -267,6 +267,7 @@ def _add_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode, t
 
 def _remove_entry(partition: Partition, parent: Inode, name: bytes, entry: DirEntry, time: int) -> None:
     delete_entry(partition, parent, name, entry)
+    partition.stale_names.add(entry.ino)
     _update_counts(partition, parent, partition.inode(entry.ino), -1, time)
 
 

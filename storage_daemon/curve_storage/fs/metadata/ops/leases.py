@@ -28,7 +28,7 @@ from curve_storage.fs.metadata.partition import MAX_TICK_MS, KeyReader, LeaseCon
 from curve_storage.fs.metadata.sessions import MountSession
 from curve_storage.fs.metadata.state import InodeLease
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, SpaceUsage
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, ROOT_INO, Inode, SpaceUsage
 from curve_storage.fs.protocol.requests.base import Reply
 from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.leases import (
@@ -114,6 +114,8 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
         session.journals[inode.lease] = 0
     partition.mark_changed(inode)
     ahead = [] if request.ahead is None else _lease_ahead(partition, inode, request.ahead)
+    # The holder can rename these inodes without asking, except for the root and quota directories.
+    partition.stale_names.update(partition.inodes.keys() - {ROOT_INO, inode.quota_dir})
     grant = _renew(partition, inode.lease, request.need_inos)
     return AcquireReply(inode=inode, xattrs=xattrs, grant=grant, ahead=ahead)
 
@@ -231,12 +233,12 @@ def replay_journal(
         size, files = _apply(stored, partition, request.lease, changes)
     except OSError:
         # End the lease now, because the mount's following `InvalidateInodes` would otherwise wait for it.
-        partition.state.leases.pop(request.lease, None)
+        _end(partition, request.lease)
         return ReplayReply(errno.ESTALE)
     applied = session.journals[request.lease] = applied + len(changes)
     if request.last:
         del session.journals[request.lease]
-        partition.state.leases.pop(request.lease, None)
+        _end(partition, request.lease)
     if (lease := partition.state.leases.get(request.lease)) is None or lease.reinstated:
         if lease is not None and changes:
             # Keep other mounts waiting until the journal's remaining batches have arrived.
@@ -274,7 +276,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
     space_changes: dict[int, SpaceUsage] = {}
     for command in changes:
         step = LeasedPartition(overlay, partition.filesystem, partition.number, partition.state, lease)
-        step.space_changes = space_changes
+        step.space_changes, step.stale_names = space_changes, partition.stale_names
         if isinstance(command, CreateInode) and (
             not partition.number << INO_BITS < command.ino <= newest or step.peek(command.ino) is not None
         ):
@@ -291,10 +293,15 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
     return size, files
 
 
+def _end(partition: Partition, lease_id: int) -> None:
+    if (lease := partition.state.leases.pop(lease_id, None)) is not None:
+        partition.ended_leases.add(lease.quota_dir)
+
+
 def release_leases(partition: Partition, session: MountSession) -> Reply:
     """Release all leases of a session and forget its journals."""
     for lease in session.journals:
-        partition.state.leases.pop(lease, None)
+        _end(partition, lease)
     session.journals = {}
     return Reply()
 

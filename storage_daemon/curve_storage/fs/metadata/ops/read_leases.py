@@ -119,6 +119,7 @@ def release(partition: Partition, session_id: int, lease_id: int | None = None) 
     for each, lease in list(table.leases.items()):
         if lease.session == session_id and lease_id in (None, each):
             del table.leases[each]
+            partition.ended_leases.add(lease.quota_dir)
     leased = {(lease.quota_dir, each) for lease in table.leases.values() for each in lease.ranges}
     if not any((each.quota_dir, each.range) in leased for each in table.contended):
         for contention in table.contended:

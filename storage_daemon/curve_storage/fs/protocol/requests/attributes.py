@@ -45,9 +45,10 @@ class SetXattr(BaseCommand[InodeReply], tag=11):
 
 
 class GetInode(BaseQuery[InodeReply], tag=65):
-    """Return an inode by its number."""
+    """Return an inode by its number. `uncached` means that the mount's kernel will not cache it."""
 
     ino: Number
+    uncached: bool = False
 
 
 class GetXattr(BaseQuery[XattrReply], tag=67):

@@ -35,6 +35,7 @@ class RequestHeader(NamedTuple):
         request_id: The ID of the FUSE request that the command serves, or 0. If the kernel resends that request to the
             next data process, the process gets the same reply.
         settled: Whether all requests that an earlier data process had received have been dealt with.
+        cached: Whether the mount's kernel may cache the reply. See `fs.metaserver.cache_holders`.
     """
 
     group: int
@@ -46,12 +47,13 @@ class RequestHeader(NamedTuple):
     low: int = 0
     request_id: int = 0
     settled: bool = False
+    cached: bool = False
 
     def pack(self) -> bytes:
         return REQUEST_HEADER.pack(*self)
 
 
-REQUEST_HEADER: Final = Struct("<QIIQIQQQ?")
+REQUEST_HEADER: Final = Struct("<QIIQIQQQ??")
 
 PartitionNumber = Annotated[int, Meta(ge=0, lt=MAX_PARTITIONS)]
 InoList = Annotated[list[Number], Meta(max_length=MAX_PAGE_ITEMS)]

@@ -11,6 +11,7 @@ from curve_storage.fs.protocol.requests import (
     compaction,
     directories,
     gc,
+    invalidations,
     leases,
     locks,
     partitions,
@@ -43,6 +44,7 @@ Query = (
     | quotas.GetUsage | quotas.GetQuotaDirectory | quotas.ListQuotaDirectories | referrals.ListReferrals
     | referrals.ChoosePartition | sessions.ListSessions | slices.GetSlices | slices.NextChunk | slices.GetSmallFiles
     | space.GetWriteBudget | space.GetSpace | stores.GetStores | stores.ListUnchangedFiles | trash.ListTrash
+    | invalidations.WatchInvalidations
 )  # fmt: skip
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode
 decode_query: Final = msgspec.msgpack.Decoder(Query).decode

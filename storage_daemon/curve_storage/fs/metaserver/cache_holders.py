@@ -1,0 +1,236 @@
+"""Delay the reply to a change until no other mount's kernel can use the old names and attributes.
+
+A mount *holds* an inode for HOLD_SECONDS after the leader has sent it. When a command changes that inode, the leader
+sends the holder a *notice* through a long poll, and replies once the holder has acknowledged it or its hold has run
+out. A dead, frozen or hostile mount therefore delays a change by at most HOLD_SECONDS.
+
+Nothing is replicated. A new leader assumes that the other mounts hold everything for its first HOLD_SECONDS. That
+covers the replies of its predecessor, because these are linearizable and a mount counts from before its request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final
+
+from curve_storage.clock import Clock
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.commands import CommandOutcome
+from curve_storage.fs.metadata.partition import decode_inode
+from curve_storage.fs.metaserver.lease_recall import POLL_TIMEOUT
+from curve_storage.fs.protocol.requests.attributes import GetXattr
+from curve_storage.fs.protocol.requests.base import InodeReply, Reply, RequestHeader
+from curve_storage.fs.protocol.requests.codec import Command, decode_reply
+from curve_storage.fs.protocol.requests.compaction import Compact
+from curve_storage.fs.protocol.requests.directories import ListReply
+from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS, InvalidationsReply, WatchInvalidations
+from curve_storage.fs.protocol.requests.leases import ReplayJournal
+from curve_storage.fs.protocol.requests.sessions import EndSession
+
+MAX_HELD_INODES: Final = 32768
+"""A mount that receives more inodes than this within HOLD_SECONDS counts as holding all of them."""
+_MAX_INODES_PER_POLL: Final = 16384
+
+PollCallback = Callable[[InvalidationsReply], None]
+
+
+class _Change:
+    """The inodes that a command has changed, and those of them whose cached names are no longer valid."""
+
+    def __init__(self, outcome: CommandOutcome) -> None:
+        self._encoded = {int.from_bytes(k[9:]): value for k, value in outcome.changes.items() if k[8:9] == keys.INODE}
+        self.inos = self._encoded.keys()
+        self.names = outcome.stale_names
+
+    @cached_property
+    def quota_dirs(self) -> set[int]:
+        return {decode_inode(value).quota_dir for value in self._encoded.values() if value is not None}
+
+
+@dataclass
+class _Notice:
+    number: int
+    change: _Change
+    timer: asyncio.TimerHandle
+    waiting: list[Callable[[], None]]
+
+
+class _Holder:
+    """What one mount's kernel may have cached. Times are monotonic.
+
+    The sets have two generations, which `age` replaces every HOLD_SECONDS. That is cheaper than a time for each inode.
+    """
+
+    def __init__(self) -> None:
+        self.until = self.everything_until = 0.0
+        self.attributes: list[set[int]] = [set(), set()]
+        self.names: list[set[int]] = [set(), set()]
+        self.quota_dirs: list[set[int]] = [set(), set()]
+        self.notices: deque[_Notice] = deque()
+        self.unacknowledged: dict[int, int] = {}
+        """For each inode in `notices`, the number of its last notice."""
+
+    def age(self) -> None:
+        for generations in (self.attributes, self.names, self.quota_dirs):
+            generations[:] = set(), generations[0]
+
+    def is_affected(self, change: _Change, now: float) -> bool:
+        """Return whether the kernel may hide a change.
+
+        It can also do so through an earlier change of the same inodes. For example, a new directory is hidden until the
+        kernel has dropped the directory that had its name before.
+        """
+        return now < self.until and (
+            now < self.everything_until
+            or not self.unacknowledged.keys().isdisjoint(change.inos)
+            or any(not held.isdisjoint(change.inos) for held in self.attributes)
+            or any(not held.isdisjoint(change.names) for held in self.names)
+            or any(held and not held.isdisjoint(change.quota_dirs) for held in self.quota_dirs)
+        )
+
+    def add(self, notice: _Notice) -> None:
+        self.notices.append(notice)
+        self.unacknowledged.update(dict.fromkeys(notice.change.inos, notice.number))
+        for attributes, names in zip(self.attributes, self.names, strict=True):
+            attributes.difference_update(notice.change.inos)
+            names.difference_update(notice.change.names)
+
+
+class CacheHolders:
+    """The holders of one partition's inodes during one Raft term.
+
+    Args:
+        counts: Receives the number of notices that were "acknowledged" and that have "expired".
+        inherited: The mounts that may hold anything from an earlier leader, until the monotonic time `inherited_until`.
+    """
+
+    def __init__(
+        self, clock: Clock, term: int, counts: Counter[str], inherited: Collection[int], inherited_until: float
+    ) -> None:
+        self._now = clock.monotonic
+        self._term = term
+        self._counts = counts
+        self._inherited = inherited
+        self._inherited_until = inherited_until
+        self._holders: dict[int, _Holder] = {}
+        self._polls: dict[int, tuple[PollCallback, asyncio.TimerHandle]] = {}
+        self._last_number = 0
+
+    def on_answered(self, header: RequestHeader, request: object, reply: Reply) -> None:
+        """Record the inodes of a reply, if it may reach the mount's kernel."""
+        if not header.cached:
+            return
+        if isinstance(request, GetXattr):
+            self._hold(header.session, [request.ino])
+        elif isinstance(reply, InodeReply) and reply.inode is not None:
+            entries = reply.entries if isinstance(reply, ListReply) else []
+            self._hold(header.session, [reply.inode.ino, *[each.inode.ino for each in entries]])
+
+    def on_applied(
+        self, header: RequestHeader, command: Command, outcome: CommandOutcome, send_reply: Callable[[], None]
+    ) -> None:
+        """Notify the other holders of what a command has changed, and call `send_reply` when they no longer use it."""
+        change, now, session = _Change(outcome), self._now(), header.session
+        if header.cached and isinstance(outcome.result, bytes):
+            # The mount has answered its kernel from its leases without asking. Inodes can also leave a lease singly.
+            left = change.inos if isinstance(command, ReplayJournal) else ()
+            self._hold(session, left).quota_dirs[0].update(outcome.ended_leases)
+            self.on_answered(header, command, decode_reply(command, outcome.result))
+        if isinstance(command, EndSession) and session in self._holders:
+            self._holders[session].until = 0.0
+            self._finish(self._holders[session], self._last_number, "acknowledged")
+        # An administrator's retry looks like a command without effect. The first attempt may still be waiting.
+        may_be_retry = outcome.is_duplicate or not session
+        is_visible = bool(change.inos) and not isinstance(command, Compact)
+        if not (is_visible or may_be_retry):
+            send_reply()
+            return
+        remaining = 1
+
+        def count_down() -> None:
+            nonlocal remaining
+            if not (remaining := remaining - 1):
+                send_reply()
+
+        for other, holder in self._holders.items():
+            if other == session:
+                continue
+            is_affected = is_visible and holder.is_affected(change, now)
+            if is_affected:
+                self._notify(other, holder, change)
+            if holder.notices and (is_affected or may_be_retry):
+                remaining += 1
+                holder.notices[-1].waiting.append(count_down)
+        if now < self._inherited_until and any(other != session for other in self._inherited):
+            asyncio.get_running_loop().call_later(self._inherited_until - now, count_down)
+        else:
+            count_down()
+
+    def watch(self, session: int, query: WatchInvalidations, answer: PollCallback) -> None:
+        """Process a mount's acknowledgement and register its long poll. `answer` is called exactly once."""
+        holder = self._holders.get(session)
+        if holder is not None and query.term == self._term:
+            self._finish(holder, query.number, "acknowledged")
+        self._answer_poll(session)
+        self._polls[session] = answer, asyncio.get_running_loop().call_later(POLL_TIMEOUT, self._answer_poll, session)
+        if holder is not None and holder.notices:
+            self._answer_poll(session)
+
+    def _hold(self, session: int, inos: Collection[int]) -> _Holder:
+        holder = self._holders.get(session)
+        if holder is None:
+            holder = self._holders[session] = _Holder()
+            asyncio.get_running_loop().call_later(HOLD_SECONDS, self._age, session)
+        holder.until = self._now() + HOLD_SECONDS
+        if max(len(holder.attributes[0]), len(holder.names[0])) < MAX_HELD_INODES:
+            holder.attributes[0].update(inos)
+            holder.names[0].update(inos)
+        else:
+            holder.everything_until = holder.until
+        return holder
+
+    def _age(self, session: int) -> None:
+        holder = self._holders[session]
+        if self._now() < holder.until or holder.notices:
+            holder.age()
+            asyncio.get_running_loop().call_later(HOLD_SECONDS, self._age, session)
+        else:
+            del self._holders[session]
+
+    def _notify(self, session: int, holder: _Holder, change: _Change) -> None:
+        number = self._last_number = self._last_number + 1
+        delay = holder.until - self._now()
+        timer = asyncio.get_running_loop().call_later(delay, self._finish, holder, number, "expired")
+        holder.add(_Notice(number, change, timer, []))
+        self._answer_poll(session)
+
+    def _finish(self, holder: _Holder, up_to: int, outcome: str) -> None:
+        """Stop waiting for a holder's notices with numbers up to `up_to`."""
+        while holder.notices and holder.notices[0].number <= up_to:
+            notice = holder.notices.popleft()
+            notice.timer.cancel()
+            self._counts[outcome] += 1
+            for ino in notice.change.inos:
+                if holder.unacknowledged[ino] == notice.number:
+                    del holder.unacknowledged[ino]
+            for callback in notice.waiting:
+                callback()
+
+    def _answer_poll(self, session: int) -> None:
+        """End a mount's long poll, if it has one, with its unacknowledged notices."""
+        if session not in self._polls:
+            return
+        answer, timer = self._polls.pop(session)
+        timer.cancel()
+        reply = InvalidationsReply(term=self._term)
+        for notice in self._holders[session].notices if session in self._holders else ():
+            reply.attributes += notice.change.inos
+            reply.names += notice.change.names
+            reply.number = notice.number
+            if len(reply.attributes) >= _MAX_INODES_PER_POLL:
+                break
+        answer(reply)
