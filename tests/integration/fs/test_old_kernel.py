@@ -112,13 +112,13 @@ def wait_until_blocked(program: Program) -> None:
         time.sleep(0.1)
 
 
-def mask_resend(files: FsPlayground, key: str, data_process: int) -> None:
-    """Replace an idle data process with one that takes its kernel to be unable to resend requests."""
+def mask_feature(files: FsPlayground, key: str, data_process: int, feature: abi.Init = abi.Init.HAS_RESEND) -> None:
+    """Replace an idle data process with one that takes its kernel to lack a feature."""
 
     async def change() -> None:
         keeper = client.KeeperClient(files.playground.layout().host_root / "keeper.sock")
         blob = (await keeper.names())[key]
-        blob["facts"]["flags"] &= ~int(abi.Init.HAS_RESEND)
+        blob["facts"]["flags"] &= ~int(feature)
         await keeper.store(key, blob)
 
     files.kill("volumehost")
@@ -127,12 +127,26 @@ def mask_resend(files: FsPlayground, key: str, data_process: int) -> None:
     files.heal()
 
 
+def test_rename_is_seen_by_a_kernel_that_cannot_expire_names(files: FsPlayground, mounted: MountedFilesystem) -> None:
+    mount = files.mount_at(mounted.other)
+    assert mount is not None
+    mask_feature(files, f"mount-{mount.id:016x}", files.data_process(mounted.other), abi.Init.HAS_EXPIRE_ONLY)
+    files.data_process(mounted.other)
+    # A new data process delays changes anyway at first.
+    time.sleep(2)
+    (mounted.one / "0").mkdir()
+    for number in range(5):
+        assert (mounted.other / str(number)).exists()
+        (mounted.one / str(number)).rename(mounted.one / str(number + 1))
+        assert not (mounted.other / str(number)).exists()
+
+
 def test_upgrade_of_a_mount_fails_no_waiting_lock_or_stalled_change(
     files: FsPlayground, mounted: MountedFilesystem, start: Start
 ) -> None:
     mount = files.mount_at(mounted.one)
     assert mount is not None
-    mask_resend(files, f"mount-{mount.id:016x}", files.data_process(mounted.one))
+    mask_feature(files, f"mount-{mount.id:016x}", files.data_process(mounted.one))
     holder = start(LOCKER, mounted.other / "lock")
     expect(holder, "opened")
     expect(holder, "locked")
@@ -207,7 +221,7 @@ def test_upgrade_of_a_volume_fails_no_request_that_its_limit_delays(files: FsPla
     files.curve("volume", "attach", path)
     try:
         (attached,) = (each for each in files.host("List", pb.ListRequest()).attachments if each.path == path)
-        mask_resend(files, f"volume-{attached.volume_id}", attached.pid)
+        mask_feature(files, f"volume-{attached.volume_id}", attached.pid)
         assert start(DEVICE_WRITER, attached.device).wait(TIMEOUT) == 0
 
         def set_iops(iops: str) -> None:

@@ -87,6 +87,25 @@ async def test_request_over_the_byte_limit_is_rejected(size: int) -> None:
     assert (server.inflight, server.inflight_bytes) == (0, 0)
 
 
+async def test_long_polls_can_be_exempted_from_the_limits() -> None:
+    held: list[Request] = []
+
+    def hold(request: Request) -> None:
+        request.stop_counting()
+        held.append(request)
+
+    server = Server(verifier=None, max_inflight=1)
+    server.handle(INFO, hold, scope="any")
+    async with serving(server) as channel:
+        calls = [channel.call(INFO, b"", timeout=60) for _ in range(3)]
+        await until(lambda: len(held) == 3)
+        for request in held:
+            request.reply()
+        for call in calls:
+            await call
+        assert (server.inflight, server.inflight_bytes) == (0, 0)
+
+
 async def test_request_over_the_byte_limit_is_served_when_it_is_the_only_one() -> None:
     server = Server(verifier=None, max_inflight_bytes=KiB)
     server.handle(WRITE, lambda request: request.reply(b"%d" % len(request.payload)), scope="any")

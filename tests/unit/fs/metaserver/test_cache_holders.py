@@ -154,7 +154,7 @@ def test_retry_waits_like_its_first_attempt(leader: Leader) -> None:
 
 
 def test_retry_of_an_administrator_waits_like_its_first_attempt(leader: Leader) -> None:
-    leader.replica.do(CreateQuotaDirectory(b"claim", 0, 0, 0o755, 0, 0, 1))
+    leader.replica.do(CreateQuotaDirectory(b"claim", 0o755, 1, 0, 0))
     claim = leader.replica.ask(Lookup(ROOT_INO, b"claim")).inode.ino
     leader.read(Lookup(ROOT_INO, b"claim"))
     attempts = [leader.send(DeleteQuotaDirectory(claim, 2), session=0) for _ in range(2)]
@@ -181,7 +181,7 @@ def test_write_lease_is_granted_only_after_names_are_invalidated(leader: Leader)
 @pytest.mark.parametrize("end", ["read lease", "write lease", "single inode"])
 def test_mount_holds_what_it_has_cached_under_a_lease(leader: Leader, end: str) -> None:
     replica = leader.replica
-    replica.do(CreateQuotaDirectory(b"claim", 0, 0, 0o755, 0, 0, 1))
+    replica.do(CreateQuotaDirectory(b"claim", 0o755, 1, 0, 0))
     if end == "read lease":
         lease = replica.do(AcquireReadLease(0, 0, [read_range_of(leader.file)]), READER).lease
         command: Command = ReleaseReadLease(lease)
