@@ -182,6 +182,24 @@ def test_open_file_sees_each_append_of_another_mount(here: Path, there: Path) ->
             assert reader.read(100) == b""
 
 
+@pytest.mark.parametrize("then", ["fchmod", "ftruncate", "restore mtime"])
+def test_open_file_sees_an_overwrite_that_keeps_its_size(here: Path, there: Path, then: str) -> None:
+    (here / "file").write_bytes(b"old")
+    before = (here / "file").stat()
+    with (there / "file").open("r+b", buffering=0) as reader:
+        assert reader.read(3) == b"old"
+        with (here / "file").open("r+b") as writer:
+            writer.write(b"new")
+        if then == "fchmod":
+            os.fchmod(reader.fileno(), 0o600)
+        elif then == "ftruncate":
+            reader.truncate(3)
+        else:
+            os.utime(here / "file", ns=(before.st_atime_ns, before.st_mtime_ns))
+        assert os.pread(reader.fileno(), 3, 0) == b"new"
+        assert os.fstat(reader.fileno()).st_mtime_ns == (here / "file").stat().st_mtime_ns
+
+
 def test_mounts_that_replace_the_same_name_do_not_keep_blocking_each_other(
     files: FsPlayground, here: Path, there: Path
 ) -> None:

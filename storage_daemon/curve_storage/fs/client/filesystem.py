@@ -273,6 +273,7 @@ class Filesystem:
         file.page_versions[handle] = inode.version
         if len(self.handles.by_inode[inode.ino]) == 1:
             file.kernel_size, file.announced_version = inode.size, inode.version
+            file.kernel_stamp = inode.mtime, inode.version
         return handle
 
     def _invalidate_blocks(self, inode: Inode, handle: int) -> None:
@@ -502,18 +503,23 @@ class Filesystem:
                     reason=str(error),
                 )
 
-    async def invalidate_before_growth(self, inode: Inode) -> None:
-        """Drop the kernel's cached pages of an open file that another mount has extended.
+    async def invalidate_stale_pages(self, inode: Inode) -> None:
+        """Drop the kernel's cached pages of an open file that another mount has extended, or changed unnoticeably.
 
         Call it before the kernel gets the attributes in `inode`. The kernel raises the size first and drops its pages
-        afterwards. In between, other readers would get the zero padding of the old last page as content.
+        afterwards. In between, other readers would get the zero padding of the old last page as content. The kernel
+        notices other changes only by the mtime, which the writer may have restored.
         """
         file = self.files.get(inode.ino)
         if file is None:
             return
+        is_changed = inode.version not in (file.kernel_stamp[1], file.announced_version)
+        looks_unchanged = inode.size == file.kernel_size and inode.mtime == file.kernel_stamp[0]
         if inode.size > file.kernel_size and self._has_cached_handle(inode.ino):
             await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self._grow_in_kernel, inode)
-        file.kernel_size = inode.size
+        elif is_changed and looks_unchanged and self._has_cached_handle(inode.ino):
+            await self._drop_pages(inode.ino)
+        file.kernel_size, file.kernel_stamp = inode.size, (inode.mtime, inode.version)
 
     def _grow_in_kernel(self, inode: Inode) -> None:
         """Make the kernel drop a file's cached pages, and then notify it of the file's larger size.

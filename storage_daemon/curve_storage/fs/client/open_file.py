@@ -87,6 +87,8 @@ class OpenFile:
         self.page_versions: dict[int, int] = {}
         self.kernel_size = 0
         """The file size up to which the kernel's cached pages are known to hold content and not zero padding."""
+        self.kernel_stamp = (0, 0)
+        """The mtime and the content version in the attributes that the kernel has last fetched."""
         self.announced_version = -1
         """The content version that the kernel last learned of, from an open, a GETATTR reply or its own change."""
         self.flushing = asyncio.Lock()

@@ -15,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final
+from typing import Final, cast
 
 from curve_storage.clock import Clock
 from curve_storage.fs.metadata import keys
@@ -23,7 +23,7 @@ from curve_storage.fs.metadata.commands import CommandOutcome
 from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.metaserver.lease_recall import POLL_TIMEOUT
 from curve_storage.fs.protocol.requests.attributes import GetXattr
-from curve_storage.fs.protocol.requests.base import InodeReply, Reply, RequestHeader
+from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, Reply, RequestHeader
 from curve_storage.fs.protocol.requests.codec import Command, decode_reply
 from curve_storage.fs.protocol.requests.compaction import Compact
 from curve_storage.fs.protocol.requests.directories import ListReply
@@ -139,7 +139,7 @@ class CacheHolders:
             # The mount has answered its kernel from its leases without asking. Inodes can also leave a lease singly.
             left = change.inos if isinstance(command, ReplayJournal) else ()
             self._hold(session, left).quota_dirs[0].update(outcome.ended_leases)
-            self.on_answered(header, command, decode_reply(command, outcome.result))
+            self.on_answered(header, command, decode_reply(cast("BaseCommand[Reply]", command), outcome.result))
         if isinstance(command, EndSession) and session in self._holders:
             self._holders[session].until = 0.0
             self._finish(self._holders[session], self._last_number, "acknowledged")

@@ -13,6 +13,8 @@ import stat
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from curve_storage.fs.client.cache.warmer import CacheWarmer
 from curve_storage.fs.client.filesystem import Filesystem, bypasses_cache, may_write
 from curve_storage.fs.client.locks import LockManager, run_uninterrupted
@@ -130,7 +132,7 @@ class FilesystemOperations(Operations):
         if reply.errno:
             return errno.ENOENT
         inode = self._files.local_view(reply.inode)
-        await self._files.invalidate_before_growth(inode)
+        await self._files.invalidate_stale_pages(inode)
         return self._entry(ino, name, inode, since)
 
     async def _create_inode(
@@ -248,7 +250,7 @@ class FilesystemOperations(Operations):
             found[-1] = found[-1][0], _END_OF_LISTING, found[-1][2], found[-1][3]
         for *_, inode in found if plus else ():
             if inode.ino in self._files.files:
-                await self._files.invalidate_before_growth(inode)
+                await self._files.invalidate_stale_pages(inode)
         return replies.listing(
             [*dots, *found], size, plus=plus, encode=lambda name, inode: self._entry(ino, name, inode, since)
         )
@@ -261,7 +263,7 @@ class FilesystemOperations(Operations):
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         since, cached = self._cache.begin(request), self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not cached))
-        await self._files.invalidate_before_growth(inode)
+        await self._files.invalidate_stale_pages(inode)
         # If an invalidation overtakes this reply, the kernel discards it and reads on with its old size and pages. A
         # reply that reports a change of an open file is therefore not cached, so that nothing invalidates it.
         is_changed = self._files.announce_version(inode)
@@ -286,6 +288,10 @@ class FilesystemOperations(Operations):
         inode = await self._files.flush_and_execute(request.fuse_request_id, command)
         if command.size is not None:
             await self._refresh_passthrough(ino)
+        if self._files.announce_version(inode):
+            # The kernel would adopt the mtime of another mount's write but keep its pages. With a wrong one that it may
+            # not cache, it notices the write before the next read.
+            inode, since = replace(inode, mtime=inode.mtime - 1), UNCACHEABLE
         return self._attributes(inode, since, is_getattr=False)
 
     async def _getxattr(self, request: Request, ino: int, body: memoryview) -> bytes | int:
