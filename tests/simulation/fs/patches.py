@@ -134,7 +134,7 @@ def simulated_files(world: Any) -> Iterator[None]:
 
     def watched(self: Any, index: int, term: int, header: bytes, payload: memoryview) -> Any:
         result = apply(self, index, term, header, payload)
-        world.ledger.applied(self, index, header, payload, result)
+        world.ledger.applied(self, index, header, payload, getattr(result, "result", result))
         return result
 
     install = state_machine.MetadataStateMachine._install
