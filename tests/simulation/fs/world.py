@@ -191,7 +191,8 @@ class FileNode:
         ended = asyncio.Event()
 
         def negotiated(facts: SessionParameters) -> None:
-            self._facts, requests.granted = facts, facts.flags
+            self._facts = facts
+            requests.on_negotiated(facts.flags)
 
         self._session = session = FuseSession(
             self._descriptor,

@@ -117,7 +117,9 @@ class FilesystemOperations(Operations):
         """Encode the FUSE reply for a name and its inode. `since` is the result of `KernelCache.begin`."""
         self.directories.on_sent(inode)
         name_timeout = self._cache.cache_name(parent, name, inode.ino, since)
-        return replies.entry(self._files.with_mapped_data(inode), name_timeout, self._cache.cache_attributes(inode, since))
+        return replies.entry(
+            self._files.with_mapped_data(inode), name_timeout, self._cache.cache_attributes(inode, since)
+        )
 
     def _attributes(self, inode: Inode, since: float, *, is_getattr: bool) -> bytes:
         self.directories.on_sent(inode)

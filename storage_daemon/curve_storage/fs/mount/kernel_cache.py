@@ -22,6 +22,7 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests.invalidations import CACHE_SECONDS, HOLD_SECONDS, WatchInvalidations
 from curve_storage.fuse.request import Request
+from curve_storage.telemetry import logs
 
 SETTLE_SECONDS: Final = 0.02
 """Seconds that the kernel gets to process a reply before it is invalidated.
@@ -39,6 +40,8 @@ _RETRY_SECONDS: Final = 0.25
 _NEVER: Final = float("-inf")
 UNCACHEABLE: Final = _NEVER
 """The value of `since` for a reply that the kernel may not cache."""
+
+_log = logs.get("files")
 
 NameKey = tuple[int, bytes]
 """The inode number of a directory, and a name in it."""
@@ -208,8 +211,11 @@ class KernelCache:
                     await self.invalidate(reply.attributes, reply.names)
                 query = WatchInvalidations(reply.term, reply.number)
                 continue
-            except (CurveError, OSError):
-                # Without an acknowledgement, the leader waits for the kernel's timeouts.
+            except (CurveError, OSError) as error:
+                if metadata.calls.fatal_error is None:
+                    _log.warning(
+                        "failed to invalidate cached metadata; changes wait for its timeout", reason=str(error)
+                    )
                 query = WatchInvalidations()
             await asyncio.sleep(_RETRY_SECONDS)
         del self._watch_until[partition_ino]
