@@ -159,7 +159,7 @@ class TestMySql:
         mysql.sql(mysql.source, mysql.insert(1).format(number=1))
         processes = container_processes(box, mysql.source, "mariadb", DEFAULT)
         (server,) = [process for process in processes if process.name == "mariadbd"]
-        binlog = max(Path(f"/proc/{server.pid}/root/data/mysql").glob("binlog.0*"))
+        binlog = Path(f"/proc/{server.pid}/root/data/mysql", mysql.sql(mysql.source, "SHOW MASTER STATUS").split()[0])
         start = binlog.stat().st_size
         with ThreadPoolExecutor(1) as pool:
             transaction = pool.submit(mysql.sql, mysql.source, insert)
