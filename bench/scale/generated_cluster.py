@@ -12,6 +12,7 @@ from functools import partial
 
 import msgspec
 
+from curve_storage.block.client.session import RENEW_TIMEOUT, VolumeSession
 from curve_storage.errors import CurveError
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.state import records
@@ -164,26 +165,24 @@ class SimulatedChunkserver:
                 await asyncio.wait_for(self._asked.wait(), HEARTBEAT_SECONDS)
 
 
-async def keep_session(
-    cluster: GeneratedCluster, volume: int, mds: MdsClient, renewed: set[int], slots: asyncio.Semaphore
-) -> None:
-    """Renew a volume's session every 10 seconds, and claim the volume after a restore. Add it to `renewed`.
+class SimulatedWriter(VolumeSession):
+    """The real client's session, for a generated volume. Each successful renewal adds the volume to `renewed`."""
 
-    `slots` limits the concurrent calls, because one process cannot keep up with the retries of thousands of writers.
-    """
-    last = pb.RefreshSessionReply()
-    await asyncio.sleep(random.uniform(0, 10))
-    while True:
-        async with slots:
-            with suppress(CurveError):
-                request = pb.RefreshSessionRequest(volume_id=volume, session=session_of(volume))
-                reply = await mds.namespace.RefreshSession(request, timeout=5)
-                if reply.claim_wanted:
-                    claim = pb.ClaimVolumeRequest(volume=last.volume, session=session_of(volume), token=last.token)
-                    for index, first, copyset in map(cluster.place, cluster.segments[volume]):
-                        copysets = [copyset] * CHUNKS_PER_SEGMENT
-                        claim.segments.add(index=index, pool_id=POOL, first_chunk=first, copyset_ids=copysets)
-                    reply = await mds.namespace.ClaimVolume(claim, timeout=5)
-                last = reply
-                renewed.add(volume)
-        await asyncio.sleep(10)
+    def __init__(self, cluster: GeneratedCluster, volume: int, mds: MdsClient, renewed: set[int]) -> None:
+        super().__init__(mds, path="", volume_id=volume, epoch=1, read_only=False)
+        self._id, self.generation = session_of(volume), 1
+        self._renewed = renewed
+        self.segments = lambda: [
+            pb.ClaimedSegment(index=index, pool_id=POOL, first_chunk=first, copyset_ids=[copyset] * CHUNKS_PER_SEGMENT)
+            for index, first, copyset in map(cluster.place, cluster.segments[volume])
+        ]
+
+    async def renew(self, timeout: float = RENEW_TIMEOUT, *, wait_for_ready: bool = True) -> None:
+        await super().renew(timeout, wait_for_ready=wait_for_ready)
+        self._renewed.add(self.volume_id)
+
+    async def run(self) -> None:
+        """Renew the session until cancelled. The writers are spread evenly over the interval of the renewals."""
+        await asyncio.sleep(random.uniform(0, self._ttl / 3))
+        await self._renew_forever()
+        raise SystemExit(f"bench: the writer of volume {self.volume_id} was fenced")

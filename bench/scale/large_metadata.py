@@ -1,8 +1,8 @@
 """1 PiB in 5,000 attached volumes: cold start, everyday calls, takeover, backup and restore.
 
 etcd (one member), three MDS instances and the `curve` command are real processes with their default settings. The
-metadata is generated, and this process simulates the chunkservers and the writers. The writers share ten connections,
-and at most 100 of their calls are in flight.
+metadata is generated, and this process simulates the chunkservers and the writers. The writers run the real client's
+session code, and share ten connections.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import yaml
 from bench.harness import proc_stats
 from bench.harness.cluster import mark_of, progress, workspace
 from bench.harness.output import subset_of
-from bench.scale.generated_cluster import FIRST_VOLUME, GeneratedCluster, SimulatedChunkserver, keep_session
+from bench.scale.generated_cluster import FIRST_VOLUME, GeneratedCluster, SimulatedChunkserver, SimulatedWriter
 from bench.scale.report import Report
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.config import EtcdConfig
@@ -49,7 +49,6 @@ from curve_storage.wire.token import Keyring
 STEPS = ("calls", "takeover", "restore", "volume")
 NAMES = ("mds1", "mds2", "mds3")
 _CONNECTIONS = 10
-_CONCURRENT_RENEWALS = 100
 _PATIENCE_SECONDS = 1800.0
 _LOST_LEASE = ("the lease could not be renewed in time", "the lease has expired")
 
@@ -305,9 +304,8 @@ async def run(arguments: argparse.Namespace, report: Report) -> None:
         await benchmark.generate()
         for number, chunkserver in enumerate(chunkservers):
             peers.spawn(chunkserver.send_heartbeats(clients[number % _CONNECTIONS]))
-        slots = asyncio.Semaphore(_CONCURRENT_RENEWALS)
         for volume in cluster.attached:
-            peers.spawn(keep_session(cluster, volume, clients[volume % _CONNECTIONS], benchmark.renewed, slots))
+            peers.spawn(SimulatedWriter(cluster, volume, clients[volume % _CONNECTIONS], benchmark.renewed).run())
         gc.freeze()
         await benchmark.cold_start()
         await benchmark.sessions_are_renewed()

@@ -35,6 +35,7 @@ from curve_storage.proto.filesystems_pb2_grpc import add_FilesystemsServicer_to_
 from curve_storage.proto.mds_pb2_grpc import add_RelayServicer_to_server
 from curve_storage.proto.metadata_pb2_grpc import add_MetadataServicer_to_server
 from curve_storage.proto.snapshots_pb2_grpc import add_SnapshotsServicer_to_server
+from curve_storage.rpc.overload import OverloadDetector
 from curve_storage.rpc.relay import RelayService
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.telemetry import logs, metrics
@@ -43,12 +44,15 @@ from curve_storage.wire.channel import split_address
 from curve_storage.wire.token import Keyring
 
 log = logs.get("mds")
+_overloaded = metrics.counter(
+    "curve_mds_overloaded_seconds_total", "Time in which calls queued up at this MDS, so that no session expired"
+)
 
 ELECTION_KEY = b"mds/leader"
 ETCD_RETRY_INTERVAL = 1.0
 """Seconds between attempts to read the election candidates while etcd is unreachable."""
 ERROR_LOG_INTERVAL = 10.0
-"""Minimum seconds between log messages about an unreachable etcd."""
+"""Minimum seconds between log messages about an unreachable etcd or an overload."""
 SHUTDOWN_TIMEOUT = 1.5
 """Seconds to wait for background tasks and for the resignation at shutdown."""
 RETRY_PAUSE = 2.0
@@ -81,6 +85,7 @@ class MdsDaemon:
         self._candidates: list[Candidate] = []
         self._etcd_error = "etcd has not responded yet"
         self._load_error = ""
+        self._overload_logged_at = float("-inf")
         self._stopping = asyncio.Event()
 
     # ---- Leadership, as seen by the gRPC services
@@ -146,7 +151,8 @@ class MdsDaemon:
             *split_address(config.http), metrics.registry(), lambda: None, self.ready, self._metrics
         )
         server = create_server(
-            interceptors=[AuthorizationInterceptor(require_role=config.require_role)] if config.tls else []
+            interceptors=[AuthorizationInterceptor(require_role=config.require_role)] if config.tls else [],
+            overload=OverloadDetector(self._clock.monotonic, self._on_overload),
         )
         add_services(server, self)
         add_SnapshotsServicer_to_server(SnapshotsService(self), server)
@@ -283,6 +289,18 @@ class MdsDaemon:
         if self._known_leader is not None and self._known_leader.value == self._config.advertise:
             self._known_leader = None
         log.warning("no longer the MDS leader", reason=reason)
+
+    def _on_overload(self, seconds: float) -> None:
+        """Do not hold the time in which calls could not get through against the clients and chunkservers."""
+        _overloaded.inc(seconds)
+        if self._term is not None and self._election.is_leader():
+            self._term.resume(seconds)
+        if (now := self._clock.monotonic()) - self._overload_logged_at >= ERROR_LOG_INTERVAL:
+            self._overload_logged_at = now
+            log.warning(
+                "this MDS is overloaded; until it recovers, no session expires and no node is fenced",
+                hint="If this continues, give it more CPU time or raise session_ttl",
+            )
 
     def _event(self, event: str, fields: dict[str, object]) -> None:
         self._metrics.event(event)

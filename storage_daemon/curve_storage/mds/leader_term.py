@@ -204,7 +204,7 @@ class LeaderTerm:
             )
 
     def resume(self, seconds: float) -> None:
-        """Extend all heartbeat and session deadlines after `seconds` in which this MDS rejected requests."""
+        """Extend all heartbeat and session deadlines after `seconds` in which this MDS rejected or delayed requests."""
         self.context.monitor.extend_deadlines(seconds, self.context.clock.monotonic())
         self.sessions.extend_deadlines(seconds)
         self.restore.extend_deadlines(seconds)

@@ -2,6 +2,7 @@
 
 - `channel` and `server`: channels and servers with common options, mutual TLS and certificate rotation.
 - `errors`: conversion between CurveErrors and gRPC statuses, so that a client sees the server's exact error.
+- `overload`: detects that calls queue up at a server.
 - `caller_identity`: the role of a caller, taken from its certificate.
 - `mds_client`: stubs that find the leading metadata service (MDS) instance and retry until their deadline.
 - `relay`: forwarding of calls by another MDS instance, for clients that cannot reach the leader.

@@ -99,8 +99,10 @@ def from_status(
             except (msgspec.DecodeError, UnicodeDecodeError):
                 break
     if code is _Code.CANCELLED:
-        # A call that is cancelled locally gets no status, so the server must have been stopped during the call.
-        return Unavailable("the daemon was stopped during the call", where=where, todo="Retry the request")
+        # A call that is cancelled locally gets no status. A server cancels calls when it stops or its queue is full.
+        return Unavailable(
+            "the daemon was stopped during the call, or is overloaded", where=where, todo="Retry the request"
+        )
     todo = "Check that the daemon at this address is running and reachable" if code is _Code.UNAVAILABLE else ""
     return cls(details or code.name.lower(), where=where, todo=todo)
 

@@ -3,6 +3,9 @@
 A call first goes to the address that last replied. It follows the hint in a NotLeader error and skips unreachable
 addresses until its deadline, with a growing backoff between rounds. All attempts of a call carry the same request ID.
 If the leader is alive but unreachable from this client, the call is relayed through the MDS that named it.
+
+A call with `wait_for_ready=False` makes only one round, and ends when the leader refuses it. This is for calls that
+thousands of clients repeat on their own, whose retries would otherwise overload the MDS that is taking over.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from curve_storage.proto import (
 from curve_storage.rpc.caller_identity import CALLER_KEY
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
-from curve_storage.rpc.server import REQUEST_ID_KEY
+from curve_storage.rpc.server import REQUEST_ID_KEY, TIMEOUT_KEY
 from curve_storage.telemetry import logs
 from curve_storage.wire.tls import tls_stamp
 
@@ -46,6 +49,7 @@ _MIN_BACKOFF_SECONDS = 0.05
 _MAX_BACKOFF_SECONDS = 1.0
 _MIN_ATTEMPT_SECONDS = 0.05
 _PROBE_INTERVAL_SECONDS = 5.0
+_MAX_PROBE_INTERVAL_SECONDS = 30.0
 _PROBE_TIMEOUT_SECONDS = 2.0
 _RELAY = "/curve.mds.v1.Relay/Call"
 
@@ -168,9 +172,11 @@ class _FailoverChannel:
             self._probes[address] = asyncio.get_running_loop().create_task(self._probe(address))
 
     async def _probe(self, address: str) -> None:
+        # An overloaded leader looks unreachable too, and the probes of all clients must not keep it overloaded.
+        backoff = Backoff(_PROBE_INTERVAL_SECONDS, _MAX_PROBE_INTERVAL_SECONDS)
         try:
             while address in self.unreached and not self._closed:
-                await asyncio.sleep(_PROBE_INTERVAL_SECONDS)
+                await asyncio.sleep(backoff.next())
                 # Any reply, even an error, shows that the address is reachable.
                 with contextlib.suppress(CurveError):
                     await _Method(self, _RELAY, bytes, bytes)._attempt(address, b"", _PROBE_TIMEOUT_SECONDS, "")
@@ -208,7 +214,7 @@ class _Method:
         self._serializer = serializer
         self._deserializer = deserializer
 
-    async def __call__(self, request: Any, *, timeout: float | None = None) -> Any:
+    async def __call__(self, request: Any, *, timeout: float | None = None, wait_for_ready: bool = True) -> Any:
         group = self._group
         loop = asyncio.get_running_loop()
         limit = group.deadline if timeout is None else timeout
@@ -218,17 +224,17 @@ class _Method:
         # A rejection by the leader itself is more informative than any connection error, so it is reported instead.
         refusal: CurveError | None = None
         backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
-        hops = 0
+        tried: set[str] = set()
         address = group.current
         while True:
             remaining = deadline - loop.time()
             if remaining < _MIN_ATTEMPT_SECONDS and errors:
                 raise refusal or self._deadline_error(errors, limit)
+            tried.add(address)
             try:
                 reply = await self._attempt(address, request, max(remaining, _MIN_ATTEMPT_SECONDS), request_id)
             except NotLeader as error:
                 errors[address] = error
-                hops += 1
                 hint = error.leader
                 if hint in group.unreached and hint != address:
                     try:
@@ -236,7 +242,7 @@ class _Method:
                     except (NotLeader, Unavailable, DeadlineExceeded) as failed:
                         if isinstance(failed, Unavailable) and not failed.where.startswith("MDS "):
                             refusal = failed
-                if hint and hint != address and hops <= len(group.addresses) + 1:
+                if hint and hint not in tried and (wait_for_ready or refusal is None):
                     group.current = address = hint
                     continue
             except Unavailable as error:
@@ -253,12 +259,14 @@ class _Method:
             else:
                 group.current = address
                 return reply
+            if refusal is not None and not wait_for_ready:
+                raise refusal
             following = group.next_address(address)
             group.current = address = following
             if all(known in errors for known in group.addresses):
-                hops = 0
+                tried.clear()
                 time_left = deadline - loop.time()
-                if time_left <= _MIN_ATTEMPT_SECONDS:
+                if time_left <= _MIN_ATTEMPT_SECONDS or not wait_for_ready:
                     raise refusal or self._deadline_error(errors, limit)
                 await asyncio.sleep(min(time_left, backoff.next()))
 
@@ -291,8 +299,9 @@ class _Method:
         call = self._group.channel(address).unary_unary(
             self._method, request_serializer=self._serializer, response_deserializer=self._deserializer
         )
+        metadata = ((REQUEST_ID_KEY, request_id), (TIMEOUT_KEY, f"{timeout * 1000:.0f}"), *self._metadata)
         try:
-            return await call(request, timeout=timeout, metadata=((REQUEST_ID_KEY, request_id), *self._metadata))
+            return await call(request, timeout=timeout, metadata=metadata)
         except aio.AioRpcError as error:
             raise from_rpc_error(error, where=f"MDS {address}") from None
         # The channel was closed during the call.

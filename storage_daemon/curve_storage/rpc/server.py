@@ -20,10 +20,13 @@ from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError, CurveError, Internal, Unavailable
 from curve_storage.rpc.channel import SERVER_OPTIONS, read_pem
 from curve_storage.rpc.errors import abort, grpc_code
+from curve_storage.rpc.overload import OverloadDetector
 from curve_storage.telemetry import logs, metrics
 from curve_storage.wire.tls import tls_stamp
 
 REQUEST_ID_KEY = "curve-request-id"
+TIMEOUT_KEY = "curve-timeout-ms"
+"""The metadata key in which a client states the call's timeout; see `overload`."""
 _LONG_POLLS = ("PollFlushes",)
 """The methods that wait on purpose, and are therefore never logged as slow."""
 _SLOW = 1.0
@@ -38,7 +41,8 @@ _Handler = Callable[[grpc.HandlerCallDetails], Awaitable[Any]]
 class ErrorInterceptor(aio.ServerInterceptor):
     """Runs each method with its request ID in the log context, and converts its exceptions to gRPC statuses."""
 
-    def __init__(self) -> None:
+    def __init__(self, overload: OverloadDetector | None = None) -> None:
+        self._overload = overload
         self._seconds = metrics.histogram(
             "curve_rpc_server_seconds", "Duration of gRPC calls served", ("method", "code")
         )
@@ -48,7 +52,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
         if handler is None:
             return None
         method = handler_call_details.method
-        request_id = _request_id(handler_call_details)
+        request_id = _metadata(handler_call_details, REQUEST_ID_KEY) or secrets.token_hex(8)
         if handler.response_streaming:
             behaviour = handler.stream_stream if handler.request_streaming else handler.unary_stream
             wrap_stream = (
@@ -65,12 +69,15 @@ class ErrorInterceptor(aio.ServerInterceptor):
         wrap = (
             grpc.stream_unary_rpc_method_handler if handler.request_streaming else grpc.unary_unary_rpc_method_handler
         )
-        return wrap(
-            self._unary(behaviour, method, request_id), handler.request_deserializer, handler.response_serializer
-        )
+        call = self._unary(behaviour, method, request_id, _metadata(handler_call_details, TIMEOUT_KEY))
+        return wrap(call, handler.request_deserializer, handler.response_serializer)
 
-    def _unary(self, behaviour: Any, method: str, request_id: str) -> Callable[[Any, _Context], Awaitable[Any]]:
+    def _unary(
+        self, behaviour: Any, method: str, request_id: str, timeout_ms: str
+    ) -> Callable[[Any, _Context], Awaitable[Any]]:
         async def call(request: Any, context: _Context) -> Any:
+            if self._overload is not None and timeout_ms.isdecimal() and (left := context.time_remaining()) is not None:
+                self._overload.record_wait(method, float(timeout_ms) / 1000 - left)
             with logs.request_context(request_id):
                 started = perf_counter()
                 code = "ok"
@@ -121,12 +128,15 @@ class ErrorInterceptor(aio.ServerInterceptor):
             log.debug("call", method=method, code=code, seconds=round(seconds, 6))
 
 
-def create_server(*, interceptors: Sequence[aio.ServerInterceptor] = ()) -> aio.Server:
+def create_server(
+    *, interceptors: Sequence[aio.ServerInterceptor] = (), overload: OverloadDetector | None = None
+) -> aio.Server:
     """Create a server without ports. Add servicers, call `listen`, then `await server.start()`.
 
-    The `interceptors` run inside the error conversion, so they may raise CurveErrors too.
+    The `interceptors` run inside the error conversion, so they may raise CurveErrors too. `overload` is told how
+    long each call has waited.
     """
-    return aio.server(interceptors=(ErrorInterceptor(), *interceptors), options=SERVER_OPTIONS)
+    return aio.server(interceptors=(ErrorInterceptor(overload), *interceptors), options=SERVER_OPTIONS)
 
 
 def listen(server: aio.Server, address: str, tls: TlsFiles | None = None) -> int:
@@ -199,11 +209,11 @@ def _server_credentials(tls: TlsFiles) -> grpc.ServerCredentials:
 _running = TaskSet(ignore_exception)
 
 
-def _request_id(details: grpc.HandlerCallDetails) -> str:
+def _metadata(details: grpc.HandlerCallDetails, name: str) -> str:
     for key, value in details.invocation_metadata or ():
-        if key == REQUEST_ID_KEY:
+        if key == name:
             return value if isinstance(value, str) else value.decode("ascii", "replace")
-    return secrets.token_hex(8)
+    return ""
 
 
 def _as_curve_error(error: Exception, method: str) -> CurveError:

@@ -227,7 +227,7 @@ class SimContext:
 class SimGrpcServer:
     """A stand-in for grpc.aio.Server that accepts the generated servicers. `listen` gives it an address."""
 
-    def __init__(self, *, interceptors: Sequence[object] = ()) -> None:
+    def __init__(self, *, interceptors: Sequence[object] = (), overload: object = None) -> None:
         assert not interceptors, "there is no TLS here"
         assert RUNNING.process is not None and RUNNING.process.loop is not None
         self._process = RUNNING.process

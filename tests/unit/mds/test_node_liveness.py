@@ -10,6 +10,7 @@ from curve_storage.errors import FailedPrecondition, Fenced, PermissionDenied, U
 from curve_storage.mds.api import convert
 from curve_storage.mds.state.records import MountRecord
 from curve_storage.mds.volumes.attachment import attached_by
+from curve_storage.rpc.overload import OverloadDetector
 from curve_storage.units import GiB
 
 Cluster = Any  # At run time, this is conftest.MiniCluster.
@@ -53,6 +54,26 @@ async def test_node_silence_timer_restarts_after_mds_failover(pooled: Cluster) -
     assert term.node_liveness.holders()["n1"].silent <= 5
     with pytest.raises(FailedPrecondition):
         await term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
+
+
+async def test_overload_of_the_mds_neither_ends_sessions_nor_lets_a_node_be_fenced(pooled: Cluster) -> None:
+    opened, term = await written(pooled, "/a", "n1"), pooled.term
+    detector = OverloadDetector(pooled.clock.monotonic, term.resume)
+
+    async def serve(seconds: int, waits: list[float]) -> None:
+        for _ in range(seconds):
+            await pooled.beats()
+            for wait in waits:
+                detector.record_wait("RefreshSession", wait)
+
+    await serve(100, [3.0] * 200)
+    assert not await term.sessions.expire()
+    with pytest.raises(FailedPrecondition):
+        await term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
+    # Late calls from one slow node are no overload.
+    await serve(31, [0.0, *[3.0] * 50])
+    assert await term.sessions.expire() == [opened.session]
+    await term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
 
 
 async def test_remote_reader_or_new_attachment_does_not_prove_node_alive(pooled: Cluster) -> None:

@@ -254,6 +254,24 @@ async def test_claim_is_accepted_only_from_last_writer_for_its_own_volume(scene:
             await scene.say(request)
 
 
+async def test_writer_that_is_told_to_claim_later_is_waited_for(
+    scene: RestoreHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(procedure, "MAX_PENDING_CLAIMS", 1)
+    opened = await scene.opened("/a")
+    request = scene.claim(opened)
+    await scene.begin(dict(scene.cluster.pairs))
+    restore, context = scene.term.restore, scene.term.context
+    async with context.locks.hold(opened.entry.id):
+        claiming = asyncio.create_task(scene.say(request))
+        await asyncio.sleep(0)
+        with pytest.raises(Unavailable, match="many writers are waiting"):
+            restore.admit_claim()
+        assert restore._claim_deadline - context.clock.monotonic() > 1.2 * context.config.session_ttl / 3
+    await claiming
+    restore.admit_claim()
+
+
 async def test_writer_with_unverifiable_token_is_fenced(scene: RestoreHarness) -> None:
     """The keyring was lost with etcd, so the segments that the writer has cached are allocated again."""
     opened = await scene.opened("/a")

@@ -33,7 +33,7 @@ from curve_storage.telemetry import logs
 OPEN_TIMEOUT = 5.0
 RENEW_TIMEOUT = 5.0
 _CLAIM_RETRY_INTERVAL = 0.5
-"""Seconds between attempts to report the volume's state to a restored MDS."""
+"""Seconds before the first retry to report the volume's state to a restored MDS."""
 _log = logs.get("client")
 
 
@@ -126,8 +126,10 @@ class VolumeSession:
         """Start renewing the session in the background, three times per TTL."""
         self._renewal = asyncio.get_running_loop().create_task(self._renew_forever())
 
-    async def renew(self, timeout: float = RENEW_TIMEOUT) -> None:
+    async def renew(self, timeout: float = RENEW_TIMEOUT, *, wait_for_ready: bool = True) -> None:
         """Renew the session once, and adopt the current size, throttle limits and token.
+
+        Without `wait_for_ready`, fail at once if no MDS can serve the request; see `MdsClient`.
 
         Raises:
             NotFound: The MDS no longer has the session.
@@ -135,6 +137,7 @@ class VolumeSession:
         reply = await self._mds.namespace.RefreshSession(
             mds_pb2.RefreshSessionRequest(volume_id=self.volume_id, session=self._id, shared_node=self.shared_node),
             timeout=timeout,
+            wait_for_ready=wait_for_ready,
         )
         self._claiming = reply.claim_wanted
         if reply.claim_wanted:
@@ -146,14 +149,16 @@ class VolumeSession:
                 attach_epoch=self._attach_epoch,
                 host=self._host,
             )
-            reply = await self._mds.namespace.ClaimVolume(claim, timeout=timeout)
+            reply = await self._mds.namespace.ClaimVolume(claim, timeout=timeout, wait_for_ready=wait_for_ready)
             self._claiming = False
         if reply.token and reply.token != self.token:
             # Open connections send the new token with their next request.
             self.token = reply.token
             self._update_volume(reply.volume)
 
-    async def renew_or_reopen(self, generation: int, timeout: float = RENEW_TIMEOUT) -> None:
+    async def renew_or_reopen(
+        self, generation: int, timeout: float = RENEW_TIMEOUT, *, wait_for_ready: bool = True
+    ) -> None:
         """Get a fresh access token for the volume from the MDS, reopening the session if the MDS has lost it.
 
         Concurrent callers share one attempt. `generation` is the session generation with which a request was rejected.
@@ -162,7 +167,7 @@ class VolumeSession:
         if generation != self.generation:
             return
         if self._reopening is None or self._reopening.done():
-            self._reopening = asyncio.get_running_loop().create_task(self._renew_or_reopen(timeout))
+            self._reopening = asyncio.get_running_loop().create_task(self._renew_or_reopen(timeout, wait_for_ready))
             self._reopening.add_done_callback(ignore_exception)
         attempt = self._reopening
         await asyncio.wait([attempt])
@@ -195,10 +200,10 @@ class VolumeSession:
             self.volume = volume
             self.on_volume(volume)
 
-    async def _renew_or_reopen(self, timeout: float) -> None:
+    async def _renew_or_reopen(self, timeout: float, wait_for_ready: bool) -> None:
         try:
             try:
-                await self.renew(timeout)
+                await self.renew(timeout, wait_for_ready=wait_for_ready)
             except NotFound:
                 await self.open(timeout)
         except (NotFound, FailedPrecondition, PermissionDenied, InvalidArgument) as error:
@@ -210,28 +215,29 @@ class VolumeSession:
             raise Unavailable(error.what, where=error.where, todo=error.todo) from error
 
     async def _renew_forever(self) -> None:
-        failing = False
+        # Retries slow down to the usual rate, so that an MDS that can serve all sessions recovers from any backlog.
+        retries: Backoff | None = None
         while True:
-            await asyncio.sleep(_CLAIM_RETRY_INTERVAL if self._claiming else self._ttl / 3)
+            await asyncio.sleep(self._ttl / 3 if retries is None else retries.next())
             try:
-                await self.renew_or_reopen(self.generation)
+                await self.renew_or_reopen(self.generation, wait_for_ready=False)
             except (NotFound, FailedPrecondition, PermissionDenied, InvalidArgument) as error:
                 _log.error(
                     "the volume's session at the MDS has ended permanently", volume=self.volume.path, error=str(error)
                 )
                 return
             except CurveError as error:
-                if not failing:
+                if retries is None:
                     _log.warning(
                         "failed to renew the volume's session at the MDS; will retry",
                         volume=self.volume.path,
                         error=str(error),
                     )
-                failing = True
+                    retries = Backoff(_CLAIM_RETRY_INTERVAL if self._claiming else self._ttl / 6, self._ttl / 3)
             else:
-                if failing:
+                if retries is not None:
                     _log.info("renewed the volume's session at the MDS after earlier failures", volume=self.volume.path)
-                failing = False
+                retries = None
 
 
 async def open_with_retries(session: VolumeSession, timeout: float | None, clock: Clock, stall: StallMonitor) -> None:

@@ -211,7 +211,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def RefreshSession(
         self, request: pb.RefreshSessionRequest, context: Context[Any, Any]
     ) -> pb.RefreshSessionReply:
-        if self._leadership.term().restore.wants_claim(request.volume_id, request.session):
+        restore = self._leadership.term().restore
+        if restore.wants_claim(request.volume_id, request.session):
+            restore.admit_claim()
             return pb.RefreshSessionReply(claim_wanted=True)
         return await self._refresh(request.volume_id, request.session, context, request.shared_node)
 

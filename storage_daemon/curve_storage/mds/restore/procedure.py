@@ -53,6 +53,8 @@ from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import SEGMENT_SIZE
 
 _POLL_INTERVAL = 0.25
+MAX_PENDING_CLAIMS = 64
+"""The number of claims in progress from which further clients are told to try again later."""
 _UNSEEN_IDS = 1000
 """The number of chunkserver and pool IDs to skip, in case some were issued after the highest one that is seen."""
 _STAMPS_PER_MS = 1 << 12
@@ -94,6 +96,7 @@ class RestoreProcedure:
         """The IDs of the volumes whose metadata is fully recovered, so that they can be served during the restore."""
         self._naming = asyncio.Lock()
         self._claim_deadline = 0.0
+        self._pending_claims = 0
         self._turnstile = Turnstile()
 
     @property
@@ -254,6 +257,20 @@ class RestoreProcedure:
         parsed = self._sessions.parse(entry, session)
         return parsed.write and (parsed.epoch, parsed.generation) > (entry.epoch, entry.generation)
 
+    def admit_claim(self) -> None:
+        """Raise Unavailable if a client should not send its claim yet, because too many are in progress.
+
+        A claim is large. Those that wait until their clients give up would be sent and validated again and again.
+        """
+        if self._pending_claims >= MAX_PENDING_CLAIMS:
+            self._await_more_claims()
+            raise Unavailable("the metadata is being restored, and many writers are waiting", todo="Retry the request")
+
+    def _await_more_claims(self) -> None:
+        """Leave time for another attempt: thousands of claims take longer than a session TTL."""
+        context = self._context
+        self._claim_deadline = max(self._claim_deadline, context.clock.monotonic() + context.config.session_ttl / 2)
+
     async def claim(self, claim: WriterClaim, timeout: float) -> None:
         """Recover a volume's metadata from a claim: the description sent by a client that has the volume open.
 
@@ -264,11 +281,18 @@ class RestoreProcedure:
             NotFound: The volume was deleted.
             Unavailable: The claim cannot be processed yet.
         """
+        self._pending_claims += 1
+        try:
+            await self._claim(claim, timeout)
+        finally:
+            self._pending_claims -= 1
+
+    async def _claim(self, claim: WriterClaim, timeout: float) -> None:
         context, session = self._context, claim.session
         if self.running and not self._inventory_ready.is_set():
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._inventory_ready.wait(), timeout)
-        # Thousands of claims may have waited for the inventory.
+        # Many claims may have waited for the inventory.
         await self._turnstile.wait()
         async with context.locks.hold(session.volume):
             if not self.wants_claim(session.volume, session.id):
@@ -291,9 +315,8 @@ class RestoreProcedure:
                 )
             is_first = session.volume not in self._completed
             await self._apply_claim(entry, claim, traces)
-        # Thousands of claims take longer than a session TTL. The writers that are still waiting must not be fenced.
         if is_first:
-            self._claim_deadline = max(self._claim_deadline, context.clock.monotonic() + context.config.session_ttl / 2)
+            self._await_more_claims()
         context.on_event("volume_claimed", {"volume": session.volume, "epoch": session.epoch})
 
     async def _owns_segments(self, claim: WriterClaim) -> bool:

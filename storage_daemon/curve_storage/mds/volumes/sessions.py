@@ -34,7 +34,8 @@ class Sessions:
 
     def extend_deadlines(self, seconds: float) -> None:
         """Extend all deadlines by `seconds`, during which this MDS was not accepting renewals."""
-        self._deadlines = {one: deadline + seconds for one, deadline in self._deadlines.items()}
+        latest = self._context.clock.monotonic() + self._context.config.session_ttl
+        self._deadlines = {one: min(latest, deadline + seconds) for one, deadline in self._deadlines.items()}
 
     def _touch(self, session: SessionRecord) -> None:
         self._deadlines[session.id] = self._context.clock.monotonic() + self._context.config.session_ttl

@@ -263,7 +263,7 @@ class FakeCluster:
             token=self._token(rights),
         )
 
-    async def RefreshSession(self, request: Any, timeout: float) -> mds_pb2.RefreshSessionReply:
+    async def RefreshSession(self, request: Any, timeout: float, wait_for_ready: bool) -> mds_pb2.RefreshSessionReply:
         self._called("RefreshSession")
         if request.session != self.session:
             raise errors.NotFound("no such session")

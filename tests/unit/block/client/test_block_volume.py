@@ -278,7 +278,7 @@ async def test_rejected_session_renewal_does_not_start_new_generation(
     volume = await opened(fake)
     refused = []
 
-    async def refuse(request: object, timeout: float) -> None:
+    async def refuse(request: object, **_: object) -> None:
         refused.append(request)
         raise errors.Unauthenticated("the certificate names no role")
 
@@ -296,7 +296,7 @@ async def test_writer_refreshes_session_before_accepting_fenced_allocation(
     volume = await opened(fake)
     fake.allocation_error = errors.Fenced("this cluster has not given out that generation")
 
-    async def refresh(request: object, timeout: float) -> mds_pb2.RefreshSessionReply:
+    async def refresh(request: object, **_: object) -> mds_pb2.RefreshSessionReply:
         if not last:
             raise errors.Fenced("a newer writer has the volume")
         fake.allocation_error = None
