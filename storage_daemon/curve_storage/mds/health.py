@@ -13,11 +13,12 @@ from dataclasses import dataclass, replace
 
 from curve_storage.diagnosis.catalog import remedy, threshold
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.schedulers import copyset_balance, recover, replica_count
+from curve_storage.mds.copyset_survey import CopysetSurvey, take_at_once
+from curve_storage.mds.schedulers import recover
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
+from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view import failing_disks
-from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_view, find_suspect_copysets
-from curve_storage.mds.view.model import ClusterView, CopysetView
+from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
 from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.units import format_size
 
@@ -68,23 +69,21 @@ def join_truncated(items: list[str]) -> str:
     return ", ".join(items[:MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
 
 
-def _names(groups: Iterable[CopysetView]) -> str:
-    return join_truncated([f"{pool}/{number}" for pool, number in (group.key for group in groups)])
+def _names(keys: list[CopysetKey]) -> str:
+    return join_truncated([f"{pool}/{number}" for pool, number in keys])
 
 
-def count_copysets(context: MdsContext) -> CopysetCounts:
-    now = context.clock.monotonic()
-    total = len(context.tables.copysets)
-    result = CopysetCounts(total, total, total)
-    for key in find_suspect_copysets(context.tables, context.monitor, now):
-        record = context.tables.copysets[key]
-        result.available -= not context.monitor.is_available(record, now, allow_handover=True)
-        result.healthy -= not context.monitor.is_healthy(record, now, context.tables.pools[record.pool].replicas)
-    return result
+def count_copysets(context: MdsContext, survey: CopysetSurvey | None = None) -> CopysetCounts:
+    """Count the copysets by their state. See `evaluate` for `survey`."""
+    survey, total = survey or take_at_once(context), len(context.tables.copysets)
+    return CopysetCounts(total, max(0, total - survey.not_healthy), max(0, total - survey.not_available))
 
 
-def evaluate(context: MdsContext) -> list[HealthReason]:
-    """Return all reasons why the cluster is not healthy, with the critical ones first."""
+def evaluate(context: MdsContext, survey: CopysetSurvey | None = None) -> list[HealthReason]:
+    """Return all reasons why the cluster is not healthy, with the critical ones first.
+
+    Without a `survey`, the copysets are examined at once, which can block the event loop of a large cluster.
+    """
     if context.restore_status:
         return [
             HealthReason(
@@ -118,7 +117,7 @@ def evaluate(context: MdsContext) -> list[HealthReason]:
     reasons = [
         *_check_pools(context),
         *(replace(reason, chunkserver_id=r.id) for r in in_use for reason in _check_chunkserver(context, r, now)),
-        *_check_copysets(context, now),
+        *_check_copysets(context, survey or take_at_once(context)),
         *_check_space(context),
         *_check_clocks(context),
     ]
@@ -239,70 +238,44 @@ def _halted_reason(record: ChunkServerRecord, found: list[tuple[str, int]]) -> H
     )
 
 
-def _check_copysets(context: MdsContext, now: float) -> Iterable[HealthReason]:
-    waiting, unavailable, lost, creating = [], [], [], 0
-    cluster_view = build_view(context.tables, context.monitor, context.operations.steps(), now=now, per_node=1)
-    for group in cluster_view.suspect_groups():
-        record = context.tables.copysets[group.key]
-        text = f"{record.pool}/{record.id}"
-        if not context.monitor.is_available(record, now, allow_handover=True):
-            if record.established and now >= context.first_election_due.get(group.key, now):
-                unavailable.append(text)
-            else:
-                creating += 1
-        elif group.lost:
-            lost.append(text)
-        elif len(group.members) < group.replicas:
-            waiting.append(text)
-    if unavailable:
+def _check_copysets(context: MdsContext, survey: CopysetSurvey) -> Iterable[HealthReason]:
+    if unavailable := survey.unavailable:
         yield HealthReason(
             "copyset_unavailable",
             f"{len(unavailable)} copysets have no leader with a quorum, so I/O to their chunks is blocked: "
-            f"{join_truncated(unavailable)}. {remedy('copyset_unavailable')}",
+            f"{_names(unavailable)}. {remedy('copyset_unavailable')}",
             critical=True,
         )
-    if creating:
+    if creating := survey.creating:
         yield HealthReason("copyset_creating", f"{creating} copysets are being created. {remedy('copyset_creating')}")
-    if lost:
+    if lost := survey.lost:
         yield HealthReason(
             "replica_lost",
-            f"{len(lost)} copysets have a corrupt or missing replica, which is being rebuilt: {join_truncated(lost)}",
+            f"{len(lost)} copysets have a corrupt or missing replica, which is being rebuilt: {_names(lost)}",
         )
-    if waiting:
+    if waiting := survey.too_few_members:
         yield HealthReason(
             "copyset_degraded",
-            f"{len(waiting)} copysets have fewer replicas than they should: {join_truncated(waiting)}",
+            f"{len(waiting)} copysets have fewer replicas than they should: {_names(waiting)}",
         )
-    stuck = recover.find_stuck_recoveries(cluster_view)
-    if stuck:
+    if stuck := survey.stuck:
         yield HealthReason(
             "recovery_stuck",
             f"{len(stuck)} copysets have lost a replica that cannot be rebuilt, because no chunkserver in an unused "
             f"zone is available: {_names(stuck)}. {remedy('recovery_stuck')}",
         )
-    crowded = copyset_balance.find_zone_violations(cluster_view)
-    if crowded:
+    if crowded := survey.crowded:
         yield HealthReason(
             "zone_shared",
             f"{len(crowded)} copysets have two replicas in one zone: {_names(crowded)}. {remedy('zone_shared')}",
         )
-    yield from _check_lagging_replicas(context, cluster_view)
-    yield from _check_drains(context, cluster_view)
-    yield from _check_disabled_schedulers(context, cluster_view)
+    yield from _check_lagging_replicas(context, survey)
+    yield from _check_drains(context, survey)
+    yield from _check_disabled_schedulers(context, survey)
 
 
-def _check_lagging_replicas(context: MdsContext, cluster_view: ClusterView) -> Iterable[HealthReason]:
-    """Report online chunkservers whose replicas lag behind the Raft leader.
-
-    Replicas that are already reported as lost, or as halted until an upgrade, are left out.
-    """
-    found: dict[int, list[CopysetView]] = {}
-    for group in cluster_view.suspect_groups():
-        record = context.tables.copysets[group.key]
-        for member in context.monitor.behind(record) - group.lost - context.monitor.halted(record):
-            if member in cluster_view.nodes and cluster_view.nodes[member].online:
-                found.setdefault(member, []).append(group)
-    for chunkserver_id, groups in sorted(found.items()):
+def _check_lagging_replicas(context: MdsContext, survey: CopysetSurvey) -> Iterable[HealthReason]:
+    for chunkserver_id, groups in sorted(survey.behind.items()):
         yield HealthReason(
             "replica_behind",
             f"{describe_server(context.tables.chunkservers[chunkserver_id])} is running, but lacks the latest writes "
@@ -312,8 +285,8 @@ def _check_lagging_replicas(context: MdsContext, cluster_view: ClusterView) -> I
         )
 
 
-def _check_drains(context: MdsContext, cluster_view: ClusterView) -> Iterable[HealthReason]:
-    for chunkserver_id, groups in sorted(copyset_balance.find_stuck_drains(cluster_view).items()):
+def _check_drains(context: MdsContext, survey: CopysetSurvey) -> Iterable[HealthReason]:
+    for chunkserver_id, groups in sorted(survey.stuck_drains.items()):
         yield HealthReason(
             "drain_stuck",
             f"{describe_server(context.tables.chunkservers[chunkserver_id])} cannot be drained: no chunkserver in an "
@@ -323,20 +296,13 @@ def _check_drains(context: MdsContext, cluster_view: ClusterView) -> Iterable[He
         )
 
 
-def _check_disabled_schedulers(context: MdsContext, cluster_view: ClusterView) -> Iterable[HealthReason]:
+def _check_disabled_schedulers(context: MdsContext, survey: CopysetSurvey) -> Iterable[HealthReason]:
     """Report disabled schedulers, but only while they have pending work, because disabling one is deliberate."""
-    work = {
-        recover.NAME: recover.find_damaged(cluster_view),
-        replica_count.NAME: [g for g in cluster_view.suspect_groups() if len(g.members) < g.replicas],
-        copyset_balance.NAME: [
-            g for g in cluster_view.suspect_groups() if any(cluster_view.is_draining(m) for m in g.members)
-        ],
-    }
-    for scheduler, waiting in work.items():
+    for scheduler, waiting in survey.pending.items():
         if waiting and not context.scheduler_enabled(scheduler):
             yield HealthReason(
                 "scheduler_off",
-                f"{len(waiting)} copysets are waiting for the {scheduler} scheduler, which is disabled. To enable "
+                f"{waiting} copysets are waiting for the {scheduler} scheduler, which is disabled. To enable "
                 f"it, run: curve scheduler enable {scheduler}",
             )
 

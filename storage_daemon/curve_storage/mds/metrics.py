@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import product
 
-from curve_storage.mds import health
+from curve_storage.mds import copyset_survey, health
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_survey import CopysetSurvey
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.state.records import BLOCK, META
@@ -124,32 +125,40 @@ class MdsMetrics(ScrapeCollector):
             self._operations.labels(name.removeprefix("operator_")).inc()
 
     def samples(self) -> Iterator[Sample]:
-        """Yield the samples. The records may change between two of them."""
+        return self._sample(self._leading_term())
+
+    async def prepare_samples(self) -> Iterator[Sample]:
         term = self._leading_term()
+        return self._sample(term, None if term is None else await copyset_survey.take(term.context))
+
+    def _sample(self, term: LeaderTerm | None, survey: CopysetSurvey | None = None) -> Iterator[Sample]:
+        """Yield the samples. The records may change between two of them."""
         yield _LEADER.sample(term is not None)
         yield _ETCD_UP.sample(self._is_etcd_up())
         if term is None:
             return
         context = term.context
-        samples = list(_sample_health(context))
+        survey = survey or copyset_survey.take_at_once(context)
+        samples = list(_sample_health(context, survey))
         # The records may be inconsistent with each other during a restore.
         if context.restore_status:
             yield from samples
             return
         now = context.clock.monotonic()
-        view = build_view(context.tables, context.monitor, {}, now=now, per_node=1)
+        view = build_view(context.tables, context.monitor, {}, now=now, per_node=1, suspects=())
         samples += [*_sample_totals(term), *_sample_snapshots(term), *_sample_disks(context, view, now)]
         healthy_replicas = {}
         # Before the disks have reported to a new leader, all pools would look empty and all replicas lost.
         if not context.monitor.in_grace(list(view.nodes), now):
-            samples += [*_sample_pools(context), _REBUILD.sample(_estimate_rebuild_bytes(view))]
-            healthy_replicas = _count_healthy_replicas(context, view)
+            samples += [*_sample_pools(context, survey), _REBUILD.sample(survey.rebuild_bytes)]
+            healthy_replicas = {key: len(record.members) for key, record in context.tables.copysets.items()}
+            healthy_replicas.update(survey.healthy_replicas)
         yield from samples
         yield from _sample_volumes(context, healthy_replicas)
 
 
-def _sample_health(context: MdsContext) -> Iterator[Sample]:
-    reasons = health.evaluate(context)
+def _sample_health(context: MdsContext, survey: CopysetSurvey) -> Iterator[Sample]:
+    reasons = health.evaluate(context, survey)
     for state in (health.HEALTHY, health.DEGRADED, health.UNAVAILABLE):
         yield _HEALTH.sample(state == health.overall_health(reasons), state)
     for code, critical in sorted({(reason.code, reason.critical) for reason in reasons}):
@@ -170,13 +179,13 @@ def _sample_totals(term: LeaderTerm) -> Iterator[Sample]:
         yield _CLOCK.sample(offset, node)
 
 
-def _sample_pools(context: MdsContext) -> Iterator[Sample]:
+def _sample_pools(context: MdsContext, survey: CopysetSurvey) -> Iterator[Sample]:
     for pool in context.tables.pools.values():
         capacity, used = context.space_of([pool])
         yield _POOL_CAPACITY.sample(capacity, pool.name)
         yield _POOL_USED.sample(used, pool.name)
         yield _POOL_ALLOCATED.sample(context.tables.allocated_in(pool.id), pool.name)
-    counts = health.count_copysets(context)
+    counts = health.count_copysets(context, survey)
     yield _COPYSETS.sample(counts.healthy, health.HEALTHY)
     yield _COPYSETS.sample(counts.available - counts.healthy, health.DEGRADED)
     yield _COPYSETS.sample(counts.total - counts.available, health.UNAVAILABLE)
@@ -199,26 +208,6 @@ def _sample_disks(context: MdsContext, view: ClusterView, now: float) -> Iterato
             yield _DISK_USED.sample(used, *labels)
     for kind, state in product(_KINDS, OnlineState):
         yield _SERVERS.sample(counts[kind, state], _KINDS[kind], state.name.lower())
-
-
-def _count_healthy_replicas(context: MdsContext, view: ClusterView) -> dict[CopysetKey, int]:
-    """Return how many replicas of each copyset are online, intact and up to date."""
-    counts = {key: len(record.members) for key, record in context.tables.copysets.items()}
-    for group in view.suspect_groups():
-        record = context.tables.copysets[group.key]
-        stale = context.monitor.behind(record) | context.monitor.halted(record)
-        counts[group.key] = sum(each not in stale and not view.nodes[each].failed for each in view.alive(group))
-    return counts
-
-
-def _estimate_rebuild_bytes(view: ClusterView) -> int:
-    """Estimate the bytes still to be copied. A replica counts in full until its copy is complete."""
-    remaining = 0
-    for group in view.suspect_groups():
-        intact = [view.nodes[each] for each in group.members if each in view.nodes and each not in group.lost]
-        missing = group.replicas - sum(not (disk.offline or disk.draining) for disk in intact)
-        remaining += max(0, missing) * max((disk.size_of(group) for disk in intact), default=0)
-    return remaining
 
 
 def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]) -> Iterator[Sample]:

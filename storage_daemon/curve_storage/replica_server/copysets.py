@@ -82,6 +82,7 @@ class Copysets(Generic[MachineT]):
         """The IDs of the Raft groups whose files a newer version wrote. They are left untouched and serve no requests.
         """
         self._removing: set[int] = set()
+        self._preloaded: dict[int, MachineT | Corruption | NewerVersion] = {}
         self._trashed_at: dict[str, float] = {}
         """When this process first saw each trash entry, in monotonic seconds."""
         self.root.mkdir(parents=True, exist_ok=True)
@@ -90,15 +91,37 @@ class Copysets(Generic[MachineT]):
     def path(self, group: int) -> Path:
         return self.root / f"{group:016x}"
 
+    async def preload(self) -> None:
+        """Read the replicas' checkpoints for `load`, and let other tasks run after each. Raises OSError.
+
+        A full disk takes seconds. `load` cannot pause like this, because the Raft host must get all groups at once.
+        """
+        await self._retry_if_disk_full(self._finish_installs)
+        for directory in sorted(self.root.iterdir()):
+            if (group := _group_of(directory)) is None or _is_unfinished(directory):
+                continue
+            try:
+                self._preloaded[group] = self._load_machine(group)
+            except (Corruption, NewerVersion) as error:
+                self._preloaded[group] = error
+            await asyncio.sleep(0)
+
+    def _load_machine(self, group: int) -> MachineT:
+        loaded = self._preloaded.pop(group, None)
+        if isinstance(loaded, (Corruption, NewerVersion)):
+            raise loaded
+        if loaded is not None:
+            return loaded
+        _raise_if_marked_damaged(self.path(group))
+        return self._machines.load(self.path(group), group)
+
     async def load(self, host: ConsensusHost) -> None:
         """Start every replica that the write-ahead log knows, and clean up incomplete ones. Raises OSError."""
         await self._retry_if_disk_full(self._finish_installs)
         known = set(host.known_groups())
         for group in sorted(known):
-            path = self.path(group)
             try:
-                _raise_if_marked_damaged(path)
-                self.by_group[group] = machine = self._machines.load(path, group)
+                self.by_group[group] = machine = self._load_machine(group)
             except Corruption as error:
                 await self._mark_damaged(group, str(error), host)
                 continue
@@ -123,13 +146,11 @@ class Copysets(Generic[MachineT]):
             group = named
             if group in known:
                 continue
-            if all(name.endswith(TEMPORARY) for name in os.listdir(directory)):
-                # Creating this replica was interrupted before its first checkpoint.
+            if _is_unfinished(directory):
                 self._machines.discard(directory)
                 continue
             try:
-                _raise_if_marked_damaged(directory)
-                index = self._machines.load(directory, group).durable_index()
+                index = self._load_machine(group).durable_index()
             except Corruption as error:
                 await self._mark_damaged(group, str(error), None)
                 continue
@@ -271,6 +292,11 @@ def _group_of(directory: Path) -> int | None:
     except ValueError:
         return None
     return group if directory.name == f"{group:016x}" and directory.is_dir() else None
+
+
+def _is_unfinished(directory: Path) -> bool:
+    """Return whether the creation of a replica was interrupted before its first checkpoint."""
+    return all(name.endswith(TEMPORARY) for name in os.listdir(directory))
 
 
 def _write_damage_marker(directory: Path, reason: str) -> None:

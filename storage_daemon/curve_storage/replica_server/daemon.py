@@ -201,6 +201,8 @@ class ReplicaDaemon:
     async def replay(self, copysets: Copysets[Any]) -> None:
         """Recover the write-ahead log and start every replica. Raises CurveError or OSError."""
         assert self.host is not None
+        self.status = "loading the replicas"
+        await copysets.preload()
         self.status = "replaying the log"
         await self.host.start()
         self.closing.push_async_callback(self.host.stop)

@@ -112,8 +112,8 @@ async def _upload(source: ChunkSource, run: TaskRun) -> None:
     distinct = {chunk async for chunk in cooperatively(chunks)}
     header = replace(
         run.task.source,
-        stored_bytes=sum(chunk.length for chunk in distinct),
-        uploaded_bytes=sum(chunk.length for chunk in chunks if chunk.uploader == own),
+        stored_bytes=sum([chunk.length async for chunk in cooperatively(distinct)]),
+        uploaded_bytes=sum([chunk.length async for chunk in cooperatively(chunks) if chunk.uploader == own]),
     )
     await run.save()  # A deposed instance stops here.
     await repository.write_index(header, chunks)
@@ -229,7 +229,7 @@ async def delete_if_discarded(run: TaskRun) -> None:
         await repository.delete(backup_id, garbage)
 
 
-async def _find_garbage(run: TaskRun) -> set[str]:
+async def _find_garbage(run: TaskRun) -> list[str]:
     """Return the objects of the volume that no other backup uses."""
     repository, backup_id = run.context.repository, run.task.id
     objects, unfinished = await repository.list_objects(backup_id), _list_unfinished(run)
@@ -256,8 +256,8 @@ async def _find_garbage(run: TaskRun) -> set[str]:
             continue
         except (Corruption, NewerVersion) as error:
             log.warning("keeping a deleted backup's data, which an unreadable backup may use", error=str(error))
-            return set()
-    return {name async for name in cooperatively(objects) if name.removesuffix(DAMAGED_SUFFIX) in garbage}
+            return []
+    return [name async for name in cooperatively(objects) if name.removesuffix(DAMAGED_SUFFIX) in garbage]
 
 
 async def _is_of_this_cluster(run: TaskRun) -> bool:

@@ -21,6 +21,8 @@ T = TypeVar("T")
 VERSION = 1
 MAX_HEADER_BYTES = 64 * 1024
 """An index's header lies within this many bytes from its start."""
+CHUNKS_PER_SECTION = 4096
+"""The length of each section of an index's list but the last. msgspec blocks all threads while it handles one."""
 _MAGIC = b"CURVEBAK"
 _SECTION = struct.Struct("<8sII")
 _DIGEST_BYTES = 32
@@ -59,7 +61,7 @@ class Content(IntEnum):
     FILE_DATA = 2
 
 
-class StoredChunk(msgspec.Struct, frozen=True, array_like=True):
+class StoredChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One chunk of a backup.
 
     Attributes:
@@ -137,7 +139,9 @@ def decode_chunk(encoded: bytes, digest: bytes) -> bytes:
 
 
 def encode_index(header: BackupHeader, chunks: Sequence[StoredChunk]) -> bytes:
-    return _encode_section(header) + _encode_section(chunks)
+    starts = range(0, len(chunks) + 1, CHUNKS_PER_SECTION)
+    sections = [_encode_section(chunks[start : start + CHUNKS_PER_SECTION]) for start in starts]
+    return b"".join([_encode_section(header), *sections])
 
 
 def decode_header(data: bytes) -> BackupHeader:
@@ -147,7 +151,13 @@ def decode_header(data: bytes) -> BackupHeader:
 
 def decode_chunks(data: bytes) -> list[StoredChunk]:
     """Decode the list of chunks in a whole index. Raise Corruption or NewerVersion."""
-    return _decode_section(data, _decode_section(data, 0, BackupHeader)[1], list[StoredChunk])[0]
+    chunks: list[StoredChunk] = []
+    _, start = _decode_section(data, 0, BackupHeader)
+    while True:
+        section, start = _decode_section(data, start, list[StoredChunk])
+        chunks += section
+        if len(section) != CHUNKS_PER_SECTION:
+            return chunks
 
 
 def _encode_section(value: object) -> bytes:

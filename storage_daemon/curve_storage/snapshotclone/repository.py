@@ -8,8 +8,9 @@ so it is never used again after it has become garbage, and a late deletion canno
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from typing import TypeVar
 
 from curve_storage.aio.pacing import cooperatively
@@ -68,7 +69,8 @@ class Repository:
 
     async def write_index(self, header: BackupHeader, chunks: Sequence[StoredChunk]) -> None:
         self._headers.pop(header.id, None)
-        await self._limited(self._store.put(_INDEX + header.id, format.encode_index(header, chunks)))
+        index = await asyncio.to_thread(format.encode_index, header, chunks)
+        await self._limited(self._store.put(_INDEX + header.id, index))
 
     async def read_data(self, backup_id: str, chunk: StoredChunk) -> bytes:
         """Return a chunk's verified content. Raise Corruption, naming the object, if it is missing or damaged."""
@@ -89,11 +91,10 @@ class Repository:
     async def mark_deleting(self, backup_id: str) -> None:
         await self._limited(self._store.put(_DELETING + backup_id, b""))
 
-    async def delete(self, backup_id: str, objects: Collection[str]) -> None:
+    async def delete(self, backup_id: str, objects: Sequence[str]) -> None:
         """Delete the given data objects, then the backup's index, and then its deletion marker."""
-        names = sorted(objects)
-        batches = [names[start : start + _DELETE_BATCH] for start in range(0, len(names), _DELETE_BATCH)]
-        for batch in (*batches, [_INDEX + backup_id], [_DELETING + backup_id]):
+        batches = (objects[start : start + _DELETE_BATCH] for start in range(0, len(objects), _DELETE_BATCH))
+        for batch in chain(batches, [[_INDEX + backup_id], [_DELETING + backup_id]]):
             await self._limited(self._store.delete(batch))
 
     async def _read_index(self, backup_id: str, length: int) -> tuple[BackupHeader, bytes]:

@@ -68,13 +68,17 @@ class ScrapeCollector(Collector):
     def samples(self) -> Iterable[Sample]:
         """Yield the current samples in any order. This runs on the event loop, so it must not block."""
 
+    async def prepare_samples(self) -> Iterable[Sample]:
+        """Return `samples` for a scrape. A subclass overrides this if it has to do long work in steps first."""
+        return self.samples()
+
     def collect(self) -> Iterable[Metric]:
         return _to_families(self.samples())
 
     async def render(self) -> bytes:
         """Return the samples in Prometheus's text format. Other tasks run in between, which `samples` must allow."""
         by_metric: dict[ScrapedMetric, list[Sample]] = {}
-        async for batch in batches(self.samples(), _SAMPLES_PER_SLICE):
+        async for batch in batches(await self.prepare_samples(), _SAMPLES_PER_SLICE):
             for sample in batch:
                 by_metric.setdefault(sample.metric, []).append(sample)
         parts = []

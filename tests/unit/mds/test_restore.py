@@ -219,6 +219,21 @@ async def test_restore_fences_unresponsive_writer_in_all_copysets_and_recovers_i
     assert (await again).session.epoch > opened.session.epoch, "its node may open it as it was attached"
 
 
+async def test_restore_fences_only_copysets_in_which_a_chunk_was_allocated_to_the_volume(scene: RestoreHarness) -> None:
+    cluster = scene.cluster
+    await scene.term.topology.create_pool("large", copysets=30)
+    await cluster.beats(3)
+    scene.term.context.config = cluster.config.model_copy(update={"copysets_per_segment": 1})
+    opened = await scene.opened("/a", 4 * GiB)
+    segments = [await scene.write(opened, 0, 1)]
+    backup = dict(cluster.pairs)
+    # Only the writer knows the last one, which has no data yet.
+    segments += [await scene.write(opened, 1, 1), await scene.write(opened, 2)]
+    await scene.restore(backup)
+    fenced = {key for _, epoch, key in cluster.fences() if epoch > opened.session.epoch}
+    assert {(each.pool, each.copyset_ids()[0]) for each in segments} <= fenced and len(fenced) <= 4
+
+
 async def test_volume_with_unclaimed_attachment_can_be_attached_elsewhere_after_restore(scene: RestoreHarness) -> None:
     await scene.opened("/a")
     await scene.restore(dict(scene.cluster.pairs))

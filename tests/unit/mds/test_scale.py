@@ -12,14 +12,16 @@ from bench.scale.fake_cluster import CAPACITY, BigCluster, Size
 from bench.scale.many_chunkservers import measure
 from bench.scale.simulated_disks import SimulatedPool, nodes
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds import health, scheduler_loop
+from curve_storage.mds import copyset_survey, health, scheduler_loop
 from curve_storage.mds.api import convert
 from curve_storage.mds.config import MdsConfig
+from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.schedulers import copyset_balance, leader_balance, recover, replica_count
 from curve_storage.mds.state.records import ChunkServerRecord, CopysetRecord, EntryRecord, SegmentRecord, pack_ids
-from curve_storage.mds.view.builder import PENDING, build_view, find_suspect_copysets
+from curve_storage.mds.view.builder import PENDING, LazyCopysetViews, build_view, find_suspect_copysets
 from curve_storage.mds.view.model import ClusterView, Step, StepKind
 from curve_storage.proto import mds_pb2 as pb
+from tests.support.loop_steps import count_per_step
 
 Key = tuple[int, int]
 TOLERANCE = 0.05
@@ -389,6 +391,18 @@ async def test_background_run_lets_other_tasks_run(monkeypatch: pytest.MonkeyPat
     assert not running.done()
     await running
     assert cluster.term.context.operations.running
+
+
+async def test_health_is_evaluated_in_parts_with_the_same_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, *_ = await scrambled(1, 6, 5, 12)
+    core = cluster.term.context
+    at_once = copyset_survey.take_at_once(core)
+    assert at_once.not_healthy > 10
+    monkeypatch.setattr(copyset_survey, "COPYSETS_PER_PART", 5)
+    with count_per_step(monkeypatch, LazyCopysetViews, "_build") as examined:
+        assert await copyset_survey.take(core) == at_once
+        assert b"curve_mds_copysets" in await MdsMetrics(lambda: cluster.term, lambda: True).render()
+    assert 0 < max(examined) <= 10 < sum(examined)
 
 
 async def test_new_copysets_are_not_examined_once_their_replicas_are_reported() -> None:

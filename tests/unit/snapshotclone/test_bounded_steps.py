@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from curve_storage.aio.pacing import ITEMS_PER_STEP
+from curve_storage.errors import Corruption
 from curve_storage.snapshotclone import backup_steps, format
 from curve_storage.snapshotclone.format import BackupHeader, StoredChunk
 from curve_storage.snapshotclone.tasks import Task
@@ -38,3 +39,13 @@ async def test_chunks_and_objects_are_compared_in_steps(monkeypatch: pytest.Monk
         assert await backup_steps.is_complete(run)
         assert not await backup_steps._find_garbage(run)
     assert sum(calls) >= len(chunks) and max(calls) <= 2 * ITEMS_PER_STEP
+
+
+@pytest.mark.parametrize("count", [0, 2 * format.CHUNKS_PER_SECTION, 2 * format.CHUNKS_PER_SECTION + 1])
+def test_index_is_encoded_in_sections_and_none_can_go_missing(count: int) -> None:
+    chunks = [StoredChunk(index, (index, 1), 1, 1, bytes(8), bytes(32)) for index in range(count)]
+    index = format.encode_index(BackupHeader(id=BACKUP), chunks)
+    assert format.decode_chunks(index) == chunks
+    assert index.count(b"CURVEBAK") == 2 + count // format.CHUNKS_PER_SECTION
+    with pytest.raises(Corruption, match="truncated"):
+        format.decode_chunks(index[: index.rindex(b"CURVEBAK")])

@@ -72,13 +72,13 @@ class ChunkServer:
                 registration, or the address is in use.
         """
         await self.daemon.open()
-        self._open_disk()
+        await self._open_disk()
         await self.daemon.connect()
         await self.daemon.join(lambda: self.pool.status().usable * CHUNK_SIZE)
         host = self._serve()
         await self._run(host)
 
-    def _open_disk(self) -> None:
+    async def _open_disk(self) -> None:
         config, daemon = self.config, self.daemon
         self.pool = ChunkPool(config.data / "pool", config.pool, self._failed_in_thread, log_size=config.log.max_size)
         self.disk = DiskMonitor(config.data, self.pool, daemon.failed)
@@ -86,7 +86,7 @@ class ChunkServer:
             self.pool, OpenFiles(config.open_chunks), daemon.io, self.disk, self.disk.failed, CopysetSource, CopysetSink
         )
         self.copysets = BlockCopysets(config.data, context, trash_retention=config.trash_retention)
-        self.pool.scan(self.copysets.count_chunk_files())
+        await daemon.loop.run_in_executor(daemon.io, lambda: self.pool.scan(self.copysets.count_chunk_files()))
         self.pool.start()
         daemon.closing.callback(self.pool.stop)
 

@@ -8,7 +8,7 @@ from typing import Any
 import grpc.aio
 
 from curve_storage import __version__
-from curve_storage.mds import health
+from curve_storage.mds import copyset_survey, health
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, time_left
 from curve_storage.mds.api.placement import describe_placement
@@ -200,8 +200,9 @@ class AdminService(Service, rpc.AdminServicer):
         mds_context = term.context
         members = await self._leadership.members()
         leader = self._leadership.leader()[1]
-        reasons = health.evaluate(mds_context)
-        counts = health.count_copysets(mds_context)
+        survey = await copyset_survey.take(mds_context)
+        reasons = health.evaluate(mds_context, survey)
+        counts = health.count_copysets(mds_context, survey)
         chunkservers = [convert.chunkserver(mds_context, r) for r in mds_context.tables.chunkservers.values()]
         in_use = [c for c in chunkservers if c.admin != pb.ADMIN_STATE_RETIRED]
         block = [c for c in in_use if c.kind == pb.POOL_KIND_BLOCK]

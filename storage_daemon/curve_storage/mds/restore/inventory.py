@@ -77,6 +77,8 @@ class ClusterInventory:
             restored metadata. The key is (copyset, chunk ID).
         unreached: The error for each copyset that did not respond.
         occupied: The IDs of all written or cloned chunks, divided by the number of chunks in a segment.
+        holders: The copysets in which any chunks are allocated to each volume. No other accepts its writes.
+        owners: The volumes that have `VolumeTraces.chunks` in each segment, by its number as in `occupied`.
     """
 
     volumes: defaultdict[int, VolumeTraces] = field(default_factory=lambda: defaultdict(VolumeTraces))
@@ -85,6 +87,8 @@ class ClusterInventory:
     allocated: dict[tuple[CopysetKey, int], int] = field(default_factory=dict)
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
     occupied: set[int] = field(default_factory=set)
+    holders: defaultdict[int, list[CopysetKey]] = field(default_factory=lambda: defaultdict(list))
+    owners: defaultdict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
 
     def is_empty(self, segment: SegmentRecord) -> bool:
         """Return whether a segment is known to have no data, either now or in a snapshot."""
@@ -133,9 +137,12 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
         allocated, volumes = array("Q", held.allocated_chunks), array("Q", held.allocated_volumes)
         for at in positions_in(allocated, _segments_of(allocated) - known):
             inventory.allocated[key, allocated[at]] = volumes[at]
+        for volume in {volume for volume, _ in groupby(volumes)}:
+            inventory.holders[volume].append(key)
         inventory.partitions += [(key, partition) for partition in held.partitions]
         for chunk, owner in zip(chunks, owners, strict=True):
             inventory.volumes[owner].chunks[chunk] = key
+            inventory.owners[chunk // CHUNKS_PER_SEGMENT].add(owner)
         for cut in held.cuts:
             cuts = inventory.volumes[cut.volume].cuts
             # Most copysets report the same cut. Sharing it saves the garbage collector a million objects.

@@ -6,8 +6,8 @@
    backup.
 3. Accept claims for one session TTL, and for as long as they keep arriving. In a claim, a client describes the volume
    that it has open, including its segments. Each claimed volume is served immediately.
-4. Give each volume that was in use but was not claimed a new epoch, and fence it in every copyset. Only then is the
-   inventory of its chunks final.
+4. Give each volume that was in use but was not claimed a new epoch, and fence it in every copyset in which it has
+   been allocated a chunk. Only then is the inventory of its chunks final.
 5. Delete the `RestoreRecord`.
 
 Every step is idempotent, and a new leadership term starts again from step 1.
@@ -18,10 +18,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from itertools import islice
 
 from msgspec.structs import replace
 
 from curve_storage.aio.pacing import Turnstile
+from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, Fenced, InvalidArgument, NotFound, NotLeader, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
@@ -55,6 +57,8 @@ from curve_storage.units import SEGMENT_SIZE
 _POLL_INTERVAL = 0.25
 MAX_PENDING_CLAIMS = 64
 """The number of claims in progress from which further clients are told to try again later."""
+_CONCURRENT_FENCES = 8
+"""The number of volumes that are fenced at a time."""
 _UNSEEN_IDS = 1000
 """The number of chunkserver and pool IDs to skip, in case some were issued after the highest one that is seen."""
 _STAMPS_PER_MS = 1 << 12
@@ -375,7 +379,7 @@ class RestoreProcedure:
         """
         entry = replace(entry, epoch=self._context.next_epoch(entry.epoch), generation=0, attach_epoch=0)
         await self._sessions.commit_epoch(entry)
-        await self._fence_everywhere(entry)
+        await self._fence(entry)
         return entry
 
     async def _assign_path(self, entry: EntryRecord, path: str) -> tuple[EntryRecord, str]:
@@ -453,8 +457,8 @@ class RestoreProcedure:
         ended = [entry for volume in unclaimed if (entry := await self._start_new_epoch(volume)) is not None]
         if not ended:
             return
-        for entry in ended:
-            await self._fence_everywhere(entry)
+        for start in range(0, len(ended), _CONCURRENT_FENCES):
+            await gather_all([self._fence(entry) for entry in ended[start : start + _CONCURRENT_FENCES]])
         self._inventory = await self._take_inventory()
         for entry in ended:
             async with context.locks.hold(entry.id):
@@ -496,15 +500,19 @@ class RestoreProcedure:
             context.on_event("unclaimed_volume_fenced", {"volume": volume, "epoch": entry.epoch})
             return entry
 
-    async def _fence_everywhere(self, entry: EntryRecord) -> None:
-        context = self._context
-        pool_ids = [
-            pool.id for pool in context.tables.pools.values() if (pool.kind, pool.poolset) == (BLOCK, entry.poolset)
-        ]
-        keys = {
-            key for pool in pool_ids for key in context.tables.pool_copysets.get(pool, ())
-        } - self._inventory.unreached.keys()
-        await self._caller.fence(entry.id, entry.epoch, sorted(keys), context.config.fence_timeout)
+    async def _fence(self, entry: EntryRecord) -> None:
+        """Send the volume's epoch to all copysets in which an earlier writer may know a chunk."""
+        context, tables = self._context, self._context.tables
+        pools = [pool.id for pool in tables.pools.values() if (pool.kind, pool.poolset) == (BLOCK, entry.poolset)]
+        unreached = self._inventory.unreached
+        every = (key for pool in pools for key in tables.pool_copysets.get(pool, ()) if key not in unreached)
+        if self.running:
+            # One copyset records the epoch even for a volume without chunks, so that a later restore finds it.
+            keys = {*islice(every, 1), *self._inventory.holders.get(entry.id, ())}
+            keys.update(tables.segments_of(entry.id).copysets())
+        else:
+            keys = set(every)
+        await self._caller.fence(entry.id, entry.epoch, sorted(keys - unreached.keys()), context.config.fence_timeout)
 
     # ---- Completion
 

@@ -153,8 +153,9 @@ def were_allocated(inventory: ClusterInventory, volume: int, segments: Sequence[
             if key not in inventory.unreached and inventory.allocated.get((key, chunk)) != volume:
                 return False
     covered = chunk_predicate([*segments])
-    others = (traces for owner, traces in inventory.volumes.items() if owner not in (0, volume))
-    return not any(covered(chunk) for traces in others for chunk in traces.chunks)
+    numbers = {chunk // CHUNKS_PER_SEGMENT for each in segments for chunk, _ in each.chunks()}
+    others = {owner for number in numbers for owner in inventory.owners.get(number, ())} - {0, volume}
+    return not any(covered(chunk) for owner in others for chunk in inventory.volumes[owner].chunks)
 
 
 def contradicts(tables: Tables, volume: int, claimed_segments: Sequence[SegmentRecord]) -> bool:

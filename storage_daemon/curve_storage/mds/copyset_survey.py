@@ -1,0 +1,132 @@
+"""Find the copysets that have a problem, for the cluster's health and the metrics.
+
+When a zone is down, that is most of them. They are therefore examined in parts, each with a view of its own, so that
+the MDS can serve requests in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.schedulers import copyset_balance, recover, replica_count
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.builder import build_view, find_suspect_copysets
+from curve_storage.mds.view.model import ClusterView, CopysetView
+
+COPYSETS_PER_PART = 500
+
+
+@dataclass(slots=True)
+class CopysetSurvey:
+    """The problems of all copysets. Each list is sorted.
+
+    Attributes:
+        not_available, not_healthy: How many cannot serve I/O, and how many lack a current replica for any reason.
+        unavailable: Those that cannot serve I/O, except for the `creating` ones, which have not started yet.
+        lost: Those that are available, and have a corrupt or missing replica.
+        too_few_members: The other available ones that have fewer members than their pool requires.
+        stuck: Those with a replica that no chunkserver can rebuild.
+        crowded: Those with two replicas in one zone.
+        behind: The lagging replicas of each online chunkserver, except lost and halted ones.
+        stuck_drains: The replicas of each draining chunkserver that no other can take.
+        pending: How many copysets wait for each scheduler, by its name.
+        healthy_replicas: How many replicas are online, intact and up to date. It omits most healthy copysets.
+        rebuild_bytes: An estimate of the bytes still to be copied. A replica counts in full until its copy is complete.
+    """
+
+    not_available: int = 0
+    not_healthy: int = 0
+    creating: int = 0
+    unavailable: list[CopysetKey] = field(default_factory=list)
+    lost: list[CopysetKey] = field(default_factory=list)
+    too_few_members: list[CopysetKey] = field(default_factory=list)
+    stuck: list[CopysetKey] = field(default_factory=list)
+    crowded: list[CopysetKey] = field(default_factory=list)
+    behind: defaultdict[int, list[CopysetKey]] = field(default_factory=lambda: defaultdict(list))
+    stuck_drains: defaultdict[int, list[CopysetKey]] = field(default_factory=lambda: defaultdict(list))
+    pending: Counter[str] = field(default_factory=Counter)
+    healthy_replicas: dict[CopysetKey, int] = field(default_factory=dict)
+    rebuild_bytes: int = 0
+
+
+async def take(context: MdsContext) -> CopysetSurvey:
+    """Examine the copysets, and let other tasks run between the parts."""
+    survey = CopysetSurvey()
+    for _ in _fill(survey, context):
+        await asyncio.sleep(0)
+    return survey
+
+
+def take_at_once(context: MdsContext) -> CopysetSurvey:
+    """Examine the copysets without a pause."""
+    survey = CopysetSurvey()
+    for _ in _fill(survey, context):
+        pass
+    return survey
+
+
+def _fill(survey: CopysetSurvey, context: MdsContext) -> Iterator[None]:
+    """Add all suspect copysets to the survey, and yield between the parts."""
+    tables, monitor = context.tables, context.monitor
+    suspects = sorted(find_suspect_copysets(tables, monitor, context.clock.monotonic()))
+    for first in range(0, len(suspects), COPYSETS_PER_PART):
+        if first:
+            yield
+        now = context.clock.monotonic()
+        keys = [key for key in suspects[first : first + COPYSETS_PER_PART] if key in tables.copysets]
+        for key in keys:
+            record = tables.copysets[key]
+            survey.not_available += not monitor.is_available(record, now, allow_handover=True)
+            survey.not_healthy += not monitor.is_healthy(record, now, tables.pools[record.pool].replicas)
+        # The records may be inconsistent with each other during a restore.
+        if not context.restore_status:
+            view = build_view(tables, monitor, context.operations.steps(), now=now, per_node=1, suspects=keys)
+            _add_scheduling(survey, view)
+            for group in view.suspect_groups():
+                _add_state(survey, context, group, now)
+                _add_replicas(survey, context, view, group)
+
+
+def _add_scheduling(survey: CopysetSurvey, view: ClusterView) -> None:
+    groups = view.suspect_groups()
+    survey.stuck += _keys(recover.find_stuck_recoveries(view))
+    survey.crowded += _keys(copyset_balance.find_zone_violations(view))
+    for chunkserver, stuck in copyset_balance.find_stuck_drains(view).items():
+        survey.stuck_drains[chunkserver] += _keys(stuck)
+    survey.pending[recover.NAME] += len(recover.find_damaged(view))
+    survey.pending[replica_count.NAME] += sum(len(group.members) < group.replicas for group in groups)
+    survey.pending[copyset_balance.NAME] += sum(any(map(view.is_draining, group.members)) for group in groups)
+
+
+def _add_state(survey: CopysetSurvey, context: MdsContext, group: CopysetView, now: float) -> None:
+    record = context.tables.copysets[group.key]
+    if not context.monitor.is_available(record, now, allow_handover=True):
+        if record.established and now >= context.first_election_due.get(group.key, now):
+            survey.unavailable.append(group.key)
+        else:
+            survey.creating += 1
+    elif group.lost:
+        survey.lost.append(group.key)
+    elif len(group.members) < group.replicas:
+        survey.too_few_members.append(group.key)
+
+
+def _add_replicas(survey: CopysetSurvey, context: MdsContext, view: ClusterView, group: CopysetView) -> None:
+    record = context.tables.copysets[group.key]
+    behind, halted = context.monitor.behind(record), context.monitor.halted(record)
+    for member in behind - group.lost - halted:
+        if member in view.nodes and view.nodes[member].online:
+            survey.behind[member].append(group.key)
+    current = (each for each in view.alive(group) if each not in behind and each not in halted)
+    survey.healthy_replicas[group.key] = sum(not view.nodes[each].failed for each in current)
+    intact = [view.nodes[each] for each in group.members if each in view.nodes and each not in group.lost]
+    missing = group.replicas - sum(not (disk.offline or disk.draining) for disk in intact)
+    survey.rebuild_bytes += max(0, missing) * max((disk.size_of(group) for disk in intact), default=0)
+
+
+def _keys(groups: Iterable[CopysetView]) -> list[CopysetKey]:
+    return [group.key for group in groups]

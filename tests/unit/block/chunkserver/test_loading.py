@@ -1,0 +1,26 @@
+"""Test that a chunkserver with a full disk keeps its event loop running while it loads its replicas."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from tests.support.loop_steps import count_per_step
+
+
+async def test_each_replica_is_read_once_and_in_a_step_of_its_own(
+    disk: Any, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = parts.FakeHost()
+    for group in range(1, 25):
+        host.add_group(group, disk.create(group))
+    (disk.path(1) / "meta").write_bytes(b"rotten")
+    with count_per_step(monkeypatch, Copyset, "load") as loads:
+        await disk.copysets.preload()
+        assert not disk.copysets.by_group
+        await disk.copysets.load(host)
+    assert sum(loads) == 24 and max(loads) == 1
+    assert list(disk.copysets.by_group) == list(range(2, 25)) and list(disk.copysets.damaged) == [1]
