@@ -50,7 +50,7 @@ def measure(cluster: BenchmarkCluster, arguments: argparse.Namespace, mountpoint
         with report.timed("unmount"):
             subprocess.run(["umount", mountpoint], check=True)
     allocated = json.loads(cluster.curve("volume", "show", _PATH, "-o", "json"))["allocated"]
-    report.figure("allocated segments", int(allocated) // GiB)
+    report.figure("allocated segments", int(allocated) // GiB, at_most=200)
     with report.timed("detach, and delete the snapshot and the volume"):
         cluster.curve("snapshot", "delete", f"{_PATH}@first")
         cluster.remove("fuse", _PATH)
@@ -64,13 +64,11 @@ def measure(cluster: BenchmarkCluster, arguments: argparse.Namespace, mountpoint
 
 def run(arguments: argparse.Namespace, report: Report) -> None:
     require(f"mkfs.{arguments.filesystem}")
-    # mkfs.ext4 writes a bitmap in every 2 GiB, and each takes a chunk of 16 MiB.
-    pool_size = (10 * arguments.tib + 4) * GiB
     log, usual = progress(), PlaygroundLayout._mds
     with (
         patch.object(PlaygroundLayout, "_mds", lambda layout, n: usual(layout, n) | {"over_provisioning": 10_000}),
         workspace(arguments.directory, log) as directory,
-        benchmark_cluster(directory, log, pool_size=pool_size, sparse=True) as cluster,
+        benchmark_cluster(directory, log, pool_size=8 * GiB, sparse=True) as cluster,
     ):
         (mountpoint := directory / "mount").mkdir()
         measure(cluster, arguments, mountpoint, report)

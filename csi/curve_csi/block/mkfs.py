@@ -25,13 +25,14 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
     """Return the mkfs command without the device. The user's options `words` override the driver's, except discard.
 
     Unwritten blocks read as zeros, so there is no need to discard the device or to initialize tables in advance. A
-    volume may move to any node, so the default features that Linux 5.14 lacks are turned off.
+    volume may move to any node, so the default features that Linux 5.14 lacks are turned off. The metadata of
+    ext4 is packed at the start, because spread over the volume it would allocate every second segment.
     """
     if kind == "xfs":
         # mkfs.xfs refuses an option that is given twice.
         features = [] if any("nrext64" in word for word in words) else ["-i", "nrext64=0"]
         return ["mkfs.xfs", "-q", "-K", *features, *words]
-    extended, others = ["lazy_itable_init=1", "lazy_journal_init=1"], []
+    extended, others = ["lazy_itable_init=1", "lazy_journal_init=1", "packed_meta_blocks=1"], []
     try:
         pairs, rest = getopt.getopt(list(words), _EXT4_OPTIONS)
     except getopt.GetoptError:

@@ -154,7 +154,7 @@ async def test_format_marker_survives_mkfs_and_volume_growth(device: Path, kind:
 
 
 async def test_mkfs_write_ranges_are_found_for_volumes_over_16_tib() -> None:
-    parts = await mkfs.written_ranges("ext4", [], 17 * TiB)
+    parts = await mkfs.written_ranges("ext4", ["-E", "packed_meta_blocks=0"], 17 * TiB)
     assert parts[0][0] == 0
     assert parts[-1][0] > 16 * TiB
 
@@ -263,6 +263,12 @@ async def test_extended_mkfs_options_preserve_format_marker(device: Path, option
     await prepare(device, options=options)
     told = (await run(["dumpe2fs", "-h", str(device)], deadline=60)).out
     assert ("RAID stride:              16" in told) is ("stride" in options)
+
+
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+async def test_formatting_a_large_volume_allocates_few_segments(kind: str) -> None:
+    ranges = await mkfs.written_ranges(kind, [], 256 * GiB)
+    assert 0 < len({segment for start, end in ranges for segment in range(start // GiB, (end - 1) // GiB + 1)}) <= 16
 
 
 async def test_unfinished_xfs_without_checksums_is_reformatted(device: Path) -> None:
