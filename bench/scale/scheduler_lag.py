@@ -6,11 +6,11 @@ The MDS is real, and the disks are simulated. All figures are CPU time.
 from __future__ import annotations
 
 import argparse
-import gc
 import random
 
 from bench.scale.report import Report
 from bench.scale.simulated_disks import Layout, SimulatedPool
+from curve_storage.system.collector_pauses import limit_pauses
 
 MAX_LAG_MS = 200
 
@@ -23,7 +23,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 async def run(arguments: argparse.Namespace, report: Report) -> None:
     # The MDS does this too when it starts.
-    gc.freeze()
+    limit_pauses()
     rng, cluster = random.Random(1), SimulatedPool()
     layout: Layout = [
         (f"zone-{number % arguments.zones}", rng.choice((50, 100, 200, 400))) for number in range(arguments.disks)

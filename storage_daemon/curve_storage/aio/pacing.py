@@ -8,7 +8,7 @@ few milliseconds: a gRPC call needs about ten iterations of the loop, and waits 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import TypeVar
 
@@ -34,6 +34,20 @@ async def batches(items: Iterable[T], size: int = 200) -> AsyncIterator[list[T]]
         yield batch
         if len(batch) == size:
             await asyncio.sleep(0)
+
+
+def split_pairs(pairs: Mapping[str, bytes], max_bytes: int, max_pairs: int | None = None) -> Iterator[dict[str, bytes]]:
+    """Yield key-value pairs in parts that keep to the limits. A pair of more than `max_bytes` gets its own part."""
+    part: dict[str, bytes] = {}
+    size = 0
+    for key, value in pairs.items():
+        if part and (len(part) == max_pairs or size + len(key) + len(value) > max_bytes):
+            yield part
+            part, size = {}, 0
+        part[key] = value
+        size += len(key) + len(value)
+    if part:
+        yield part
 
 
 class Turnstile:

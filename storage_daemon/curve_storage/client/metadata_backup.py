@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import IO
 
+from curve_storage.aio.pacing import split_pairs
 from curve_storage.errors import Aborted, CurveError
 from curve_storage.proto import metadata_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
@@ -43,8 +44,9 @@ async def load(
         id=secrets.randbits(64), pairs=len(pairs), force=force, skip_unreachable=skip_unreachable
     )
     for attempts_left in reversed(range(_MAX_ATTEMPTS)):
-        for part in _split(pairs):
-            await mds.metadata.Stage(pb.StageRequest(id=request.id, pairs=part))
+        for part in split_pairs(pairs, _BYTES_PER_REQUEST):
+            staged = [pb.Pair(key=key, value=value) for key, value in part.items()]
+            await mds.metadata.Stage(pb.StageRequest(id=request.id, pairs=staged))
         try:
             await mds.metadata.Restore(request, timeout=_LOAD_TIMEOUT)
             return
@@ -52,19 +54,6 @@ async def load(
             if not attempts_left:
                 raise
         await asyncio.sleep(_POLL_INTERVAL)
-
-
-def _split(pairs: Mapping[str, bytes]) -> Iterator[list[pb.Pair]]:
-    part: list[pb.Pair] = []
-    size = 0
-    for key, value in pairs.items():
-        part.append(pb.Pair(key=key, value=value))
-        size += len(key) + len(value)
-        if size >= _BYTES_PER_REQUEST:
-            yield part
-            part, size = [], 0
-    if part:
-        yield part
 
 
 async def wait_until_restored(mds: MdsClient, on_step: Callable[[str], None]) -> pb.State:

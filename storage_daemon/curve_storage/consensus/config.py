@@ -43,7 +43,10 @@ class RaftConfig:
     max_inflight_messages: int = 256
     max_apply_bytes: int = 4 * MiB
     max_apply_entries: int = MAX_APPLY_ENTRIES
-    """The most entries in one batch to apply. A group applies up to two batches before other work gets a turn."""
+    """The maximum number of log entries in one batch to apply.
+
+    A group applies up to two batches before other work gets a turn.
+    """
     window_bytes: int = MiB
     """Bytes of entries per group that are kept in memory for lagging followers. Older entries are read from the WAL."""
     learner_lag: int = 256

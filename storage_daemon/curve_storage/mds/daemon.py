@@ -38,6 +38,7 @@ from curve_storage.proto.snapshots_pb2_grpc import add_SnapshotsServicer_to_serv
 from curve_storage.rpc.overload import OverloadDetector
 from curve_storage.rpc.relay import RelayService
 from curve_storage.rpc.server import create_server, listen
+from curve_storage.system.collector_pauses import unfreeze_tables
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import split_address
@@ -286,6 +287,7 @@ class MdsDaemon:
         if term is None:
             return
         term.close()
+        unfreeze_tables()
         if self._known_leader is not None and self._known_leader.value == self._config.advertise:
             self._known_leader = None
         log.warning("no longer the MDS leader", reason=reason)

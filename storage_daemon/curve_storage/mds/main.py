@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import gc
 import signal
 import sys
 from contextlib import suppress
@@ -18,6 +17,7 @@ from curve_storage.errors import CurveError
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.daemon import MdsDaemon
 from curve_storage.programs import launcher
+from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs
 
 EXIT_FAILED = 1
@@ -45,8 +45,7 @@ def main(argv: list[str] | None = None) -> int:
 
 async def _serve(config: MdsConfig, path: Path) -> None:
     daemon = MdsDaemon(config, SystemClock())
-    # Modules live as long as the process. Without them, a full garbage collection takes a fraction of the time.
-    gc.freeze()
+    limit_pauses()
     loop = asyncio.get_running_loop()
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, daemon.stop)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import gc
 import os
 import signal
 import sys
@@ -23,6 +22,7 @@ from curve_storage.errors import ConfigError, CurveError
 from curve_storage.replica_server.config import DaemonConfig
 from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk.errors import disk_failed
+from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs
 
 EXIT_FAILED = 1
@@ -75,9 +75,8 @@ async def _run(name: str, config: DaemonConfig, create_server: Callable[..., Rep
         await asyncio.wait({starting, waiting}, return_when=asyncio.FIRST_COMPLETED)
         if starting.done():
             _check_start(server, starting, config.data)
-            gc.collect()
             # Objects created during startup live as long as the process, so exclude them from garbage collection.
-            gc.freeze()
+            limit_pauses()
             await waiting
         else:
             starting.cancel()

@@ -21,6 +21,7 @@ class PauseLimiter:
     def __init__(self, cpu_time: Callable[[], float] = time.thread_time) -> None:
         self._cpu_time = cpu_time
         self._began = 0.0
+        self.has_frozen = False
 
     def __call__(self, phase: str, info: dict[str, int]) -> None:
         if info["generation"] != _OLDEST_GENERATION:
@@ -29,3 +30,23 @@ class PauseLimiter:
             self._began = self._cpu_time()
         elif self._cpu_time() - self._began > MAX_PAUSE_SECONDS:
             gc.freeze()
+            self.has_frozen = True
+
+
+_limiter = PauseLimiter()
+
+
+def limit_pauses() -> None:
+    """Freeze all current objects, and from now on the survivors of slow collections. Call it at a daemon's start."""
+    gc.collect()
+    gc.freeze()
+    _limiter.has_frozen = False
+    if _limiter not in gc.callbacks:
+        gc.callbacks.append(_limiter)
+
+
+def unfreeze_tables() -> None:
+    """Let the collector see the survivors of slow collections again. Call it after discarding a large table."""
+    if _limiter.has_frozen:
+        _limiter.has_frozen = False
+        gc.unfreeze()

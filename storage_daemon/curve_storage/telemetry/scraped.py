@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 from curve_storage.aio.pacing import batches
 from curve_storage.telemetry.metrics import LATENCY_BUCKETS
 
-_SAMPLES_PER_SLICE = 100
+_SAMPLES_PER_STEP = 100
 _BOUNDS = (*map(str, LATENCY_BUCKETS), "+Inf")
 _Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 
@@ -78,13 +78,13 @@ class ScrapeCollector(Collector):
     async def render(self) -> bytes:
         """Return the samples in Prometheus's text format. Other tasks run in between, which `samples` must allow."""
         by_metric: dict[ScrapedMetric, list[Sample]] = {}
-        async for batch in batches(await self.prepare_samples(), _SAMPLES_PER_SLICE):
+        async for batch in batches(await self.prepare_samples(), _SAMPLES_PER_STEP):
             for sample in batch:
                 by_metric.setdefault(sample.metric, []).append(sample)
         parts = []
         for samples in by_metric.values():
             is_first = True
-            async for batch in batches(samples, _SAMPLES_PER_SLICE):
+            async for batch in batches(samples, _SAMPLES_PER_STEP):
                 text = generate_latest(_Collected(_to_families(batch)))
                 # The HELP and TYPE lines may appear only once.
                 parts.append(text if is_first else text.split(b"\n", 2)[2])

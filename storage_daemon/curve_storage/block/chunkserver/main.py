@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import gc
-
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.daemon import ChunkServer
 from curve_storage.programs import launcher
 from curve_storage.replica_server import entrypoint
-from curve_storage.system.collector_pauses import PauseLimiter
+from curve_storage.system.collector_pauses import limit_pauses
 
 
 def main() -> None:
     # Each chunk of a volume with snapshots takes several objects, and a large disk has a million chunks.
-    gc.callbacks.append(PauseLimiter())
+    limit_pauses()
     entrypoint.run("chunkserver", "Serves one disk of a Curve cluster", ChunkServerConfig, ChunkServer)
 
 

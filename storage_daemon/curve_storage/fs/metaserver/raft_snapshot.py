@@ -87,23 +87,23 @@ class ReplicaSource:
     Args:
         index: The log index that the replica has applied.
         read_page: Returns the replica's current pairs from the given key on, until they have the given number of bytes.
-        followers: The replica's open sources, not Raft followers. This source is in the list until it is closed, and
+        open_sources: The replica's open sources. This source is in the list until it is closed, and
             the replica calls its `record` for every command that it applies.
     """
 
     def __init__(
-        self, index: int, read_page: Callable[[bytes, int], list[Pair]], followers: list[ReplicaSource]
+        self, index: int, read_page: Callable[[bytes, int], list[Pair]], open_sources: list[ReplicaSource]
     ) -> None:
         self.index = index
         self._read_page = read_page
-        self._followers = followers
+        self._open_sources = open_sources
         self._unread = b""
         """The key at which the next page begins."""
         self._changes: dict[bytes, bytes | None] = {}
         self._unsent_bytes = 0
         self._ranges: list[KeyRange] = []
         self._overflowed = False
-        followers.append(self)
+        open_sources.append(self)
 
     def record(self, index: int, changes: Changes, ranges: Sequence[KeyRange]) -> None:
         """Remember what the command at `index` has changed among the keys that have been read."""
@@ -161,8 +161,8 @@ class ReplicaSource:
         return batch, is_last
 
     def close(self) -> None:
-        if self in self._followers:
-            self._followers.remove(self)
+        if self in self._open_sources:
+            self._open_sources.remove(self)
 
 
 class ReplicaSink:

@@ -6,11 +6,11 @@ MDS that becomes leader in between serves nothing and reports that the restore m
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from curve_storage.aio.pacing import batches
+from curve_storage.aio.pacing import batches, split_pairs
 from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument, NewerVersion, Unavailable
 from curve_storage.feature_level import LEVEL, OLDEST
 from curve_storage.mds.context import MdsContext
@@ -29,7 +29,7 @@ from curve_storage.units import MiB
 
 _MAX_TRANSACTION_BYTES = MiB
 """etcd rejects requests above 1.5 MiB by default."""
-_PAIRS_PER_SLICE = 5000
+_PAIRS_PER_STEP = 5000
 
 
 def interrupted_error() -> Unavailable:
@@ -116,7 +116,7 @@ async def load(
     try:
         if pairs is not None:
             missing: dict[str, bytes] = {}
-            async for batch in batches(pairs.items(), _PAIRS_PER_SLICE):
+            async for batch in batches(pairs.items(), _PAIRS_PER_STEP):
                 missing.update(batch)
             missing.update({record.key: encode(record) for record in _records_to_keep(context, pairs, cluster)})
             missing.pop(marker.key, None)
@@ -130,24 +130,11 @@ async def load(
                     surplus.append(key)
             for start in range(0, len(surplus), MAX_CHANGES):
                 await store.commit({}, surplus[start : start + MAX_CHANGES])
-            for puts in _split_into_transactions(missing):
+            for puts in split_pairs(missing, _MAX_TRANSACTION_BYTES, MAX_CHANGES):
                 await store.commit(puts, ())
         await store.commit({marker.key: encode(marker)}, ())
     finally:
         state.abandon(Unavailable("a metadata backup was loaded into etcd"))
-
-
-def _split_into_transactions(pairs: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
-    puts: dict[str, bytes] = {}
-    size = 0
-    for key, value in pairs.items():
-        if puts and (len(puts) == MAX_CHANGES or size + len(value) > _MAX_TRANSACTION_BYTES):
-            yield puts
-            puts, size = {}, 0
-        puts[key] = value
-        size += len(value)
-    if puts:
-        yield puts
 
 
 def _records_to_keep(context: MdsContext, pairs: Mapping[str, bytes], cluster: ClusterRecord) -> list[EtcdRecord]:
