@@ -91,7 +91,7 @@ class Repository:
     async def mark_deleting(self, backup_id: str) -> None:
         await self._limited(self._store.put(_DELETING + backup_id, b""))
 
-    async def delete(self, backup_id: str, objects: Sequence[str]) -> None:
+    async def delete(self, backup_id: str, objects: list[str]) -> None:
         """Delete the given data objects, then the backup's index, and then its deletion marker."""
         batches = (objects[start : start + _DELETE_BATCH] for start in range(0, len(objects), _DELETE_BATCH))
         for batch in chain(batches, [[_INDEX + backup_id], [_DELETING + backup_id]]):
