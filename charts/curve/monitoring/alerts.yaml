@@ -183,7 +183,8 @@ groups:
       runbook_url: docs/troubleshooting/runbooks.md#curvememoryrequestlow
   - alert: CurveMaintenanceFailing
     expr: sum by (curve_cluster, filesystem, task) (rate(curve_fs_maintenance_failures_total[15m])) >
-      0
+      0 or sum by (curve_cluster, filesystem, task) (increase(curve_fs_maintenance_failures_total{task="orphans"}[6h]))
+      > 1.5
     for: 1h
     labels:
       severity: warning

@@ -61,7 +61,9 @@ CurvePoolFull:
   severity: critical
   summary: Writes wait, because a disk is full.
   meaning: At least one disk has no space for new data.
-  impact: Writes that need new space on it wait. No data is lost.
+  impact: >-
+    Writes that need new space on it wait. If it is a metaserver's disk, creating and writing shared files fails. No data
+    is lost.
   diagnosis: >-
     `curve chunkserver list` and `curve pool list` show the use of each disk and pool.
 
@@ -280,13 +282,17 @@ CurveMemoryRequestLow:
   diagnosis: >-
     `kubectl curve doctor` shows the use and the request of each such node.
 
+# A failed search for orphaned objects, which may have found damage, is repeated only once an hour.
 CurveMaintenanceFailing:
-  expr: sum by (curve_cluster, filesystem, task) (rate(curve_fs_maintenance_failures_total[15m])) > 0
+  expr: |-
+    sum by (curve_cluster, filesystem, task) (rate(curve_fs_maintenance_failures_total[15m])) > 0
+    or sum by (curve_cluster, filesystem, task) (increase(curve_fs_maintenance_failures_total{task="orphans"}[6h])) > 1.5
   for: 1h
   severity: warning
   summary: The task {{ $labels.task }} keeps failing for file system {{ $labels.filesystem }}.
   meaning: A task of the maintenance worker keeps failing for a file system.
-  impact: Space is not reclaimed, and writes may be slowed down.
+  impact: >-
+    Space is not reclaimed, and writes may be slowed down. The task `orphans` also fails if it finds that data is missing.
   diagnosis: >-
     The worker's log gives the error. See [Objects cannot be deleted](file-systems.md#objects-cannot-be-deleted) and
     [Reclaim space](../how-to/reclaim-space.md).

@@ -22,9 +22,10 @@ KEEP_FREE: Final = 0.2
 MIN_FREE: Final = 0.17
 """The fraction of a node's disk that all other growth leaves free."""
 _ALLOWANCE: Final = 0.01
-"""The fraction of a node's disk that a database may always use.
+"""The fraction of a node's disk by which a database may still grow once less than `MIN_FREE` is free.
 
-The kubelet lets unused images fill a disk up to its threshold. That alone must not stop a small file system.
+The kubelet deletes unused images only at its threshold, so a healthy node often has less than `MIN_FREE`. The allowance
+is half the distance between the two, so it reaches the threshold only if other programs have taken the other half.
 """
 _SYSTEM_FILES: Final = ("/etc/hosts", "/etc/hostname")
 """Files on the node's own disks. In a pod, the kubelet supplies the first and the container runtime the second."""
@@ -49,7 +50,10 @@ def spare_bytes(path: Path, fraction: float) -> int:
     return min(spare, 0) if disk.f_favail < disk.f_files * fraction else spare
 
 
-def room_for_database(path: Path, size: int) -> int:
-    """Return the bytes by which a database of `size` bytes may grow on a node's disk. Raises OSError."""
+def room_for_database(path: Path, growth: int) -> int:
+    """Return the bytes by which a database may grow on a node's disk. Raises OSError.
+
+    `growth` is the bytes that it has added since `MIN_FREE` was last free, or its whole size if that is unknown.
+    """
     disk = os.statvfs(path)
-    return max(0, spare_bytes(path, MIN_FREE), int(disk.f_blocks * disk.f_frsize * _ALLOWANCE) - size)
+    return max(0, spare_bytes(path, MIN_FREE), int(disk.f_blocks * disk.f_frsize * _ALLOWANCE) - growth)

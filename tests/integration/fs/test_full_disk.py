@@ -90,7 +90,11 @@ def test_metaserver_starts_on_full_disk_and_resumes_when_space_is_freed(
     log = layout.logs / "metaserver1.log"
     os.setxattr(mounted.one, "user.before", b"1")
     settle(mounted.one)
-    with on_a_small_disk(files, directory):
+    # A leader whose disk is full refuses new attributes.
+    files.curve("scheduler", "disable", "leader")
+    with ExitStack() as undo:
+        undo.callback(files.curve, "scheduler", "enable", "leader")
+        undo.enter_context(on_a_small_disk(files, directory))
         start = log.stat().st_size
 
         def said(words: str) -> bool:

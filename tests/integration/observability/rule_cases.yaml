@@ -146,8 +146,10 @@ CurveMemoryRequestLow:
 CurveMaintenanceFailing:
   firing:
   - curve_fs_maintenance_failures_total: 0+1x90
+  - curve_fs_maintenance_failures_total{task="orphans"}: 0 1 1 2x88
   quiet:
   - curve_fs_maintenance_failures_total: 0+1x20
+  - curve_fs_maintenance_failures_total{task="orphans"}: 0 1x90
 CurveBackupStale:
   firing:
   - curve_metadata_backup_last_success_timestamp_seconds: -86400

@@ -53,15 +53,17 @@ class WriteBudgets:
     async def take(self, inode: Inode, length: int, *, may_refuse: bool) -> None:
         """Wait until `length` bytes may be written to a file.
 
-        After MAX_WAIT_SECONDS without progress, this raises ENOSPC if `may_refuse` is set, and otherwise returns.
+        After MAX_WAIT_SECONDS without progress, or at once if a metaserver's disk is full, this raises ENOSPC if
+        `may_refuse` is set, and otherwise returns.
         """
         budget, now = self._budgets[inode.quota_dir], self._metadata.clock.monotonic
         reclaimable, deadline = MAX_INT64, 0.0
         while budget.bytes <= 0:
-            reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir))
+            expected = () if may_refuse else (errno.ENOSPC,)
+            reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir), expected=expected)
             budget.granted, budget.inline_bytes = reply.bytes, reply.inline_bytes
             budget.bytes = min(reply.bytes, _MAX_BYTES_PER_QUERY)
-            if reply.bytes:
+            if reply.bytes or reply.errno:
                 break
             if reply.reclaimable < reclaimable:
                 deadline = now() + MAX_WAIT_SECONDS

@@ -88,6 +88,7 @@ from curve_storage.fs.protocol.requests.snapshots import (
 from curve_storage.fs.protocol.requests.space import (
     HoldGarbage,
     RecordOrphanScan,
+    RefuseGrowth,
     ReportPartitions,
     ReportStore,
     RequestSpace,
@@ -354,6 +355,8 @@ def _execute_mount_command(
             return locks.close_locks(partition, command, session_id)
         case RequestSpace():
             return space.request_space(partition)
+        case RefuseGrowth():
+            fail(errno.ENOSPC)
         case RenewSession():
             if command.limit:
                 sessions.register_mount(partition, session_id, command)

@@ -18,4 +18,4 @@ class MetaServerConfig(DaemonConfig):
     cache_size: Size = Field(
         default=256 * MiB, ge=MiB, description="memory for caching metadata that was read from the disk"
     )
-    reserve: Size = Field(default=GiB, ge=0, description="free disk space below which requests that add metadata wait")
+    reserve: Size = Field(default=GiB, ge=0, description="free disk space below which requests that add metadata fail")

@@ -6,7 +6,9 @@ import asyncio
 import os
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
@@ -19,7 +21,12 @@ from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.replica_server.disk.health import DiskHealth
 from curve_storage.replica_server.store import DiskUsage
 from curve_storage.system import headroom
-from curve_storage.system.atomic_file import TEMPORARY, fsync_directory
+from curve_storage.system.atomic_file import TEMPORARY, fsync_directory, write_atomic
+from curve_storage.units import MiB
+
+_BASE_FILE: Final = "size-with-headroom"
+"""Keeps `MetaStore._base`, so that a restart neither renews the allowance for growth nor takes it away."""
+_BASE_PRECISION: Final = 16 * MiB
 
 
 class MetadataReplicaFactory:
@@ -78,6 +85,11 @@ class MetaStore:
         self._reserve = reserve
         self._clock = clock
         self._is_node_disk = headroom.is_node_disk(data)
+        self._base = 0
+        """The size of the replicas when the node's disk last had `headroom.MIN_FREE`."""
+        with suppress(OSError, ValueError):
+            self._base = int((data / _BASE_FILE).read_bytes()) if self._is_node_disk else 0
+        self._saved_base = self._base
         self._measure()
 
     def _measure(self) -> None:
@@ -85,7 +97,9 @@ class MetaStore:
         self.used = sum(each.kv_store.size() for each in self._copysets.by_group.values())
         try:
             free = shutil.disk_usage(self._data).free
-            room = headroom.room_for_database(self._data, self.used) if self._is_node_disk else free
+            if self._is_node_disk and self.used and headroom.spare_bytes(self._data, headroom.MIN_FREE) > 0:
+                self._base = self.used
+            room = headroom.room_for_database(self._data, self.used - self._base) if self._is_node_disk else free
         except OSError as error:
             raise disk_failed(error, self._data) from error
         self.lacks_headroom = self._is_node_disk and not room
@@ -104,6 +118,10 @@ class MetaStore:
 
     async def housekeeping(self) -> None:
         self._measure()
+        if abs(self._base - self._saved_base) > _BASE_PRECISION:
+            with suppress(OSError):
+                await asyncio.to_thread(write_atomic, self._data / _BASE_FILE, b"%d" % self._base)
+                self._saved_base = self._base
         for each in self._copysets.by_group.values():
             each.exports.expire(self._clock.monotonic())
         if any(self._copysets.trash.iterdir()):

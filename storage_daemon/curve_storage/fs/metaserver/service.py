@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -58,8 +59,8 @@ from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, Rel
 from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.restores import AddRestoredItems
 from curve_storage.fs.protocol.requests.sessions import EndSession, RenewSession
-from curve_storage.fs.protocol.requests.slices import Append, Write
 from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginSnapshot
+from curve_storage.fs.protocol.requests.space import GetWriteBudget, RefuseGrowth
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
@@ -69,16 +70,11 @@ _GROWING_COMMANDS = (
     ImportPage,
     CreateQuotaDirectory,
     AddReferral,
-    CreateInode,
-    Link,
-    Write,
-    Append,
-    SetXattr,
     BeginSnapshot,
     AddSnapshotPage,
     AddRestoredItems,
 )
-"""The commands that add metadata, and are refused while the disk is full."""
+"""The commands of administrators and workers that add metadata, and wait while the disk is full."""
 _READ_ONLY_MOUNT_COMMANDS = (
     RenewSession,
     EndSession,
@@ -101,6 +97,15 @@ class _Group(msgspec.Struct):
 def _mount_of(request: Request) -> int:
     """Return the mount that a request's token was issued for, or 0 for an administrator or a cluster without tokens."""
     return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
+
+
+def _is_growth_by_mount(command: object) -> bool:
+    """Return whether a mount's command fails with ENOSPC while the disk is full.
+
+    It must not wait, because the kernel holds a lock that deletions need. Writes have been acknowledged by the time
+    they are committed, so they are refused earlier, in the reply to `GetWriteBudget`.
+    """
+    return isinstance(command, CreateInode | Link) or (isinstance(command, SetXattr) and command.value is not None)
 
 
 class MetaService:
@@ -153,6 +158,8 @@ class MetaService:
         if is_full and isinstance(command, AcquireLease | AcquireReadLease):
             request.reply(b"", encode(Reply()))
             return
+        if is_full and _is_growth_by_mount(command):
+            payload = encode(RefuseGrowth())
 
         def on_done(outcome: Any, error: CurveError | None) -> None:
             if error is not None:
@@ -197,6 +204,8 @@ class MetaService:
                 return
             if header.cached:
                 machine.cache_holders(header).on_answered(header, query, reply)
+            if isinstance(query, GetWriteBudget) and self._is_full(header.group):
+                reply = Reply(errno.ENOSPC)
             if isinstance(query, WatchLease):
                 self._watch(request, header.group, (header.filesystem, header.partition, query.lease))
                 return

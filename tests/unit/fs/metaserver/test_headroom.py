@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import stat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from curve_storage.clock import SystemClock
 from curve_storage.errors import NoSpace
 from curve_storage.fs.admin import dump
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.service import MetaService
+from curve_storage.fs.protocol.model import ROOT_INO, Slice
+from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import RequestHeader, encode
+from curve_storage.fs.protocol.requests.codec import decode_reply
+from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove
+from curve_storage.fs.protocol.requests.slices import Write
+from curve_storage.fs.protocol.requests.space import GetWriteBudget
 from curve_storage.system import headroom
 from curve_storage.units import GiB
 
@@ -28,8 +38,9 @@ def store_on(
     patch.setattr(headroom, "_SYSTEM_FILES", (str(path),) if own else ())
     patch.setattr(os, "statvfs", lambda _: os.statvfs_result((GiB, GiB, 100, free, free, 100, inodes, inodes, 0, 255)))
     unused: Any = None
-    copysets: Any = SimpleNamespace(by_group={1: SimpleNamespace(kv_store=database(path, used))})
-    return MetaStore(path, copysets, unused, GiB, unused)
+    replica = SimpleNamespace(kv_store=database(path, used), exports=SimpleNamespace(expire=lambda _: None))
+    copysets: Any = SimpleNamespace(by_group={1: replica}, trash=SimpleNamespace(iterdir=list))
+    return MetaStore(path, copysets, unused, GiB, SystemClock())
 
 
 @pytest.mark.parametrize(
@@ -66,3 +77,43 @@ def test_leader_refuses_growth_for_a_member_without_headroom(tmp_path: Path, mon
     leader, host = service(40, {2: follower.notice()})
     assert follower.notice() and not host.notice()
     assert leader._is_full(1) and not leader._is_full(2)
+
+
+async def test_large_database_may_grow_while_images_fill_the_disk_but_a_restart_adds_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_full(free: int, used: float) -> bool:
+        await (store := store_on(tmp_path, monkeypatch, free, used)).housekeeping()
+        return store.full
+
+    steps = [(20, 5), (16, 5), (15, 5.9), (15, 6), (16, 6), (20, 6), (16, 6.9), (16, 7)]
+    assert [await is_full(*each) for each in steps] == [False, False, False, True, True, False, False, True]
+
+
+def test_full_leader_never_makes_a_mount_wait_and_still_answers_retries(replica: Any) -> None:
+    def submit(_: int, header: bytes, payload: bytes, on_done: Any) -> None:
+        on_done(replica.machine.apply(replica.machine.applied + 1, 1, header, memoryview(payload)), None)
+
+    def send(number: int, message: Any) -> int:
+        replies: list[bytes] = []
+        request: Any = SimpleNamespace(meta=RequestHeader(1, 1, 0, 7, 1, number, 1).pack(), payload=encode(message))
+        request.identity, request.reply = None, lambda _, reply: replies.append(reply)
+        (service._handle_command if number else service._handle_query)(request)
+        return int(decode_reply(message, replies[0]).errno)
+
+    store: Any = SimpleNamespace(full=False)
+    host: Any = SimpleNamespace(notices={}, lease_valid=lambda _: True, submit=submit)
+    service, ino = MetaService(host, {1: replica.machine}, store, SystemClock()), replica.make(b"old")
+    first, second = (CreateInode(ROOT_INO, name, stat.S_IFREG, 0, 0, 0, 1) for name in (b"first", b"second"))
+    assert send(1, first) == send(2, SetXattr(ino, b"user.a", b"1", 1)) == send(0, GetWriteBudget(0)) == 0
+    store.full = True
+    assert send(1, first) == 0
+    refused = [second, Link(ino, ROOT_INO, b"link", 1), SetXattr(ino, b"user.b", b"1", 1)]
+    assert {send(*each) for each in [(0, GetWriteBudget(0)), *enumerate(refused, 3)]} == {errno.ENOSPC}
+    allowed = [
+        Write(ino, [Slice(0, 1, data=b"x")], 1),
+        SetXattr(ino, b"user.a", None, 1),
+        SetAttributes(ino, 1, size=0),
+        Remove(ROOT_INO, b"old", False, 1),
+    ]
+    assert {send(*each) for each in enumerate(allowed, 10)} == {0}

@@ -34,7 +34,7 @@ Command = (
     | leases.AcquireLease | leases.ReplayJournal | leases.InvalidateInodes | leases.ReleaseLeases | locks.SetLock
     | locks.CloseLocks | read_leases.AcquireReadLease | read_leases.ReleaseReadLease | reservations.ReserveQuota
     | reservations.RecallReservations | sessions.RenewSession | sessions.EndSession | slices.Write | slices.Append
-    | slices.Allocate | slices.SetWriteError | space.RequestSpace
+    | slices.Allocate | slices.SetWriteError | space.RequestSpace | space.RefuseGrowth
 )  # fmt: skip
 Query = (
     SnapshotQuery | attributes.GetInode | attributes.GetXattr | attributes.PeekInode | compaction.ListChangedChunks

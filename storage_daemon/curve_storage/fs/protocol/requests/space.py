@@ -98,8 +98,18 @@ class RequestSpace(BaseCommand[RequestSpaceReply], tag=29):
     """Report that the object store is full, so that the maintenance worker frees what it can without delay."""
 
 
+class RefuseGrowth(BaseCommand[Reply], tag=170):
+    """Fail with ENOSPC. A leader with a full disk proposes it in place of a command that adds metadata.
+
+    The refusal goes through the log so that the retry of a command that has already been applied gets its cached reply.
+    """
+
+
 class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
-    """Return how much a mount may write to a quota directory, or outside all of them if `quota_dir` is 0."""
+    """Return how much a mount may write to a quota directory, or outside all of them if `quota_dir` is 0.
+
+    Fails with ENOSPC if a metaserver's disk is full.
+    """
 
     quota_dir: Number
 
