@@ -116,7 +116,11 @@ def test_guide_restores_a_deleted_claim_and_a_removed_tree_exactly(
     shutil.rmtree(restored)
     assert "path is empty" in files.curve("fs", "trash", "purge", name, "", "--yes", status=2).stderr
     assert "no entry 999" in files.curve("fs", "trash", "restore", name, "/", "--id", 999, status=3).stderr
-    assert "purged 25 entries" in follow(files, name, guide, "Empty the trash")
+    files.curve("fs", "trash", "purge", name, "/rescued/reports/soft", "--yes")
+    assert "may be incomplete" in files.curve("fs", "trash", "restore", name, "/rescued/reports", status=5).stderr
+    until_data(restored.exists)
+    shutil.rmtree(restored)
+    assert "purged 24 entries" in follow(files, name, guide, "Empty the trash")
     files.curve("fs", "fsck", name)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from functools import partial
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from curve_storage.units import GiB, KiB, MiB
 from tests.integration.fs.cluster import KEYS, FsPlayground, until
 from tests.integration.fs.test_crashes import load
 from tests.integration.fs.test_maintenance import follow
+from tests.integration.fs.test_tools import settle
 
 pytestmark = [
     pytest.mark.etcd,
@@ -32,16 +34,20 @@ def test_data_moves_from_a_directory_to_a_volume_under_load_and_then_to_s3(
     with volume_store(layout, "second", GiB, 64 * KiB) as second:
         with files.made("moving") as mounted:
             (mounted.one / "old").write_bytes(data)
-            os.utime(mounted.one / "old", (0, 0))
             with load(mounted, tmp_path, "a store was added and another drained") as running:
                 assert "is store 1" in guide("Add a store", {"curve://objects2.example.com:6900": second})
                 assert "is removed" in guide("Drain a store")
                 running.goes_on()
             assert not mounted.objects.exists()
+            for path in mounted.one.iterdir():
+                if path.name != "old":
+                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+            settle(mounted.one)
             with monkeypatch.context() as patch:
                 for key, value in KEYS.items():
                     patch.setenv(key, value)
-                guide("Move unchanged files to S3", {"archive": "bucket", "https://s3.example.com": s3})
+                changes = {"archive": "bucket", "https://s3.example.com": s3, "days 30": "days 0.00005"}
+                guide("Move unchanged files to S3", changes)
             moved = partial(files.worker_metric, "curve_fs_moved_bytes_total", filesystem="moving")
             until(lambda: moved(reason="tiering") == len(data))
             assert moved(reason="drain") >= len(data)

@@ -85,7 +85,11 @@ class Ledger:
         self.after_command(partition)
         if (records := partition.scan_prefix(keys.SLICE)) != self._records:
             before, self._records = self._records, records
+            earlier = self.named
             self.named = {name for key, value in records for name in _objects(key, slices.decode_slice(value))}
+            for name in sorted(self.named - earlier) if isinstance(command, ReplayJournal | Write | Compact) else ():
+                if space.is_abandoned(partition, name):
+                    self.world.fail(f"command {index} commits {name}, which could have been deleted as an orphan")
             if missing := self.named - self.world.store.objects.keys():
                 self.world.fail(f"after command {index} a record names {min(missing)}, which the store does not have")
             elif isinstance(command, Compact) and (

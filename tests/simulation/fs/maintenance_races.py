@@ -17,12 +17,13 @@ import pytest
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.client.token_bucket import TokenBucket
+from curve_storage.fs.client.background import SESSION_RENEW_INTERVAL
 from curve_storage.fs.maintenance import garbage, orphans, policy
 from curve_storage.fs.maintenance.compactor import Compactor, load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver import state_machine
-from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.model import MAX_JOURNALED_DATA, ROOT_INO
 from curve_storage.fs.protocol.requests.attributes import PeekInode
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from tests.simulation.cluster.world import MDS
@@ -61,6 +62,7 @@ class _Script:
     async def run(self) -> None:
         await self._truncate_during_compaction()
         await self._close_while_the_store_is_away()
+        await self._upload_slowly()
         await self._compact_concurrently()
         await self._compact_above_a_hole()
         await self._compact_more_than_a_window()
@@ -113,6 +115,20 @@ class _Script:
         await kernel.sync(handle)
         while store.away:
             await asyncio.sleep(0.1)
+
+    async def _upload_slowly(self) -> None:
+        """The mount reports its oldest object while an upload waits, first for an fsync and then for a journal."""
+        kernel, store = self._kernel, self._world.store
+        for blocks in (MAX_JOURNALED_DATA // _BLOCK + 1, 1):
+            while not await self._is_leased(handle := await self._create(kernel, b"%d" % next(self._numbers), (0, 1))):
+                await asyncio.sleep(0.1)
+            for block in range(1, blocks + 1):
+                await kernel.write_through(handle, block * _BLOCK, bytes(_BLOCK))
+            store.away = True
+            self._world.scheduler.later(SESSION_RENEW_INTERVAL + 0.2, lambda: setattr(store, "away", False))
+            await self._expect_success("close after a slow upload", kernel.flush(handle))
+            await self._expect_success("fsync after a slow upload", kernel.sync(handle))
+            await kernel.truncate(handle.node, 0)
 
     async def _compact_concurrently(self) -> None:
         """The faster compaction moves a separate range to a sequence number that the slower one removes."""

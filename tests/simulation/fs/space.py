@@ -60,10 +60,10 @@ def orphaned_objects(partition: Partition, stored: Iterable[str]) -> list[str]:
     for kind in (keys.SLICE, keys.SHARED, keys.GARBAGE):
         for ino, _, each in consistency.iter_slices(partition, kind):
             unreferenced.difference_update(each.objects.names(ino, each.length) if each.objects else ())
-    return sorted(name for name in unreferenced if _is_abandoned(partition, name))
+    return sorted(name for name in unreferenced if is_abandoned(partition, name))
 
 
-def _is_abandoned(partition: Partition, name: str) -> bool:
-    """Return whether the session that wrote an object has ended, or has moved on to a newer data process."""
-    session = sessions.load(partition, int(name.partition("/")[0], 16))
-    return session.ended or int(name.split("_")[1]) >> OBJECT_COUNTER_BITS < session.oldest_generation
+def is_abandoned(partition: Partition, name: str) -> bool:
+    """Return whether the session that wrote an object has ended, or has moved on to newer objects or processes."""
+    session, number = sessions.load(partition, int(name.partition("/")[0], 16)), int(name.split("_")[1])
+    return session.ended or number >> OBJECT_COUNTER_BITS < session.oldest_generation or number < session.oldest_object

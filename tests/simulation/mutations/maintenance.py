@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from curve_storage.fs.client.background import BackgroundTasks
+from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.maintenance import orphans, policy
 from curve_storage.fs.maintenance.compactor import Chunk, Compactor
@@ -20,6 +22,7 @@ from curve_storage.fs.protocol.requests.base import META_OP, Reply
 from curve_storage.fs.protocol.requests.codec import decode_command
 from curve_storage.fs.protocol.requests.compaction import Compact
 from curve_storage.fs.protocol.requests.privileged import MaintenanceCommand
+from curve_storage.fs.protocol.requests.sessions import RenewSession
 from curve_storage.fs.snapshots import capture
 from tests.simulation.mutations.registry import FILES, mutation
 
@@ -114,6 +117,20 @@ def garbage_keys_lack_the_layout(patch: pytest.MonkeyPatch) -> None:
 @mutation("An unreferenced object is deleted although its session can still commit it", FILES, _RACES)
 def objects_of_live_sessions_are_deleted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(sessions.MountSession, "may_commit", lambda *_: False)
+
+
+@mutation("A mount declares objects finished while they are still being uploaded", FILES, _RACES)
+def uploads_in_progress_are_given_up(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(SliceStore, "oldest_uncommitted", property(lambda self: self._count + 1))
+
+
+@mutation("A mount declares objects finished although its journal still refers to them", FILES, _RACES)
+def journaled_objects_are_given_up(patch: pytest.MonkeyPatch) -> None:
+    async def report(self: BackgroundTasks, partition_ino: int) -> None:
+        oldest = self._filesystem.objects.oldest_uncommitted
+        await self._metadata.execute(partition_ino, RenewSession(oldest_object=oldest))
+
+    patch.setattr(BackgroundTasks, "_report_oldest_object", report)
 
 
 @mutation("Early collection removes a deleted file before every mount has reported its open files", FILES, _RACES)

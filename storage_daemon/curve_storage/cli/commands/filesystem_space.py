@@ -87,8 +87,8 @@ def gc(
 ) -> None:
     """Delete garbage and orphaned objects now, without waiting for the maintenance worker.
 
-    Garbage is the data of deleted, overwritten and compacted files. An orphaned object was uploaded by a process that
-    died before it could add the object to a file. No orphan is deleted if slices or objects are found to be missing.
+    Garbage is the data of deleted, overwritten and compacted files. An orphaned object belongs to no file, for example
+    because its upload was interrupted. No orphan is deleted if slices or objects are found to be missing.
     """
     # This loads RocksDB, which would slow down every other command.
     from curve_storage.fs.maintenance import orphans

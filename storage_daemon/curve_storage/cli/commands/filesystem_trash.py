@@ -89,25 +89,38 @@ def restore(
     ] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Undo the last deletion at or below a path, such as one `rm -r`. Existing files are never overwritten."""
+    """Undo the last deletion at or below a path, such as one `rm -r`. Existing files are never overwritten.
+
+    If a part of the deletion may have been purged, the rest is restored and the command fails.
+    """
     source = _absolute(path)
 
-    async def work(cluster: Cluster) -> trash.RestoreReport:
+    async def work(cluster: Cluster) -> tuple[trash.RestoreReport, list[trash.TrashItem]]:
         async with open_session(cluster, name) as session:
-            items = trash.find_deletion(await trash.list_items(session.metadata), source, first_id, last_id, max_gap)
+            listed = await trash.list_items(session.metadata)
+            items = trash.find_deletion(listed, source, first_id, last_id, max_gap)
             if not items:
                 raise NotFound(
                     "the trash has nothing at this path", where=path, todo=f"See `curve fs trash list {name}`"
                 )
+            purged = await trash.find_purged(session.metadata, listed, source, first_id, last_id, max_gap)
             with progress_bar("restoring") as update:
-                return await trash.restore(
+                report = await trash.restore(
                     session.metadata, items, source, _absolute(to or path), update, skip_existing=skip_existing
                 )
+            return report, purged
 
-    report = run_on_cluster(config, work)
+    report, purged = run_on_cluster(config, work)
     print(f"restored {report.restored} entries")
     for item in report.skipped:
         print(f"not restored: {printable(str(item.path))} (ID {item.entry.id})")
+    if purged:
+        raise FailedPrecondition(
+            "the restore may be incomplete: entries that were deleted at about the same time or later have been purged "
+            f"from the trash, such as {printable(str(purged[0].path))}",
+            where=name,
+            todo="Check the restored files, and get missing ones from a snapshot or a backup",
+        )
     if report.skipped:
         raise AlreadyExists(
             f"{len(report.skipped)} entries stay in the trash, because their paths exist",

@@ -39,6 +39,7 @@ class BackgroundTasks:
         self._filesystem = filesystem
         self._metadata = filesystem.metadata
         self._stores = filesystem.objects.stores
+        self._reported_objects: dict[int, int] = {}
         self.registration = RenewSession(limit=self._limit)
         """The command that registers this data process with a partition, and fences the mount's earlier ones there."""
 
@@ -47,6 +48,7 @@ class BackgroundTasks:
         if not read_only:
             self._filesystem.start(self._run_periodically(1.0, self._flush_old))
             self._start_in_each_partition(RENEW_INTERVAL, self._filesystem.admission.renew)
+            self._start_in_each_partition(SESSION_RENEW_INTERVAL, self._report_oldest_object)
 
     def _start_in_each_partition(self, interval: float, work: Callable[[int], Awaitable[None]]) -> None:
         async def run(partition_ino: int) -> None:
@@ -64,6 +66,15 @@ class BackgroundTasks:
                 if last_error != (last_error := str(error)):
                     _log.warning("a background task of the mount failed; it will be retried", reason=last_error)
             await asyncio.sleep(seconds_to_next_tick(interval, self._filesystem.clock.monotonic()))
+
+    async def _report_oldest_object(self, partition_ino: int) -> None:
+        """Tell a partition which objects this mount will not commit any more, so that its orphans can be deleted."""
+        oldest = self._filesystem.objects.oldest_uncommitted
+        if oldest != self._reported_objects.get(partition_ino):
+            # Existing journal entries may refer to older objects. Later entries cannot.
+            await self._metadata.flush_journals(partition_ino)
+            await self._metadata.execute(partition_ino, RenewSession(oldest_object=oldest))
+            self._reported_objects[partition_ino] = oldest
 
     async def _flush_old(self) -> None:
         filesystem = self._filesystem

@@ -363,6 +363,8 @@ class OpenFile:
             reply = await self._metadata.execute(self.ino, command, request_id, expected=(errno.ERANGE,))
         except OSError as error:
             refusal = error
+        finally:
+            self._objects.release(command.slices)
         if refusal is not None:
             with suppress(CurveError):
                 await self._undo(command.slices)

@@ -29,7 +29,7 @@ from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.policy import Conditions, NumberedSlice, Plan
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol.checksums import encode_checksums
-from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, Inode, Slice, SliceObjects
+from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, Inode, Slice
 from curve_storage.fs.protocol.requests.compaction import MAX_COMPACTED_SLICES, Compact
 from curve_storage.fs.protocol.requests.quotas import GetUsage
 from curve_storage.fs.protocol.requests.slices import GetSlices, NextChunk
@@ -105,7 +105,6 @@ class Compactor:
         self._metadata = metadata = session.metadata
         self._objects = SliceStore(session.stores, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)
         self.bandwidth = bandwidth
-        self._numbers = itertools.count(1)
         self._blocks = asyncio.Semaphore(_MAX_CONCURRENT_BLOCKS)
         self._uploads = TaskSet(ignore_exception)
         self._reads = asyncio.Semaphore(_MAX_CONCURRENT_READS)
@@ -148,6 +147,10 @@ class Compactor:
                 conflicts += 1
         totals.skipped_chunks += 1
 
+    async def report_progress(self, partition_ino: int) -> None:
+        """Tell a partition which of the session's objects it will not commit any more. Raises CurveError."""
+        await self._session.renew(partition_ino, self._objects.oldest_uncommitted)
+
     async def free_bytes(self, ino: int) -> int:
         """Return the bytes that the object store has room for, or MAX_INT64 if its size is unknown."""
         free = (await self._metadata.query(ino, GetUsage())).store_free
@@ -171,14 +174,7 @@ class Compactor:
         for store_id in sorted({store, *sources}):
             await stores.check(store_id)
         version = 1 + max(each.objects.compaction if each.objects else 0 for _, each in plan.removed)
-        targets = [
-            Slice(
-                start,
-                end - start,
-                SliceObjects(self._metadata.session, next(self._numbers), compaction=version, store=store),
-            )
-            for start, end in plan.ranges
-        ]
+        targets = [Slice(start, end - start, self._objects.allocate(store, version)) for start, end in plan.ranges]
         may_be_committed = False
         try:
             added = await self._copy_all(chunk, plan, targets)
@@ -190,6 +186,7 @@ class Compactor:
                 may_be_committed = not reply.errno
             return may_be_committed
         finally:
+            self._objects.release(targets)
             if not may_be_committed:
                 if self._uploads:
                     await asyncio.wait(list(self._uploads), timeout=_CLEANUP_TIMEOUT)

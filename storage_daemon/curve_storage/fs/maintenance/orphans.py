@@ -1,4 +1,4 @@
-"""Delete orphaned objects, which were uploaded by a process that died before it committed them.
+"""Delete orphaned objects, such as uploads that were never committed and the copies of a cancelled drain.
 
 The age of an object proves nothing, because a node that was away may still commit its journal. An object is deleted
 only if its session can no longer commit it, and a later point-in-time view of the metadata shows that no slice refers

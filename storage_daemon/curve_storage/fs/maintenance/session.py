@@ -40,9 +40,10 @@ class MaintenanceSession:
     metadata: RemoteMetadataClient
     stores: StoreSet
 
-    async def renew(self, partition_ino: int) -> None:
+    async def renew(self, partition_ino: int, oldest_object: int = 0) -> None:
         """Renew the session in a partition, and update its store table. Raises CurveError."""
-        reply = await self.metadata.execute(partition_ino, RenewMaintenance(self.stores.acknowledged_version))
+        renewal = RenewMaintenance(self.stores.acknowledged_version, oldest_object)
+        reply = await self.metadata.execute(partition_ino, renewal)
         self.stores.update(reply.stores)
 
     async def report_store(self, partition_ino: int) -> None:

@@ -46,7 +46,7 @@ async def move_unchanged(
     before = int((metadata.clock.wall() - table.entries[table.cold].cold_after) * 1e9)
 
     async def move_chunk(ino: int, index: int) -> None:
-        while (chunk := await load_chunk(metadata, ino, index)) is not None and chunk.inode.mtime < before:
+        while (chunk := await load_chunk(metadata, ino, index)) is not None and chunk.inode.ctime < before:
             current = session.stores.table
             plan = policy.move(
                 [

@@ -153,11 +153,7 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
     chosen: dict[PurePosixPath, TrashItem] = {}
     whole_quota_dirs: set[int] = set()
     left_out: set[int] = set()
-    later: TrashEntry | None = None
-    for item in reversed(items):
-        if later is not None and _seconds_between(item.entry, later) > max_gap:
-            break
-        later = item.entry
+    for item in reversed(items[_find_start(items, max_gap) :]):
         # A quota directory comes back as it was when it was deleted, without the files that it had lost before.
         if item.entry.quota_dir in whole_quota_dirs or item.path in chosen or item.entry.parent in left_out:
             left_out.add(item.entry.ino)
@@ -167,6 +163,43 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
             whole_quota_dirs.add(item.entry.ino)
     ordered = {each: chosen[each] for path in chosen for each in (*reversed(path.parents), path) if each in chosen}
     return sorted(ordered.values(), key=lambda each: not each.entry.is_quota_dir)
+
+
+async def find_purged(
+    metadata: MetadataClient,
+    items: list[TrashItem],
+    path: PurePosixPath,
+    first_id: int | None = None,
+    last_id: int | None = None,
+    max_gap: float = DEFAULT_MAX_GAP,
+) -> list[TrashItem]:
+    """Return purged entries that may have been part of the deletion that `find_deletion` finds with these arguments.
+
+    If there are none, the deletion is complete. Only the newest purged entry of each directory is known, so it may
+    also be from a later removal.
+    """
+    directories = _DirectoryPaths(metadata, [each.entry for each in items])
+    items = select(items, path, last_id)
+    first = items[_find_start(items, max_gap)] if first_id is None else select(items, path, first_id)[-1]
+    gap = max_gap if first_id is None else 0.0
+    # A quota directory comes back as it was when it was deleted, whatever its own trash has lost.
+    whole = {each.entry.ino for each in items[items.index(first) :] if each.entry.is_quota_dir}
+    found: list[TrashItem] = []
+    for partition_ino in metadata.partition_inos:
+        after = 0
+        while page := (await metadata.query(partition_ino, ListTrash(after, purged=True))).entries:
+            after = page[-1].parent
+            for entry in page:
+                is_recent = entry.quota_dir not in whole and _seconds_between(entry, first.entry) <= gap
+                if is_recent and (parent := await directories.find(entry.parent)).is_relative_to(path):
+                    found.append(TrashItem(parent / os.fsdecode(entry.name), entry))
+    return found
+
+
+def _find_start(items: list[TrashItem], max_gap: float) -> int:
+    """Return the index of the item after the last pause of more than `max_gap` seconds, or 0."""
+    indexes = reversed(range(1, len(items)))
+    return next((at for at in indexes if _seconds_between(items[at - 1].entry, items[at].entry) > max_gap), 0)
 
 
 def _seconds_between(earlier: TrashEntry, later: TrashEntry) -> float:

@@ -305,6 +305,13 @@ def _execute_mount_command(
     stored: KeyReader, partition: Partition, session: sessions.MountSession, session_id: int, command: Command
 ) -> Reply:
     """Execute the command of a mount or of a maintenance session. Raises OSError or LeaseConflictError."""
+    if isinstance(command, (RenewSession, RenewMaintenance)):
+        session.oldest_object = max(session.oldest_object, command.oldest_object)
+    elif isinstance(command, (Write, Append, Compact)):
+        # The session has given up on this command, and its objects may have been deleted as orphans.
+        added = command.added if isinstance(command, Compact) else command.slices
+        if any(each.objects and each.objects.number < session.oldest_object for each in added):
+            fail(errno.ESTALE)
     if isinstance(command, MaintenanceCommand):
         return _execute_maintenance_command(partition, session, session_id, command)
     # Make the command wait for the mount's own outstanding journals. If it overtook the journal of an expired lease,

@@ -31,6 +31,7 @@ IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.SNAPSHOT: snapshot_catalog.decode, keys.UNNAMED_SNAPSHOT: snapshot_catalog.decode, keys.CAPTURED: bytes,
     keys.SNAPSHOT_PAGE: decode_items, keys.SHARED: sharing.decode, keys.RESTORE: restores.decode,
     keys.TRASH: trash_entries.decode, keys.TRASH_INDEX: bytes, keys.TRASHED_QUOTA_DIR: trash_entries.decode,
+    keys.TRASH_NAME: bytes, keys.OLD_VERSION: bytes, keys.PURGED: trash_entries.decode,
 }  # fmt: skip
 """The kinds of keys that are imported, each with a decoder that validates its values.
 

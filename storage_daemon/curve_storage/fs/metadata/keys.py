@@ -36,6 +36,9 @@ its arguments:
     F ino                      a quota directory that a restore is filling
     t id                       a removed name in the trash
     n dir id                   the index of those names by quota directory
+    j parent name              the ID of the newest file in the trash that had this name
+    v dir id                   the index of the files in the trash that have such a newer one
+    P parent                   the newest entry that was purged from a directory
     d id                       a deleted quota directory in the trash
     b                          the ID of the import that fills, or has filled, the partition
 """
@@ -86,6 +89,9 @@ RESTORE: Final = b"F"
 STORE_TABLE: Final = b"T"
 TRASH: Final = b"t"
 TRASH_INDEX: Final = b"n"
+TRASH_NAME: Final = b"j"
+OLD_VERSION: Final = b"v"
+PURGED: Final = b"P"
 TRASHED_QUOTA_DIR: Final = b"d"
 
 

@@ -61,12 +61,16 @@ class MountSession(msgspec.Struct, array_like=True):
     """The journals of leases with IDs up to this one are too old, and are always rejected."""
     oldest_generation: int = 0
     """The oldest data process whose objects may still be committed. The journals of earlier ones are finished."""
+    oldest_object: int = 0
+    """The lowest object number that may still be committed, as last reported by the session."""
     is_maintenance: bool = False
     """Whether the session belongs to a maintenance worker or command, instead of to a mount."""
 
     def may_commit(self, object_number: int) -> bool:
         """Return whether an object that this session has uploaded can still become part of a file."""
-        return not self.ended and object_number >> OBJECT_COUNTER_BITS >= self.oldest_generation
+        return not self.ended and object_number >= max(
+            self.oldest_object, self.oldest_generation << OBJECT_COUNTER_BITS
+        )
 
     def check_silence(self, state: PartitionState, command: Command) -> bool:
         """Mark the mount as overdue if it has been out of contact for too long, and return whether it has.

@@ -397,6 +397,8 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     """Identifies the snapshot, backup or directory from which it was restored or cloned."""
     labels: dict[str, str] = {}
     """Identifies its PVC in metrics; see `telemetry.claims`."""
+    filled_at: int = 0
+    """The wall-clock time at which a restore or a clone began to fill it, or 0. Its files keep their original times."""
 
     @property
     def is_attached(self) -> bool:

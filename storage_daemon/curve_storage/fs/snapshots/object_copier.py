@@ -82,6 +82,8 @@ class ObjectCopier:
                     todo="Restore another snapshot or backup",
                 )
             copy = await self._objects.write(ino, offset, length, lambda at, n: data[at - offset : at - offset + n])
+        # The session of a restore does not report its oldest uncommitted object, so all stay until it ends.
+        self._objects.release([copy])
         return TreeSlice(item.index, ino, copy)
 
 

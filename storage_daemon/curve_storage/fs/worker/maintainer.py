@@ -90,6 +90,7 @@ class Maintainer:
         self._session = session
         self._name = session.filesystem.name
         self._config = config
+        self._compactor = compactor
         self._scanner = ChunkScanner(session, compactor, config, partition_ino)
         self._stores = StoreTasks(cluster, session, compactor)
         self._space = SpaceReply()
@@ -231,6 +232,7 @@ class Maintainer:
         metrics.SNAPSHOTS.labels(self._name).set(len(await catalog.list_all(self._session.metadata)))
 
     async def _collect_orphans(self) -> None:
+        await self._compactor.report_progress(self._partition_ino)
         await orphans.end_abandoned_sessions(self._cluster, self._session, [self._partition_ino])
         # One collection covers all partitions.
         if self._partition_ino != ROOT_INO:

@@ -10,6 +10,7 @@ import pytest
 
 from curve_storage.errors import Corruption, CurveError, Fenced, Unavailable
 from curve_storage.fs.admin import dump
+from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.bloom_filter import BloomFilter
 from curve_storage.fs.metadata import keys
@@ -83,6 +84,21 @@ async def test_node_that_returns_after_a_collection_can_commit_its_journal(world
         await returned.files.metadata.execute(ROOT_INO, command)
     report = await orphans.collect(worker.session)
     assert (report.objects, report.kept_objects) == (1, 1) and await world.mount(2).read() == DATA
+
+
+async def test_running_mount_keeps_exactly_the_objects_that_it_may_still_commit(world: Any, worker: Any) -> None:
+    mount = world.mount(1)
+    given_up, pending = await upload(world, mount), await upload(world, mount)
+    mount.files.objects.release([given_up])
+    await mount.write(DATA, len(DATA), os.O_DSYNC)
+    await BackgroundTasks(mount.files)._report_oldest_object(ROOT_INO)
+    world.wait(700)
+    report = await orphans.collect(worker.session)
+    assert (report.names, report.kept_objects) == ([given_up.objects.name(world.node, 0)], 1)
+    with pytest.raises(OSError, match="Stale"):
+        await mount.files.metadata.execute(ROOT_INO, Write(world.node, [given_up], 1))
+    await mount.files.metadata.execute(ROOT_INO, Write(world.node, [pending], 1))
+    assert await world.mount(2).read() == 2 * DATA
 
 
 async def test_released_mount_cannot_commit_and_foreign_objects_are_kept(world: Any, worker: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,6 +25,7 @@ from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.quotas import GetUsage
 from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewSession
 from curve_storage.fs.protocol.requests.slices import Write
+from curve_storage.fs.protocol.requests.stores import ListUnchangedFiles
 from curve_storage.fs.protocol.store_table import StorePhase
 from curve_storage.fs.snapshots import capture, restore
 from curve_storage.objectstore.api import StoreSpace
@@ -289,8 +291,12 @@ async def test_only_old_and_large_files_move_to_the_cold_store(site: Site, monke
     await site.add(cold_after=3600)
     await site.append(1)
     assert await move() == 0
-    await site.commit(await site.upload(), time=int(site.worker.metadata.clock.wall() * 1e9))
+    ino, now = site.world.node, int(site.worker.metadata.clock.wall() * 1e9)
+    await site.commit(await site.upload(), time=now)
     assert await move() == 0
+    await site.worker.do(SetAttributes(ino, now, mtime=1))
+    assert await move() == 0, "`cp -p` sets an old modification time"
+    await site.worker.do(SetAttributes(ino, 1))
     overwrite = await site.mount.files.objects.write(site.world.node, 100, SIZE, lambda *_: block(1))
     await site.commit(Slice(99, 2, data=b"ab"), overwrite)
     site.content = site.content[:99] + b"a" + block(1) + site.content[SIZE + 100 :]
@@ -301,6 +307,35 @@ async def test_only_old_and_large_files_move_to_the_cold_store(site: Site, monke
     await site.verify()
     await site.drain(2, 0)
     await site.verify()
+
+
+async def test_restored_files_stay_for_the_whole_period(site: Site) -> None:
+    trees = Trees(site.worker)
+    trees.files, trees.metadata = site.mount.files, site.mount.files.metadata
+    await trees.claim("a")
+    ino = await trees.write("a/file")
+    await trees.metadata.execute(ino, SetAttributes(ino, 1, mtime=1))
+    site.world.wait(10)
+    await restore.clone(site.worker.session, "a", restore.Target("clone"))
+    assert (await site.worker.ask(ListUnchangedFiles(5 * 10**9, 1))).inos == [ino]
+    assert len((await site.worker.ask(ListUnchangedFiles(15 * 10**9, 1))).inos) == 2
+
+
+async def test_copies_of_a_cancelled_drain_are_collected_while_their_writers_run(site: Site) -> None:
+    await site.mount.write(block(0), 0, os.O_DSYNC)
+    await site.mount.write(block(1), 100, os.O_DSYNC)
+    copies = {path.relative_to(store): path.read_bytes() for store in site.paths for path in store.glob("*/*")}
+    await site.worker.compact(1)
+    copies |= {path.relative_to(store): path.read_bytes() for store in site.paths for path in store.glob("*/*")}
+    await site.worker.do(SetAttributes(site.world.node, 1, size=0))
+    await site.worker.collect()
+    for name, data in copies.items():
+        (site.paths[1] / name).parent.mkdir(exist_ok=True)
+        (site.paths[1] / name).write_bytes(data)
+    assert site.counts() == [0, 3]
+    await BackgroundTasks(site.mount.files)._report_oldest_object(ROOT_INO)
+    await site.worker.compactor.report_progress(ROOT_INO)
+    assert (await orphans.collect(site.worker.session)).objects == 3
 
 
 async def test_session_that_starts_after_a_drain_learns_of_it_in_any_partition(site: Site) -> None:

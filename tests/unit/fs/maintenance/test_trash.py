@@ -230,3 +230,53 @@ async def test_repeating_an_interrupted_restore_brings_back_the_whole_deletion(w
     await worker.do(SetQuota(quota_dir=b"claim", max_bytes=2000, max_files=None))
     await restore(worker, "/claim")
     assert await maintain(worker) == []
+
+
+async def purged(worker: Any, path: str, **options: Any) -> list[str]:
+    """Return the purged entries because of which a restore of this path would be reported as incomplete."""
+    items = await trash.list_items(worker.metadata)
+    return [str(each.path) for each in await trash.find_purged(worker.metadata, items, PurePosixPath(path), **options)]
+
+
+async def remove_photos(worker: Any, claim: int, pause: int = 0) -> None:
+    directory = (await worker.do(CreateInode(claim, b"photos", stat.S_IFDIR, 0, 0, 0, 1))).inode.ino
+    for name in "abc":
+        await create(worker, directory, name, 200, remove=True)
+        worker.world.wait(pause)
+    await worker.do(Remove(claim, b"photos", True, 1))
+
+
+@pytest.mark.parametrize("shortage", ["bytes", "files", "store"])
+async def test_saving_by_rename_pushes_nothing_else_out_of_the_trash(worker: Any, claim: int, shortage: str) -> None:
+    await remove_photos(worker, claim)
+    for _ in range(10):
+        await create(worker, claim, "state.tmp", 100)
+        await worker.do(Rename(claim, b"state.tmp", claim, b"state", 1))
+    await worker.do(SetQuota(1000 * (shortage == "bytes"), 8 * (shortage == "files"), b"claim"))
+    if shortage == "store":
+        await worker.do(ReportStore(10_000, 1000, 10_000))
+    assert (await maintain(worker)).count("/claim/state") == 4
+    assert await purged(worker, "/claim/photos") == [] and (await restore(worker, "/claim/photos")).restored == 4
+
+
+@pytest.mark.parametrize("cause", ["quota", "expiry", "administrator"])
+async def test_deletion_that_has_lost_entries_is_recognized(worker: Any, claim: int, cause: str) -> None:
+    await remove_photos(worker, claim, pause=20)
+    if cause == "quota":
+        await create(worker, claim, "large", 600, remove=True)
+    elif cause == "administrator":
+        await worker.do(PurgeTrash([1]))
+    assert (await maintain(worker, 45 if cause == "expiry" else 0))[0] == "/claim/photos/b"
+    assert await purged(worker, "/claim/photos") == await purged(worker, "/") == ["/claim/photos/a"]
+    assert await purged(worker, "/claim/photos/b") == await purged(worker, "/claim", first_id=2) == []
+    assert await purged(worker, "/claim/photos", max_gap=10) == []
+
+
+async def test_purged_files_do_not_make_a_quota_directory_incomplete_and_leave_no_keys(worker: Any, claim: int) -> None:
+    await remove_photos(worker, claim)
+    await worker.do(PurgeTrash([1]))
+    await worker.do(DeleteQuotaDirectory(claim, 1, to_trash=True))
+    assert await purged(worker, "/claim") == []
+    await trash.purge(worker.metadata, await trash.list_items(worker.metadata))
+    await maintain(worker)
+    assert [each.parent for each in (await worker.ask(ListTrash(purged=True))).entries] == [ROOT_INO]

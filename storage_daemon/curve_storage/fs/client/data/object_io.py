@@ -90,6 +90,7 @@ class SliceStore:
         self._metadata = metadata
         self._stall = stall
         self._count = generation << OBJECT_COUNTER_BITS
+        self._uncommitted: set[int] = set()
         self._uploads = asyncio.Semaphore(_MAX_CONCURRENT_UPLOADS)
         self._buffers: list[memoryview] = []
         self._idle: asyncio.TimerHandle | None = None
@@ -102,8 +103,23 @@ class SliceStore:
         """The blocks that `prefetch` has requested and that have not been read yet."""
         self._prefetch_budget = float(MAX_PREFETCH_BUDGET)
 
+    @property
+    def oldest_uncommitted(self) -> int:
+        """The lowest object number that this process may still commit, other than from its existing journal entries."""
+        return min(self._uncommitted, default=self._count + 1)
+
+    def allocate(self, store: int, compaction: int = 0) -> SliceObjects:
+        """Return the identity of a new slice's objects, which count as uncommitted until `release` or `delete`."""
+        self._count += 1
+        self._uncommitted.add(self._count)
+        return SliceObjects(self._session, self._count, compaction=compaction, store=store)
+
+    def release(self, slices: Iterable[Slice]) -> None:
+        """Record that these slices have been committed, journaled or given up."""
+        self._uncommitted.difference_update([each.objects.number for each in slices if each.objects])
+
     async def write(self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes]) -> Slice:
-        """Upload a range of a file and return the slice that refers to it.
+        """Upload a range of a file and return the slice that refers to it. The caller must `release` or `delete` it.
 
         `read` returns the file's bytes at an offset and may be called from any thread. Its errors are propagated, as is
         NoSpace. If all stores are full but free space is expected, the upload waits for up to SPACE_WAIT_SECONDS.
@@ -133,8 +149,7 @@ class SliceStore:
         return await self._with_retries(try_stores)
 
     async def _write(self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes], store: int) -> Slice:
-        self._count += 1
-        objects = SliceObjects(self._session, self._count, store=store)
+        objects = self.allocate(store)
 
         async def put(block: int) -> bytes:
             name, start, size = (
@@ -150,7 +165,11 @@ class SliceStore:
                 return encode_checksums(data)
 
         names = objects.names(ino, length)
-        checksums = await gather_or_undo(map(put, range(len(names))), lambda _: self.stores.delete(store, names))
+        try:
+            checksums = await gather_or_undo(map(put, range(len(names))), lambda _: self.stores.delete(store, names))
+        except BaseException:
+            self._uncommitted.discard(objects.number)
+            raise
         return Slice(offset, length, replace(objects, checksums=b"".join(checksums)))
 
     async def upload_inline(self, ino: int, file_slice: Slice) -> Slice:
@@ -209,6 +228,8 @@ class SliceStore:
 
     async def delete(self, slices: Iterable[tuple[int, Slice]]) -> None:
         """Delete the objects of these (inode number, slice) pairs, without retrying. Raises Unavailable."""
+        slices = list(slices)
+        self.release(each for _, each in slices)
         for store, names in object_names(slices).items():
             await eager.ensure_task()
             await self.stores.delete(store, names)

@@ -158,6 +158,10 @@ class MetadataClient(ABC):
         """
         return None
 
+    async def flush_journals(self, ino: int) -> None:
+        """Wait until the journal entries that exist in the inode's partition have been applied or rejected."""
+        return None
+
     async def sync(self, ino: int) -> None:
         """Wait until all changes in the inode's partition are durable. Raises EIO if changes of the inode were lost."""
         return None

@@ -233,7 +233,7 @@ class WriteBehindClient(MetadataClient):
         if ino >> INO_BITS not in self._recovered:
             await self._wait_for_recovery(ino)
         if type(query) is GetUsage or (type(query) is ListDirectory and self._must_flush_before_listing(ino)):
-            await self._flush_journals(ino)
+            await self.flush_journals(ino)
         while type(query) in _LOCAL_QUERIES and (lease := await self._valid_lease_of(ino)) is not None:
             try:
                 return check_errno(lease.query(query), expected)
@@ -248,13 +248,13 @@ class WriteBehindClient(MetadataClient):
                 # The file had slices before it was leased, and only the metaserver knows them.
                 break
         if any(ino in lease.leaving for lease in self._leases):
-            await self._flush_journals(ino)
+            await self.flush_journals(ino)
         while True:
             unsent = {each for held in self._leases for each in held.unsent_inos()}
             reply = await self.read_cache.fetch(ino, query, expected)
             if self._merge_local_inodes(reply, with_slices=type(query) is GetSlices, unsent=unsent):
                 return reply
-            await self._flush_journals(ino)
+            await self.flush_journals(ino)
             async with self._context_of(ino).acquiring:
                 lease = self._lease_of(ino) if type(query) in _LOCAL_QUERIES else None
             # The inode was leased while the query was in flight.
@@ -482,7 +482,7 @@ class WriteBehindClient(MetadataClient):
                 self._policy.on_ineffective(ino, self.clock.monotonic())
             if not lease.has_capacity or lease.execute(ino, ReleaseInode(ino), 0) is None:
                 await lease.wait_for_reply()
-        await self._flush_journals(ino)
+        await self.flush_journals(ino)
 
     async def _resolve_own_lease(self, ino: int, leased: LeaseConflict) -> None:
         """Unblock a request to the metaserver that conflicts with one of this mount's own leases.
@@ -507,7 +507,7 @@ class WriteBehindClient(MetadataClient):
 
     # ---- Durability
 
-    async def _flush_journals(self, ino: int) -> None:
+    async def flush_journals(self, ino: int) -> None:
         for lease in self._leases:
             if lease.partition == ino >> INO_BITS:
                 await lease.flush()
@@ -515,7 +515,7 @@ class WriteBehindClient(MetadataClient):
     async def sync(self, ino: int) -> None:
         if ino >> INO_BITS not in self._recovered:
             await self._wait_for_recovery(ino)
-        await self._flush_journals(ino)
+        await self.flush_journals(ino)
         self.report_loss(ino)
 
     def report_loss(self, ino: int) -> None:

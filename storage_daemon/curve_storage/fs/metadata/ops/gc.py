@@ -190,6 +190,8 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
     if inode.xattr_list_size:
         for name, _ in partition.scan_prefix(keys.key(keys.XATTR, inode.ino)):
             partition.delete(name)
+    if inode.is_directory and partition.state.last_trash_id:
+        partition.delete(keys.key(keys.PURGED, inode.ino))
     locks.remove_all(partition, inode.ino)
     partition.delete_inode(inode)
     return True

@@ -105,7 +105,7 @@ def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode
     partition.mark_changed(inode)
     if parent is None:
         inode.parent = ROOT_INO
-        partition.store_quota_dir(QuotaDirectory(top, b"", QuotaUsage()))
+        partition.store_quota_dir(QuotaDirectory(top, b"", QuotaUsage(), filled_at=partition.state.wall * 10**6))
     else:
         directories.restore_entry(partition, parent, item.name, inode)
 

@@ -42,7 +42,9 @@ def list_unchanged(partition: Partition, query: ListUnchangedFiles) -> Unchanged
             for each in inodes
             if each.links
             and each.used_bytes >= query.min_bytes
-            and each.mtime < query.modified_before
+            # `cp -p`, `tar` and `rsync` give a new file an old mtime.
+            and max(each.mtime, each.ctime) < query.modified_before
+            and (not (home := partition.get_quota_dir(each.quota_dir)) or home.filled_at < query.modified_before)
             and each.lease not in partition.state.leases
         ],
         next_after=inodes[-1].ino if len(inodes) == MAX_PAGE_ITEMS else 0,

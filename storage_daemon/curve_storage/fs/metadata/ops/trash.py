@@ -2,6 +2,7 @@
 
 The trash is not a directory, because that would show one tenant's files to another. It counts towards no quota. Entries
 are purged before their time if a quota directory has more trash than its quota, or if the object store is nearly full.
+Old versions of a file go first, so that a program that keeps saving by rename does not push everything else out.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import directories, gc, other_partitions, quotas, space, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space, fail
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, TrashEntry
-from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply
+from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply, encode
 from curve_storage.fs.protocol.requests.trash import ExpireTrashReply, ListTrash, RestoreTrash, TrashReply
 
 QUOTA_DIR_RETENTION_MS: Final = 24 * 3600 * 1000
@@ -23,6 +24,8 @@ _ENTRIES_PER_STEP: Final = 256
 
 def list_page(partition: Partition, query: ListTrash) -> TrashReply:
     """Return one page of the trash, oldest first."""
+    if query.purged:
+        return TrashReply(entries=trash_entries.oldest(partition, keys.PURGED, MAX_PAGE_ITEMS, query.after))
     entries = [
         entry
         for kind in (keys.TRASH, keys.TRASHED_QUOTA_DIR)
@@ -62,6 +65,9 @@ def purge(partition: Partition, ids: list[int]) -> Reply:
         if (entry := trash_entries.find(partition, entry_id)) is None:
             continue
         trash_entries.remove(partition, entry)
+        last = partition.get(key := keys.key(keys.PURGED, entry.parent))
+        if (last is None or trash_entries.decode(last).id < entry.id) and partition.peek(entry.parent) is not None:
+            partition.put(key, encode(entry))
         if entry.is_quota_dir:
             quotas.destroy(partition, entry.ino)
         # The inode may have another name and be leased, which `peek` does not disturb.
@@ -98,21 +104,26 @@ def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
         excess_bytes = usage.trash - (quota_dir.usage.max_bytes or MAX_INT64)
         excess_entries = usage.trash_entries - (quota_dir.usage.max_files or MAX_INT64)
         if excess_bytes > 0 or excess_entries > 0:
-            candidates = trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP)
-            return _take(candidates, excess_bytes, excess_entries), True
+            return _take(_least_needed(partition, ino), excess_bytes, excess_entries), True
         # Purged files count as deleted until they are collected, which must not cause more purging.
         # Extended attributes count only here, and could otherwise keep the directory from growing until they expire.
         if quota_dir.has_too_much_deleted(usage.unlinked):
-            return trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), True
+            return _least_needed(partition, ino), True
     # Files go first, so that a tenant who deletes many of them does not push another's whole PVC out of the trash.
     if partition.space().trash:
-        return _take(files, space.shortfall(partition), 0), True
+        versions = trash_entries.old_versions(partition, None, _ENTRIES_PER_STEP)
+        return _take(versions or files, space.shortfall(partition), 0), True
     others = other_partitions.load(partition).values()
     if not quota_dirs or any(each.trashed_files for each in others):
         return [], True
     # The other partitions see the same shortage, and purge their older quota directories for it.
     older = sum(size for each in others for time, size in each.trashed_quota_dirs if time < quota_dirs[0].time)
     return _take(quota_dirs, space.shortfall(partition) - older, 0), True
+
+
+def _least_needed(partition: Partition, quota_dir: int) -> list[TrashEntry]:
+    versions = trash_entries.old_versions(partition, quota_dir, _ENTRIES_PER_STEP)
+    return versions or trash_entries.oldest_in(partition, quota_dir, _ENTRIES_PER_STEP)
 
 
 def _take(entries: list[TrashEntry], size: int, count: int) -> list[TrashEntry]:

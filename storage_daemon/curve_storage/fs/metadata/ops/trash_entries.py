@@ -38,6 +38,10 @@ def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: in
     partition.put(keys.key(keys.TRASH_INDEX, entry.quota_dir, entry.id), b"")
     partition.space_change(entry.quota_dir).trash_entries += 1
     inode.trash_links += 1
+    if not entry.is_directory:
+        if (older := partition.get(name_key := keys.key(keys.TRASH_NAME, parent.ino) + name)) is not None:
+            partition.put(keys.key(keys.OLD_VERSION, entry.quota_dir, int.from_bytes(older)), b"")
+        partition.put(name_key, entry.id.to_bytes(8))
 
 
 def remove(partition: Partition, entry: TrashEntry) -> None:
@@ -48,6 +52,10 @@ def remove(partition: Partition, entry: TrashEntry) -> None:
     partition.delete(keys.key(keys.TRASH, entry.id))
     partition.delete(keys.key(keys.TRASH_INDEX, entry.quota_dir, entry.id))
     partition.space_change(entry.quota_dir).trash_entries -= 1
+    if partition.get(name_key := keys.key(keys.TRASH_NAME, entry.parent) + entry.name) == entry.id.to_bytes(8):
+        partition.delete(name_key)
+    else:
+        partition.delete(keys.key(keys.OLD_VERSION, entry.quota_dir, entry.id))
 
 
 def find(partition: Partition, entry_id: int) -> TrashEntry | None:
@@ -57,11 +65,22 @@ def find(partition: Partition, entry_id: int) -> TrashEntry | None:
 
 
 def oldest(partition: Partition, kind: bytes, limit: int = MAX_INT64, after: int = 0) -> list[TrashEntry]:
-    """Return the oldest entries of the kind TRASH or TRASHED_QUOTA_DIR whose ID is greater than `after`."""
+    """Return the oldest entries of the kind TRASH or TRASHED_QUOTA_DIR, or the first of PURGED, after `after`."""
     return [decode(value) for _, value in partition.scan(keys.key(kind, after + 1), keys.prefix_end(kind), limit)]
 
 
 def oldest_in(partition: Partition, quota_dir: int, limit: int) -> list[TrashEntry]:
     """Return the oldest entries for names that were removed within one quota directory."""
-    index = partition.scan_prefix(keys.key(keys.TRASH_INDEX, quota_dir), limit)
+    return _read_index(partition, keys.key(keys.TRASH_INDEX, quota_dir), limit)
+
+
+def old_versions(partition: Partition, quota_dir: int | None, limit: int) -> list[TrashEntry]:
+    """Return files whose name has been removed again since, within one quota directory or, with None, anywhere."""
+    return _read_index(
+        partition, keys.OLD_VERSION if quota_dir is None else keys.key(keys.OLD_VERSION, quota_dir), limit
+    )
+
+
+def _read_index(partition: Partition, prefix: bytes, limit: int) -> list[TrashEntry]:
+    index = partition.scan_prefix(prefix, limit)
     return [entry for key, _ in index if (entry := find(partition, keys.unpack(key, 2)[1])) is not None]

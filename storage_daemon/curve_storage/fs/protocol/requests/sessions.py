@@ -48,9 +48,10 @@ class EvictSession(BaseCommand[Reply], tag=34):
 
 
 class RenewMaintenance(BaseCommand[RenewReply], tag=48):
-    """Start a maintenance session or keep it alive. `stores_version` is as in `RenewSession`."""
+    """Start a maintenance session or keep it alive. The fields are as in `RenewSession`."""
 
     stores_version: Number = 0
+    oldest_object: Number = 0
 
 
 class RenewSession(BaseCommand[RenewReply], tag=4):
@@ -63,6 +64,7 @@ class RenewSession(BaseCommand[RenewReply], tag=4):
         open_files_reported: Declares that the mount has reported all its open, unlinked files since it last set this.
         stores_version: Declares that the mount uses at least this version of the store table, also for all uploads
             that are in progress. It is ignored unless `limit` is set.
+        oldest_object: Declares that the mount will commit no object with a lower number, not even from a journal.
     """
 
     open_inos: InoList = []
@@ -70,6 +72,7 @@ class RenewSession(BaseCommand[RenewReply], tag=4):
     resume: bool = False
     open_files_reported: bool = False
     stores_version: Number = 0
+    oldest_object: Number = 0
 
 
 class EndSession(BaseCommand[Reply], tag=5):

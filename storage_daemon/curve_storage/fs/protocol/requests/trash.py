@@ -63,6 +63,10 @@ class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
 
 
 class ListTrash(BaseQuery[TrashReply], tag=84):
-    """Return one page of the trash entries whose ID is greater than `after`."""
+    """Return one page of the trash entries whose ID is greater than `after`.
+
+    With `purged`, return the newest purged entry of each directory whose inode number is greater than `after`.
+    """
 
     after: Number = 0
+    purged: bool = False
