@@ -117,18 +117,18 @@ class _Script:
             await asyncio.sleep(0.1)
 
     async def _upload_slowly(self) -> None:
-        """The mount reports its oldest object while an upload waits, first for an fsync and then for a journal."""
+        """The mount reports its oldest object while an upload waits, first for a journal and then for a close."""
         kernel, store = self._kernel, self._world.store
-        for blocks in (MAX_JOURNALED_DATA // _BLOCK + 1, 1):
-            while not await self._is_leased(handle := await self._create(kernel, b"%d" % next(self._numbers), (0, 1))):
-                await asyncio.sleep(0.1)
+        while not await self._is_leased(handle := await self._create(kernel, b"%d" % next(self._numbers), (0, 1))):
+            await asyncio.sleep(0.1)
+        for blocks in (1, MAX_JOURNALED_DATA // _BLOCK + 1):
             for block in range(1, blocks + 1):
                 await kernel.write_through(handle, block * _BLOCK, bytes(_BLOCK))
             store.away = True
             self._world.scheduler.later(SESSION_RENEW_INTERVAL + 0.2, lambda: setattr(store, "away", False))
             await self._expect_success("close after a slow upload", kernel.flush(handle))
             await self._expect_success("fsync after a slow upload", kernel.sync(handle))
-            await kernel.truncate(handle.node, 0)
+        await kernel.truncate(handle.node, 0)
 
     async def _compact_concurrently(self) -> None:
         """The faster compaction moves a separate range to a sequence number that the slower one removes."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import stat
 from contextlib import suppress
@@ -21,6 +22,7 @@ from curve_storage.fs.mount import replies
 from curve_storage.fs.protocol import model
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, ROOT_INO, QuotaUsage, Slice
 from curve_storage.fs.protocol.requests.attributes import PeekInode
+from curve_storage.fs.protocol.requests.base import Reply
 from curve_storage.fs.protocol.requests.codec import Query
 from curve_storage.fs.protocol.requests.directories import CreateInode, Remove
 from curve_storage.fs.protocol.requests.gc import CollectGarbage, GetGcWork
@@ -244,7 +246,7 @@ async def test_waiting_write_times_out_although_the_garbage_keeps_growing(
     await worker.do(ReportStore(4 * MiB, MiB, 4 * MiB))
     query, polls = waiting.query, 0
 
-    async def query_after_more_garbage(ino: int, request: Query) -> Any:
+    async def query_after_more_garbage(ino: int, request: Query, **_: Any) -> Any:
         nonlocal polls
         polls += 1
         assert polls <= 2
@@ -304,3 +306,20 @@ async def test_journaled_data_replaces_the_same_slices_as_its_uploaded_form(worl
     for number in (*range(10), 0):
         await worker.do(Write(world.node, [Slice(number * size, size, data=bytes(size))], 1))
     assert len((await worker.chunk()).slices) == 10
+
+
+async def test_full_metaserver_refuses_a_write_but_not_the_writeback_of_a_mapping(
+    world: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mount, query = world.mount(1), world.query
+    handle = await mount.open()
+    monkeypatch.setattr(
+        world,
+        "query",
+        lambda head, sent: Reply(errno.ENOSPC) if isinstance(sent, GetWriteBudget) else query(head, sent),
+    )
+    with pytest.raises(OSError, match="No space"):
+        await mount.write(b"refused", handle=handle)
+    await mount.write(b"mapped")
+    await mount.sync(handle)
+    assert await world.mount(2).read() == b"mapped"
