@@ -1,41 +1,50 @@
 """A PVC with 2 million files: snapshot, orphan scan, deletion.
 
-The MDS, three metaservers and the maintenance worker are real. The PVC is filled with the commands of a restore. Each
-file has one slice, which is in an object for every tenth file and inline for the others. Meanwhile another process
-creates, looks up and removes files in a second PVC of the same partition, and records how long each request takes.
+The MDS, three metaservers and the maintenance worker are real. The PVC's metadata is generated in the databases of the
+stopped metaservers. Each file has one slice, which is in an object for every tenth file and inline for the others.
+During each step, another process creates, looks up and removes files in a second PVC of the same partition, and records
+how long each request takes.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import itertools
 import multiprocessing
+import os
+import shutil
 import stat
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from bench.harness.cluster import benchmark_cluster, progress, workspace
+from bench.harness.cluster import UP_TIMEOUT, benchmark_cluster, progress, workspace
 from bench.harness.fs_cluster import on_cluster, read_metric, wait_until
 from bench.scale.report import Report
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import directories
+from curve_storage.fs.metadata.ops.quotas import get_by_name
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
+from curve_storage.fs.metaserver.raft_snapshot import DATABASE
 from curve_storage.fs.protocol.checksums import encode_checksums
-from curve_storage.fs.protocol.model import ROOT_INO, Slice, SliceObjects
+from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
+from curve_storage.fs.protocol.requests.base import encode
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup, Remove
 from curve_storage.fs.protocol.requests.gc import GetGcWork
-from curve_storage.fs.protocol.requests.restores import AddRestoredItems, BeginRestore, FinishRestore
 from curve_storage.fs.protocol.requests.sessions import EvictSession
-from curve_storage.fs.protocol.snapshots import TreeInode, TreeItem, TreeSlice
 from curve_storage.fs.snapshots import capture, catalog
-from curve_storage.fs.snapshots.tree_reader import ITEMS_PER_PAGE
+from curve_storage.playground.cluster import Playground, PlaygroundOptions
 from curve_storage.playground.layout import PlaygroundLayout
-from curve_storage.units import GiB
+from curve_storage.playground.processes import terminate
+from curve_storage.units import GiB, MiB
 
 _NAME = "scale"
 _FILES_PER_DIRECTORY = 1000
@@ -53,47 +62,74 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--dir", type=Path, help="directory on the disk to use (default: the temporary directory)")
 
 
-def _generate(top: int, files: int, objects: Path) -> Iterator[TreeItem]:
-    """Yield the items of the large PVC, and write their objects to the store's directory."""
-    indexes, parent, checksums = itertools.count(1), 0, encode_checksums(_DATA)
-    yield TreeInode(0, 0, b"", stat.S_IFDIR | 0o777, 0, 0, 1, 1, 1, 0)
-    for number in range(files):
-        if not number % _FILES_PER_DIRECTORY:
-            parent = next(indexes)
-            yield TreeInode(parent, 0, b"%d" % number, stat.S_IFDIR | 0o755, 0, 0, 1, 1, 1, 0)
-        index, name = next(indexes), b"file-%08x" % (number * 0x9E3779B1 % (1 << 32))
-        yield TreeInode(index, parent, name, stat.S_IFREG | 0o644, 0, 0, 1, 1, 1, len(_DATA))
-        if number % _FILES_PER_OBJECT:
-            yield TreeSlice(index, top + index, Slice(0, len(_DATA), data=_DATA))
-            continue
-        stored = SliceObjects(1 + number // _FILES_PER_SESSION, number, checksums)
-        path = objects / stored.name(top + index, 0)
-        if not number % _FILES_PER_SESSION:
-            path.parent.mkdir()
-        path.write_bytes(_DATA)
-        yield TreeSlice(index, top + index, Slice(0, len(_DATA), stored))
+def generate(database: KvStore, filesystem: int, files: int, objects: Path) -> None:
+    """Add files to the empty quota directory `large`, and write their objects to the store's directory."""
+    checksums, inline = encode_checksums(_DATA), encode(Slice(0, len(_DATA), data=_DATA))
+    for first in range(0, files, _FILES_PER_DIRECTORY):
+        partition, count = Partition(database, filesystem, 0), min(_FILES_PER_DIRECTORY, files - first)
+        top = get_by_name(partition, b"large").ino
+        parent = directories.create_inode(partition, CreateInode(top, b"%d" % first, stat.S_IFDIR, 0, 0, 0, 1)).inode
+        assert parent is not None
+        inode = Inode(0, stat.S_IFREG | 0o644, 0, 0, 1, 1, 1, 1, len(_DATA), quota_dir=top)
+        inode.version, inode.last_slice_seq, inode.stored_bytes = 1, 1, len(_DATA)
+        for number in range(first, first + count):
+            inode.ino, content = partition.allocate_ino(0), inline
+            if not number % _FILES_PER_OBJECT:
+                stored = SliceObjects(1 + number // _FILES_PER_SESSION, number, checksums)
+                path, content = objects / stored.name(inode.ino, 0), encode(Slice(0, len(_DATA), stored))
+                if not number % _FILES_PER_SESSION:
+                    path.parent.mkdir()
+                path.write_bytes(_DATA)
+            partition.put(keys.key(keys.INODE, inode.ino), encode(inode))
+            partition.put(keys.key(keys.SLICE, inode.ino, 0, 1), content)
+            directories.store_entry(partition, parent, b"file-%08x" % (number * 0x9E3779B1 % (1 << 32)), inode.ino)
+        parent.entries = count
+        partition.charge_quota(parent, count * len(_DATA), count)
+        partition.space_change(top).live += count * len(_DATA)
+        database.write(partition.changes())
+    for number in range(_ORPHANS):
+        (objects / SliceObjects(1, files + number).name(ROOT_INO, 0)).write_bytes(_DATA)
 
 
-async def _create(cluster: Cluster, store: Path) -> None:
+async def _create(cluster: Cluster, store: Path, files: int) -> tuple[int, Path]:
+    """Create the file system with two empty PVCs, and return its ID and the directory of its objects."""
     store.mkdir()
     await lifecycle.create(cluster, _NAME, store=str(store), options={}, retention=_RETENTION)
-    await quotas.create(cluster, _NAME, "other", max_bytes=0)
-
-
-async def _fill(cluster: Cluster, files: int) -> None:
-    async with open_session(cluster, _NAME) as session:
-        metadata, objects = session.metadata, Path(session.stores.client(0).where)
-        inodes = 1 + files + -(-files // _FILES_PER_DIRECTORY)
-        (top,) = (await metadata.execute(ROOT_INO, BeginRestore(inodes))).inos
-        items = _generate(top, files, objects)
-        while page := list(itertools.islice(items, ITEMS_PER_PAGE)):
-            await metadata.execute(top, AddRestoredItems(top, page, borrow=False))
-        await metadata.execute(top, FinishRestore(top, b"large", time.time_ns(), 0, 0, ""))
-        for number in range(_ORPHANS):
-            (objects / SliceObjects(1, files + number).name(top, 0)).write_bytes(_DATA)
-    async with lifecycle.admin_access(cluster, _NAME) as (_, metadata):
+    for name in ("other", "large"):
+        await quotas.create(cluster, _NAME, name, max_bytes=0)
+    async with lifecycle.admin_access(cluster, _NAME) as (grant, metadata):
         for session_id in range(1, 2 + files // _FILES_PER_SESSION):
             await metadata.execute(ROOT_INO, EvictSession(session_id))
+        return grant.filesystem.id, Path(grant.stores(cluster).client(0).where)
+
+
+def _fill(playground: Playground, filesystem: int, files: int, objects: Path) -> None:
+    """Stop the metaservers, generate the files in one replica, copy it over the others, and start them again."""
+    for kind in ("fs-worker", "metaserver"):
+        names = [name for name in playground.layout().state.processes if name.startswith(kind)]
+        terminate(filter(None, map(playground.identity, names)), timeout=60)
+        # Let all replicas apply the worker's last command.
+        time.sleep(2)
+    cache, applied, states = shared_cache(64 * MiB), {}, set()
+    for path in playground.directory.glob(f"metaserver*/copysets/*/{DATABASE}"):
+        with closing(KvStore(path, cache)) as database:
+            if state := Partition(database, filesystem, 0).get(keys.STATE):
+                applied[path] = database.get(keys.APPLIED)
+                states.add(state)
+    if len(states) != 1:
+        raise RuntimeError("the metaservers stopped before they had applied the same commands; run the case again")
+    first, *others = applied
+    with closing(KvStore(first, cache)) as database:
+        generate(database, filesystem, files, objects)
+        database.flush()
+    for path in others:
+        shutil.rmtree(path)
+        shutil.copytree(first, path)
+        with closing(KvStore(path, cache)) as database:
+            database.write({keys.APPLIED: applied[path]})
+            database.flush()
+    os.sync()
+    asyncio.run(playground.up(PlaygroundOptions(volumehost=False), timeout=UP_TIMEOUT))
 
 
 async def _snapshot(cluster: Cluster, files: int, report: Report) -> None:
@@ -152,10 +188,12 @@ def run(arguments: argparse.Namespace, report: Report) -> None:
         benchmark_cluster(directory, log, pool_size=GiB, volumehost=False, sparse=True, metaservers=3) as cluster,
         ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool,
     ):
+        create = partial(_create, store=directory / "store", files=files)
+        filesystem, objects = on_cluster(cluster.playground.layout(), create)
+        with report.timed(f"generation of {files:,} files"):
+            _fill(cluster.playground, filesystem, files, objects)
         layout, running = cluster.playground.layout(), directory / "running"
-        on_cluster(layout, partial(_create, store=directory / "store"))
         steps: dict[str, Callable[[Cluster], Awaitable[None]]] = {
-            f"restore of {files:,} files": partial(_fill, files=files),
             "snapshot": partial(_snapshot, files=files, report=report),
             "orphan scan": partial(_scan, report=report),
             "deletion": _delete,
