@@ -30,6 +30,7 @@ _MAX_INODES_PER_STEP: Final = 128
 _MAX_GARBAGE_PER_REPLY: Final = 512
 """The maximum number of garbage slices in one reply."""
 _XATTR_BYTES_PER_SLICE: Final = 256
+_FEW_SLICES: Final = 2
 _POSTPONED: Final = 1 << 62
 """Added to the time in the key of garbage that could not be deleted, so that it sorts after all other garbage. Such
 a key ends with the time of the first failure."""
@@ -179,7 +180,11 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
     Returns False if the file has too many slices or chunks for one command, so that the call must be repeated.
     """
     slices.uncharge_unlinked(partition, inode)
-    if inode.is_file and not slices.resize(partition, inode, 0):
+    if inode.is_file and inode.last_slice_seq <= _FEW_SLICES:
+        # A truncation needs three scans, which would take most of the time for a tree of small files.
+        for key, value in partition.scan_prefix(keys.key(keys.SLICE, inode.ino)):
+            slices.remove_slice(partition, inode, key, slices.decode_slice(value))
+    elif inode.is_file and not slices.resize(partition, inode, 0):
         return False
     if inode.layout:
         layouts = partition.scan_prefix(keys.key(keys.CHUNK_LAYOUT, inode.ino), slices.MAX_SLICES_PER_STEP)
