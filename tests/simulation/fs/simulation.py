@@ -338,6 +338,9 @@ class FilesLife(ClusterRun):
                 "_MAX_BACKOFF": 0.2,
                 "IDLE_TIMEOUT": 10.0,
             }
+        if workload is MaintenanceRaceWorkload:
+            # The script needs leases that outlast a write, and one of its blocks exceeds the lower limit.
+            world.lease_settings["MAX_LEASE_MEMORY"] = 1 << 20
         world.unasked_flushes = rng.choice((0.0, 0.01))
         world.paces = (0.3, 1.0)
         world.log_segments, world.checkpoint_seconds = rng.choice(((4,), (4,), (12,))), rng.choice((60.0, 3.0))

@@ -89,8 +89,9 @@ def test_stores_are_added_and_drained_under_load_and_faults() -> None:
     assert all(total[kind] for kind in kinds), total
 
 
-def test_maintenance_that_races_with_mounts_loses_nothing() -> None:
-    simulation.run(1, 0, focus="maintenance races")
+@pytest.mark.parametrize("seed", [1, 2])
+def test_maintenance_that_races_with_mounts_loses_nothing(seed: int) -> None:
+    simulation.run(seed, 0, focus="maintenance races")
 
 
 @pytest.mark.timeout(900)

@@ -2,7 +2,7 @@
 
 The age of an object proves nothing, because a node that was away may still commit its journal. An object is deleted
 only if its session can no longer commit it, and a later point-in-time view of the metadata shows that no slice refers
-to it. The objects of a session whose journal was rejected stay for as long as a node keeps that journal by default.
+to it.
 
 A scan needs no disk space, and its memory is limited regardless of the number of files:
 
