@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.data.reader import ContentReader
-from curve_storage.fs.maintenance import orphans, policy
+from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.compactor import Chunk, Compactor
 from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.ops import compaction, sharing, slices, snapshot_pages
@@ -145,7 +145,7 @@ def open_files_are_removed_early(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("Orphaned objects are never deleted", FILES, "takeover")
 def orphaned_objects_stay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(orphans, "_is_orphaned", lambda *_: False)
+    patch.setattr(sessions.MountSession, "may_commit", lambda *_: True)
 
 
 @mutation("A metaserver accepts maintenance commands with a mount's token", FILES, "quotas")
