@@ -71,7 +71,9 @@ def shared_directory(first: Path, second: Path) -> Iterator[Step]:
 def tree(first: Path, second: Path) -> Iterator[Step]:
     """Extract, list, read and remove the sources of Python's standard library."""
     library = Path(sysconfig.get_path("stdlib"))
-    sources = sorted(file for file in library.rglob("*.py") if "site-packages" not in file.parts)[:_MAX_TREE_FILES]
+    # A relocated Python can have dangling links.
+    sources = sorted(file for file in library.rglob("*.py") if "site-packages" not in file.parts and file.exists())
+    del sources[_MAX_TREE_FILES:]
     count, size = len(sources), sum(file.stat().st_size for file in sources)
 
     def extract(archive: str) -> None:
