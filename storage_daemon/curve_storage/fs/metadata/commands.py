@@ -109,6 +109,7 @@ class CommandOutcome(NamedTuple):
         ranges: Key ranges to delete before the changes are applied.
         stale_names, ended_leases: See `Partition`.
         is_duplicate: Whether the result is the cached reply to an earlier attempt.
+        is_leased: Whether the command is a batch of a live write lease, whose inodes no other mount has cached.
     """
 
     result: bytes | CurveError
@@ -117,6 +118,7 @@ class CommandOutcome(NamedTuple):
     stale_names: Collection[int] = ()
     ended_leases: Collection[int] = ()
     is_duplicate: bool = False
+    is_leased: bool = False
 
 
 def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Command) -> CommandOutcome:
@@ -179,7 +181,9 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
         elif reply.errno not in _CONTINUATION_ERRNOS or not header.request_id:
             session.cache_reply(header, result)
     sessions.store(partition, header.session, session)
-    return CommandOutcome(result, partition.changes(), (), partition.stale_names, partition.ended_leases, is_duplicate)
+    is_leased = isinstance(command, ReplayJournal) and command.lease in write_leases
+    changes = partition.changes()
+    return CommandOutcome(result, changes, (), partition.stale_names, partition.ended_leases, is_duplicate, is_leased)
 
 
 def _roll_back(stored: KeyReader, failed: Partition, wall: int, reply: Reply) -> Partition:

@@ -47,8 +47,10 @@ class _Change:
         self.names = outcome.stale_names
 
     @cached_property
-    def quota_dirs(self) -> set[int]:
-        return {decode_inode(value).quota_dir for value in self._encoded.values() if value is not None}
+    def quota_dirs(self) -> dict[int, int]:
+        """The quota directory of each changed inode that existed before the command and still does."""
+        inodes = [decode_inode(value) for value in self._encoded.values() if value is not None]
+        return {inode.ino: inode.quota_dir for inode in inodes if inode.change > 1}
 
 
 @dataclass
@@ -69,14 +71,20 @@ class _Holder:
         self.until = self.everything_until = 0.0
         self.attributes: list[set[int]] = [set(), set()]
         self.names: list[set[int]] = [set(), set()]
-        self.quota_dirs: list[set[int]] = [set(), set()]
+        self.quota_dirs: dict[int, float] = {}
+        """The quota directories in which a lease has ended, each with the time until which all of it is held."""
+        self.invalidated: set[int] = set()
+        """The inodes whose attributes are excepted from that, because they have had a notice since."""
         self.notices: deque[_Notice] = deque()
         self.unacknowledged: dict[int, int] = {}
         """For each inode in `notices`, the number of its last notice."""
 
-    def age(self) -> None:
-        for generations in (self.attributes, self.names, self.quota_dirs):
+    def age(self, now: float) -> None:
+        for generations in (self.attributes, self.names):
             generations[:] = set(), generations[0]
+        self.quota_dirs = {quota_dir: until for quota_dir, until in self.quota_dirs.items() if now < until}
+        if not self.quota_dirs:
+            self.invalidated.clear()
 
     def is_affected(self, change: _Change, now: float) -> bool:
         """Return whether the kernel may hide a change.
@@ -89,12 +97,20 @@ class _Holder:
             or not self.unacknowledged.keys().isdisjoint(change.inos)
             or any(not held.isdisjoint(change.inos) for held in self.attributes)
             or any(not held.isdisjoint(change.names) for held in self.names)
-            or any(held and not held.isdisjoint(change.quota_dirs) for held in self.quota_dirs)
+            or (bool(self.quota_dirs) and self._may_have_leased(change, now))
+        )
+
+    def _may_have_leased(self, change: _Change, now: float) -> bool:
+        return any(
+            now < self.quota_dirs.get(quota_dir, 0.0) and (ino in change.names or ino not in self.invalidated)
+            for ino, quota_dir in change.quota_dirs.items()
         )
 
     def add(self, notice: _Notice) -> None:
         self.notices.append(notice)
         self.unacknowledged.update(dict.fromkeys(notice.change.inos, notice.number))
+        if self.quota_dirs:
+            self.invalidated.update(notice.change.inos)
         for attributes, names in zip(self.attributes, self.names, strict=True):
             attributes.difference_update(notice.change.inos)
             names.difference_update(notice.change.names)
@@ -137,15 +153,17 @@ class CacheHolders:
         change, now, session = _Change(outcome), self._now(), header.session
         if header.cached and isinstance(outcome.result, bytes):
             # The mount has answered its kernel from its leases without asking. Inodes can also leave a lease singly.
-            left = change.inos if isinstance(command, ReplayJournal) else ()
-            self._hold(session, left).quota_dirs[0].update(outcome.ended_leases)
+            sender = self._hold(session, change.inos if isinstance(command, ReplayJournal) else ())
+            for quota_dir in outcome.ended_leases:
+                sender.quota_dirs[quota_dir] = sender.until
+                sender.invalidated.clear()
             self.on_answered(header, command, decode_reply(cast("BaseCommand[Reply]", command), outcome.result))
         if isinstance(command, EndSession) and session in self._holders:
             self._holders[session].until = 0.0
             self._finish(self._holders[session], self._last_number, "acknowledged")
         # An administrator's retry looks like a command without effect. The first attempt may still be waiting.
         may_be_retry = outcome.is_duplicate or not session
-        is_visible = bool(change.inos) and not isinstance(command, Compact)
+        is_visible = bool(change.inos) and not (outcome.is_leased or isinstance(command, Compact))
         if not (is_visible or may_be_retry):
             send_reply()
             return
@@ -196,7 +214,7 @@ class CacheHolders:
     def _age(self, session: int) -> None:
         holder = self._holders[session]
         if self._now() < holder.until or holder.notices:
-            holder.age()
+            holder.age(self._now())
             asyncio.get_running_loop().call_later(HOLD_SECONDS, self._age, session)
         else:
             del self._holders[session]

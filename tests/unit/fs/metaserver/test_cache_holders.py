@@ -191,6 +191,18 @@ def test_mount_holds_what_it_has_cached_under_a_lease(leader: Leader, end: str) 
     leader.send(command, READER, cached=True)
     assert leader.chmod(replica.ask(Lookup(ROOT_INO, b"claim")).inode.ino), "this is in another quota directory"
     assert not leader.chmod()
+    leader.acknowledge()
+    assert leader.chmod()
+    assert not leader.send(Remove(ROOT_INO, b"file", False, 3)), "the name is still cached"
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_only_the_journal_of_an_expired_lease_waits_for_readers(leader: Leader, is_late: bool) -> None:
+    lease = leader.replica.do(AcquireLease(leader.file), WRITER).grant.lease
+    leader.replica.wait(20 * is_late)
+    leader.send(ReleaseReadLease(leader.replica.do(AcquireReadLease(0, 0, [0]), READER).lease), READER, cached=True)
+    replied = leader.send(ReplayJournal(lease, 0, [SetAttributes(leader.file, 2, 0o600)]))
+    assert bool(replied) != is_late
 
 
 def test_mount_that_has_read_too_many_inodes_holds_all(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
