@@ -296,7 +296,7 @@ class MdsDaemon:
         """Do not hold the time in which calls could not get through against the clients and chunkservers."""
         _overloaded.inc(seconds)
         if self._term is not None and self._election.is_leader():
-            self._term.resume(seconds)
+            self._term.allow_for_overload(seconds)
         if (now := self._clock.monotonic()) - self._overload_logged_at >= ERROR_LOG_INTERVAL:
             self._overload_logged_at = now
             log.warning(

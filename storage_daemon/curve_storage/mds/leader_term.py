@@ -204,10 +204,20 @@ class LeaderTerm:
             )
 
     def resume(self, seconds: float) -> None:
-        """Extend all heartbeat and session deadlines after `seconds` in which this MDS rejected or delayed requests."""
+        """Extend all heartbeat and session deadlines after `seconds` in which this MDS rejected requests."""
         self.context.monitor.extend_deadlines(seconds, self.context.clock.monotonic())
         self.sessions.extend_deadlines(seconds)
         self.restore.extend_deadlines(seconds)
+        self.node_liveness.extend_deadlines(seconds)
+
+    def allow_for_overload(self, seconds: float) -> None:
+        """Do not count `seconds` in which calls queued up at this MDS as silence of clients or chunkservers.
+
+        Unlike `resume`, this does not postpone steps that merely wait for some time, because an overload can last.
+        """
+        self.context.monitor.excuse_silence(seconds, self.context.clock.monotonic())
+        self.sessions.extend_deadlines(seconds)
+        self.restore.allow_for_overload()
         self.node_liveness.extend_deadlines(seconds)
 
     def close(self) -> None:

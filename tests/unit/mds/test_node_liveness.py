@@ -58,7 +58,7 @@ async def test_node_silence_timer_restarts_after_mds_failover(pooled: Cluster) -
 
 async def test_overload_of_the_mds_neither_ends_sessions_nor_lets_a_node_be_fenced(pooled: Cluster) -> None:
     opened, term = await written(pooled, "/a", "n1"), pooled.term
-    detector = OverloadDetector(pooled.clock.monotonic, term.resume)
+    detector = OverloadDetector(pooled.clock.monotonic, term.allow_for_overload)
 
     async def serve(seconds: int, waits: list[float]) -> None:
         for _ in range(seconds):

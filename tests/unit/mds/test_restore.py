@@ -287,6 +287,19 @@ async def test_writer_that_is_told_to_claim_later_is_waited_for(
     restore.admit_claim()
 
 
+async def test_overload_prolongs_a_restore_only_while_a_writer_is_missing(scene: RestoreHarness) -> None:
+    request = scene.claim(await scene.opened("/a"))
+    await scene.begin(dict(scene.cluster.pairs))
+    term, clock = scene.term, scene.cluster.clock
+    started = term.context.monitor.started
+    for is_missing in (True, False):
+        clock.advance(100)
+        term.allow_for_overload(1)
+        assert (term.restore._claim_deadline > clock.monotonic()) is is_missing
+        await scene.say(request)
+    assert term.context.monitor.started == started
+
+
 async def test_writer_with_unverifiable_token_is_fenced(scene: RestoreHarness) -> None:
     """The keyring was lost with etcd, so the segments that the writer has cached are allocated again."""
     opened = await scene.opened("/a")

@@ -16,8 +16,8 @@ Every step is idempotent, and a new leadership term starts again from step 1.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import nullcontext, suppress
 from itertools import islice
 
 from msgspec.structs import replace
@@ -111,6 +111,11 @@ class RestoreProcedure:
         """Give clients `seconds` more to claim their open volumes, because this MDS rejected requests for that long."""
         self._claim_deadline += seconds
 
+    def allow_for_overload(self) -> None:
+        """Keep accepting claims if a writer is missing, because its calls may not be getting through."""
+        if self.running and self._inventory_ready.is_set() and any(self._find_unclaimed()):
+            self._await_more_claims()
+
     async def run(self) -> None:
         """Run the restore, retrying after errors, until it is complete or the term ends."""
         while self.running and self._context.state.refusal is None:
@@ -152,7 +157,7 @@ class RestoreProcedure:
 
     async def end(self) -> None:
         """Run the second half of the restore: fence volumes that no client has claimed, and resume service."""
-        while unclaimed := self._unclaimed():
+        while unclaimed := sorted(self._find_unclaimed()):
             await self._fence_unclaimed(unclaimed)
         await self._finish()
 
@@ -355,7 +360,8 @@ class RestoreProcedure:
             late = volumes.layout(context.tables, volume, traces, claim.segments)
             await self._allocations.announce(volume, late.segments, context.config.fence_timeout)
             await context.state.commit_in_batches([*late.freed, *late.segments])
-        async with self._naming:
+        # Claims of volumes that keep their place are committed concurrently.
+        async with self._naming if entry is None or entry.parent == RECYCLE_ID else nullcontext():
             more: list[EtcdRecord] = []
             if entry is None:
                 entry, path = await self._assign_path(replace(claim.entry, hosts=(), attach_epoch=0), claim.path)
@@ -440,12 +446,10 @@ class RestoreProcedure:
                 snapshots.reconcile(context.tables, entry, traces, unreached, context.now_ms())
             )
 
-    def _unclaimed(self) -> list[int]:
+    def _find_unclaimed(self) -> Iterator[int]:
         tables, traces = self._context.tables, self._inventory.volumes
         every = {*traces, *(entry.id for entry in tables.entries.values() if not entry.directory)} - self._completed
-        return sorted(
-            volume for volume in every if volumes.is_in_use(tables, volume, traces.get(volume, VolumeTraces()))
-        )
+        return (volume for volume in every if volumes.is_in_use(tables, volume, traces.get(volume, VolumeTraces())))
 
     async def _fence_unclaimed(self, unclaimed: list[int]) -> None:
         """Fence the volumes that were in use but that no client has claimed, and recover their segments.

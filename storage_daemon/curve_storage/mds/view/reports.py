@@ -173,6 +173,10 @@ class ClusterMonitor:
     def extend_deadlines(self, seconds: float, now: float) -> None:
         """Do not count the last `seconds` as missed heartbeats, because this MDS was not accepting any."""
         self.started = min(now, self.started + seconds)
+        self.excuse_silence(seconds, now)
+
+    def excuse_silence(self, seconds: float, now: float) -> None:
+        """Do not count the last `seconds` as missed heartbeats of the chunkservers that have reported."""
         for state in self.servers.values():
             state.last_seen = min(now, state.last_seen + seconds)
 
