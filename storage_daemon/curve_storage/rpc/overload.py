@@ -14,6 +14,11 @@ LATE_SECONDS = 0.5
 """A call is late if it has waited this long."""
 MIN_LATE_CALLS = 100
 """How many consecutive calls of one method must be late. Single ones may come from a client that is slow itself."""
+_SIGNS_OF_LIFE = frozenset({"RefreshSession", "ClaimVolume", "OpenMount", "Report"})
+"""The methods whose absence makes the MDS give up on a caller.
+
+gRPC has a queue for each method, so a backlog of another one does not delay these, and must not delay a failover.
+"""
 _MAX_WAIT_SECONDS = 5.0
 """The most that one call counts for, because the timeout that it states cannot be verified."""
 
@@ -29,6 +34,8 @@ class OverloadDetector:
 
     def record_wait(self, method: str, seconds: float) -> None:
         """Record that a call has waited for `seconds` until now."""
+        if method.rpartition("/")[2] not in _SIGNS_OF_LIFE:
+            return
         self._late_calls[method] = self._late_calls[method] + 1 if seconds >= LATE_SECONDS else 0
         seconds = min(seconds, _MAX_WAIT_SECONDS)
         now = self._monotonic()

@@ -76,6 +76,17 @@ async def test_overload_of_the_mds_neither_ends_sessions_nor_lets_a_node_be_fenc
     await term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
 
 
+async def test_backlog_of_other_calls_does_not_keep_a_dead_node_from_being_fenced(pooled: Cluster) -> None:
+    opened, term = await written(pooled, "/a", "n1"), pooled.term
+    detector = OverloadDetector(pooled.clock.monotonic, term.resume)
+    for _ in range(31):
+        await pooled.beats()
+        for _ in range(200):
+            detector.record_wait("/curve.mds.v1.Namespace/OpenVolume", 3.0)
+    assert await term.sessions.expire() == [opened.session]
+    await term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
+
+
 async def test_remote_reader_or_new_attachment_does_not_prove_node_alive(pooled: Cluster) -> None:
     await written(pooled, "/a", "n1")
     await pooled.beats(10)
