@@ -32,12 +32,15 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
         # mkfs.xfs refuses an option that is given twice.
         features = [] if any("nrext64" in word for word in words) else ["-i", "nrext64=0"]
         return ["mkfs.xfs", "-q", "-K", *features, *words]
-    extended, others = ["lazy_itable_init=1", "lazy_journal_init=1", "packed_meta_blocks=1"], []
+    extended, others = ["lazy_itable_init=1", "lazy_journal_init=1"], []
     try:
         pairs, rest = getopt.getopt(list(words), _EXT4_OPTIONS)
     except getopt.GetoptError:
         # Pass invalid options on, so that mkfs reports the error.
         pairs, rest = [], list(words)
+    # -G chooses another layout of the metadata. With -G 1, packing it yields a file system with wrong block counts.
+    if "-G" not in dict(pairs):
+        extended.append("packed_meta_blocks=1")
     for option, value in pairs:
         if option in ("-E", "-R"):
             extended.append(value)

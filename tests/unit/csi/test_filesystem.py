@@ -271,6 +271,14 @@ async def test_formatting_a_large_volume_allocates_few_segments(kind: str) -> No
     assert 0 < len({segment for start, end in ranges for segment in range(start // GiB, (end - 1) // GiB + 1)}) <= 16
 
 
+@pytest.mark.parametrize("options", ["", "-G 1", "-G 64", "-O ^flex_bg"])
+async def test_ext4_is_consistent_with_any_layout_of_its_metadata(tmp_path: Path, options: str) -> None:
+    (image := tmp_path / "image").touch()
+    os.truncate(image, 4 * GiB)
+    await run([*mkfs.command("ext4", options.split()), str(image)], deadline=60)
+    await run(["e2fsck", "-fn", str(image)], deadline=60)
+
+
 async def test_unfinished_xfs_without_checksums_is_reformatted(device: Path) -> None:
     await prepare(device, "xfs", "-m crc=0 -L old")
     put(device, 126, b"\1")
