@@ -82,6 +82,23 @@ def test_percentage_refers_to_the_free_space_at_the_first_start(disk: Path) -> N
     assert open_pool(disk, "51%").status().usable > 1.2 * pool.status().usable
 
 
+@pytest.mark.parametrize("left", [0.5, 0.21])
+def test_pool_grows_but_never_shrinks_when_the_file_system_is_enlarged(tmp_path: Path, disk: Path, left: float) -> None:
+    fill(disk, 0.5)
+    settle(pool := open_pool(disk, "50%"))
+    before = pool.status().usable
+    subprocess.run(["umount", disk], check=True)
+    subprocess.run(["resize2fs", "-f", tmp_path / "image", "20G"], check=True, capture_output=True)
+    subprocess.run(["mount", "-o", "loop,noinit_itable,nobarrier", tmp_path / "image", disk], check=True)
+    fill(disk, left)
+    settle(pool := open_pool(disk, "50%"))
+    after = pool.status().usable
+    assert after > 2 * before if left == 0.5 else after == before
+    assert available(disk) > 0.2
+    (disk / "images").unlink()
+    assert open_pool(disk, "50%").status().usable == after
+
+
 @pytest.mark.parametrize(("left", "size"), [(0.65, "50%"), (0.45, "50%"), (0.8, "95%"), (0.8, "auto")])
 def test_pool_and_log_leave_a_fifth_of_a_shared_disk(disk: Path, left: float, size: str) -> None:
     fill(disk, left)

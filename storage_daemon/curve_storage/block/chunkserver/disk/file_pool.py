@@ -185,7 +185,7 @@ class ChunkPool:
 
     def _resolve_percentage(self, setting: str) -> None:
         size = pool_size.load(self._root)
-        if size is None or size.setting != setting:
+        if size is None or pool_size.is_outdated(self._root, size, setting):
             log_bytes = self._log_size - self._log_growth() + self._log_space
             size = pool_size.calculate(self._root, setting, size, self._total, log_bytes, self._log_size)
             self._provisional = size

@@ -3,7 +3,8 @@
 A pool here is a chunkserver's set of preallocated chunk files (see `file_pool`), not a pool of copysets.
 
 The free space changes with everything else on the file system, whereas the MDS relies on the capacity of a disk. The
-size is therefore stored when preallocation has finished, and calculated again only if the setting changes.
+size is therefore stored when preallocation has finished, and calculated again only if the setting changes or the file
+system has been enlarged.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ _OTHER_DAEMONS_BYTES: Final = GiB
 """The bytes that a pool leaves on a shared file system for etcd, a metaserver's log and the logs of the processes."""
 _MAX_FOREIGN_FRACTION: Final = 0.1
 """A file system counts as shared if other data takes more than this fraction of it."""
+_MIN_GROWTH: Final = 1.01
+"""The factor from which a file system counts as enlarged. The size that some report varies slightly with their use."""
 
 
 @dataclass(frozen=True)
@@ -36,11 +39,13 @@ class PoolSize:
         setting: The value of `pool.size` from which it was calculated.
         files: The number of chunk files.
         is_shared: Whether the pool must leave headroom on its file system (see `system.headroom`).
+        disk_bytes: The size that the file system had.
     """
 
     setting: str
     files: int
     is_shared: bool
+    disk_bytes: int = 0
 
 
 def load(root: Path) -> PoolSize | None:
@@ -56,6 +61,12 @@ def store(root: Path, size: PoolSize) -> None:
     write_atomic(root / _FILE, mirrored_file.encode(asdict(size)))
 
 
+def is_outdated(root: Path, size: PoolSize, setting: str) -> bool:
+    """Return whether a stored size is for another setting or for a smaller file system. Raises OSError."""
+    disk = os.statvfs(root)
+    return size.setting != setting or disk.f_blocks * disk.f_frsize > size.disk_bytes * _MIN_GROWTH
+
+
 def spare_bytes(root: Path) -> int:
     """Return the bytes that may still be preallocated on a shared file system, or less than 0. Raises OSError."""
     return headroom.spare_bytes(root, headroom.KEEP_FREE) - _OTHER_DAEMONS_BYTES
@@ -65,7 +76,7 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
     """Return the size of a pool for a percentage or "auto". The space that the pool has taken counts as free.
 
     Args:
-        before: The stored size for another setting, if there is one. Without it, the pool never shrinks.
+        before: The stored size, if there is one. The pool shrinks only if that is for another setting.
         files: The number of chunk files that the pool has.
         log_bytes: The space that the WAL has taken so far.
         log_size: The size to which the WAL may grow.
@@ -83,7 +94,7 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
     size = int((free + own + log_bytes) * percent / 100) - (log_size if setting == "auto" else 0)
     if shared:
         size = min(size, own + max(0, spare_bytes(root) - max(0, log_size - log_bytes)))
-    if before is None:
+    if before is None or before.setting == setting:
         size = max(size, own)
     if size // FILE_SIZE < MIN_FILES:
         kept = f", of which {headroom.KEEP_FREE:.0%} must stay free because other programs use it" if shared else ""
@@ -93,4 +104,4 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
             where=str(root),
             todo="Free space, use another disk, or give the pool a size instead of a percentage",
         )
-    return PoolSize(setting, size // FILE_SIZE, shared)
+    return PoolSize(setting, size // FILE_SIZE, shared, total)
