@@ -92,7 +92,9 @@ class Ownership:
         self._last_warned[key] = now
         text = (
             f"operator {self.operator_id} is ignoring this resource because operator {owner} manages it. "
-            f"To transfer it: kubectl annotate {self.publisher.kind.lower()} {name} -n {namespace} --overwrite "
+            "To transfer it, run this command, and then upgrade the cluster's Helm release so that its network "
+            "policies admit this operator: "
+            f"kubectl annotate {self.publisher.kind.lower()} {name} -n {namespace} --overwrite "
             f"{names.ANNOTATION_OPERATOR}={self.operator_id}"
         )
         await self.publisher.emit_event(resource, EventText("Warning", "ManagedByAnotherOperator", text))
