@@ -181,9 +181,11 @@ async def find_purged(
     directories = _DirectoryPaths(metadata, [each.entry for each in items])
     items = select(items, path, last_id)
     first = items[_find_start(items, max_gap)] if first_id is None else select(items, path, first_id)[-1]
-    gap = max_gap if first_id is None else 0.0
+    start = items.index(first)
+    # Whoever chose `first_id` has ruled out the entry before it, but could not see the purged ones in between.
+    gap = min(max_gap, _seconds_between(items[start - 1].entry, first.entry)) if start else max_gap
     # A quota directory comes back as it was when it was deleted, whatever its own trash has lost.
-    whole = {each.entry.ino for each in items[items.index(first) :] if each.entry.is_quota_dir}
+    whole = {each.entry.ino for each in items[start:] if each.entry.is_quota_dir}
     found: list[TrashItem] = []
     for partition_ino in metadata.partition_inos:
         after = 0

@@ -268,7 +268,8 @@ async def test_deletion_that_has_lost_entries_is_recognized(worker: Any, claim: 
         await worker.do(PurgeTrash([1]))
     assert (await maintain(worker, 45 if cause == "expiry" else 0))[0] == "/claim/photos/b"
     assert await purged(worker, "/claim/photos") == await purged(worker, "/") == ["/claim/photos/a"]
-    assert await purged(worker, "/claim/photos/b") == await purged(worker, "/claim", first_id=2) == []
+    assert await purged(worker, "/claim", first_id=2) == ["/claim/photos/a"], "the list hides the real first entry"
+    assert await purged(worker, "/claim/photos/b") == await purged(worker, "/claim", first_id=3) == []
     assert await purged(worker, "/claim/photos", max_gap=10) == []
 
 
