@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "d54d07fc4d51d3534415c83f2de88b5c96986348"
+PREVIOUS_COMMIT = "9315f7a3c852b726e588c4bf9622e92dd90d5aaf"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
