@@ -17,9 +17,10 @@ from typing import Any
 from bench.harness.fs_cluster import on_cluster, read_metric
 from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
-from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.admin import lifecycle, partitions
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import identity, kill
+from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import volumehost_pb2 as pb
 from tests.support.waiting import WaitTimeout
 
@@ -135,6 +136,17 @@ class FsPlayground:
     def worker_metric(self, name: str, **labels: str) -> float:
         """Return the value of one series of the maintenance worker, or 0 if it does not exist."""
         return read_metric(self.playground.layout(), "fs-worker", name, **labels)
+
+    def locate(self, name: str) -> list[list[str]]:
+        """Return the process names of the metaservers of each partition of a file system, with the leader first."""
+        layout = self.playground.layout()
+        names = [f"metaserver{n}" for n in range(1, layout.state.metaservers + 1)]
+        processes = {layout.address(f"{each}.data"): each for each in names}
+        filesystem = self.on_cluster(lambda c: c.mds.filesystems.Get(filesystems_pb2.NameRequest(name=name)))
+        return [
+            [processes[one.address] for one in sorted(each.members, key=lambda one: one.chunkserver_id != each.leader)]
+            for each in self.on_cluster(lambda cluster: partitions.locate(cluster, filesystem))
+        ]
 
     def make_lead(self, name: str, change: Callable[[], Any]) -> None:
         """Make the named metaserver the Raft leader.

@@ -17,7 +17,7 @@ from curve_storage.fs.admin import quotas, space
 from curve_storage.fs.protocol.model import SpaceUsage
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import KiB, MiB
-from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until, until_data
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 from tests.integration.fs.space import claim
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400), pytest.mark.slow]
@@ -108,9 +108,8 @@ def test_guide_restores_a_deleted_claim_and_a_removed_tree_exactly(
 
     follow(files, name, guide, "Keep deleted files")
     shutil.rmtree(mounted.one / "rescued" / "reports")
-    until_data(lambda: not restored.exists())
+    assert not restored.exists()
     assert "restored 25 entries" in follow(files, name, guide, "Recover files")
-    until_data(restored.exists)
     assert describe(restored) == before
 
     shutil.rmtree(restored)
@@ -118,7 +117,7 @@ def test_guide_restores_a_deleted_claim_and_a_removed_tree_exactly(
     assert "no entry 999" in files.curve("fs", "trash", "restore", name, "/", "--id", 999, status=3).stderr
     files.curve("fs", "trash", "purge", name, "/rescued/reports/soft", "--yes")
     assert "may be incomplete" in files.curve("fs", "trash", "restore", name, "/rescued/reports", status=5).stderr
-    until_data(restored.exists)
+    assert restored.exists()
     shutil.rmtree(restored)
     assert "purged 24 entries" in follow(files, name, guide, "Empty the trash")
     files.curve("fs", "fsck", name)

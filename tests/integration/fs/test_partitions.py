@@ -48,17 +48,6 @@ def write_synced(path: Path) -> None:
         os.fsync(file)
 
 
-def locate(files: FsPlayground, name: str) -> list[list[str]]:
-    """Return the process names of each partition's metaservers, with the leader first."""
-    layout = files.playground.layout()
-    processes = {layout.address(f"metaserver{n}.data"): f"metaserver{n}" for n in range(1, METASERVER_COUNT + 1)}
-    filesystem = files.on_cluster(lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
-    return [
-        [processes[one.address] for one in sorted(each.members, key=lambda one: one.chunkserver_id != each.leader)]
-        for each in files.on_cluster(lambda cluster: partitions.locate(cluster, filesystem))
-    ]
-
-
 def test_guide_spreads_claims_over_copysets_that_survive_a_killed_metaserver(
     own_files: FsPlayground, tmp_path: Path
 ) -> None:
@@ -76,7 +65,7 @@ def test_guide_spreads_claims_over_copysets_that_survive_a_killed_metaserver(
         with pytest.raises(OSError, match=os.strerror(errno.EXDEV)):
             (shared.one / "b/file").rename(shared.one / "c/moved")
         until(lambda: files.worker_metric("curve_fs_partition_files", filesystem="shared", partition="2") == 3)
-        layout, members = files.playground.layout(), locate(files, "shared")[1]
+        layout, members = files.playground.layout(), files.locate("shared")[1]
         assert any(read_metric(layout, each, "curve_metaserver_requests_total", partition="1") for each in members)
 
         files.kill(members[0])
@@ -93,7 +82,7 @@ def test_mounted_claim_is_served_while_the_root_partition_has_no_majority(own_fi
     files = own_files
     with files.made("isolated") as shared:
         add_claims(files, shared)
-        members = locate(files, shared.name)
+        members = files.locate(shared.name)
         victims, claim = next(
             (pair, name)
             for pair in itertools.combinations(members[0], 2)

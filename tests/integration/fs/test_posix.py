@@ -23,7 +23,7 @@ import pytest
 
 from curve_storage.fs.protocol.model import CHUNK_SIZE
 from curve_storage.units import GiB, MiB
-from tests.integration.fs.cluster import until, until_data
+from tests.integration.fs.cluster import until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 
@@ -146,7 +146,7 @@ def test_chmod_and_setxattr_by_path_apply_to_file_replaced_on_another_mount(here
         (here / "new").rename(here / "file")
         before = (here / "file").stat().st_ctime_ns
         change(there / "file")
-        until_data(lambda before=before: (here / "file").stat().st_ctime_ns > before, 10)  # type: ignore[misc]
+        assert (here / "file").stat().st_ctime_ns > before
     with opened(here / "file") as file:
         (here / "file").unlink()
         os.fchmod(file, 0o400)

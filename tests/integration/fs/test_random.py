@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import os
 import random
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
@@ -105,25 +107,69 @@ def programs(directory: Path) -> Iterator[Programs]:
             print(program.last_operations())
 
 
+@contextmanager
+def frozen(pid: int) -> Iterator[None]:
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
 def kill_a_data_process(files: FsPlayground, mounts: tuple[Path, Path], rng: random.Random) -> None:
     victim = rng.choice(mounts)
     print(f"killing the data process of {victim}")
     files.kill(files.data_process(victim))
 
 
+def start_comparison(load: Programs, mounted: MountedFilesystem, local: Path) -> None:
+    (local / "local").mkdir()
+    load.start("compare", mounted.one, mounted.other, local / "local")
+    for mount in (mounted.one, mounted.other):
+        load.start("look", mount / "tree")
+
+
 def test_two_mounts_give_the_results_of_a_local_directory(
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
+) -> None:
+    with programs(tmp_path) as load:
+        start_comparison(load, mounted, tmp_path)
+        for _ in range(ROUNDS // 2):
+            load.advance(150)
+            kill_a_data_process(files, (mounted.one, mounted.other), load.rng)
+        load.advance(150)
+
+
+@pytest.mark.slow
+def test_two_mounts_give_the_results_of_a_local_directory_while_leaders_change(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     mounts = (mounted.one, mounted.other)
     with programs(tmp_path) as load:
-        for name in ("first", "second"):
-            for root in (mounted.one, tmp_path):
-                (root / name).mkdir()
-            load.start("compare", mounted.one / name, mounted.other / name, tmp_path / name)
-        for _ in range(ROUNDS):
-            load.advance(60)
+        start_comparison(load, mounted, tmp_path)
+        for number in range(ROUNDS):
+            load.advance(150)
+            leader = files.playground.identity(files.locate(mounted.name)[0][0])
+            assert leader is not None
+            if number % 2:
+                print("killing the leader")
+                files.kill(leader.pid)
+                kill_a_data_process(files, mounts, load.rng)
+                load.advance(100)
+                files.heal()
+            else:
+                print("freezing the leader, which then returns with its old state")
+                with frozen(leader.pid):
+                    load.advance(100)
+            load.advance(100)
+            # The other mount goes on until the programs need the frozen one, which then has to catch up.
+            victim = load.rng.choice(mounts)
+            print(f"freezing the data process of {victim}")
+            with frozen(files.data_process(victim)):
+                time.sleep(load.rng.uniform(0.2, 2.0))
+            load.advance(50)
             kill_a_data_process(files, mounts, load.rng)
-        load.advance(60)
+        load.advance(150)
 
 
 def test_concurrent_readers_and_lock_holders_see_only_correct_data(

@@ -2,7 +2,7 @@
 
 Like Linux, it resends unanswered requests on demand, serializes changes to each inode, and caches file pages until an
 open or a notification invalidates them. It caches no names or attributes, so it sends more requests than Linux, and
-every reply is checked.
+every reply is checked. `caching_kernel` adds those caches.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import itertools
 import os
 import stat
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
@@ -47,9 +47,21 @@ class Handle(NamedTuple):
     flags: int
 
 
-def _seen(reply: bytes, at: int) -> Seen:
+def decode_attributes(reply: bytes, at: int) -> Seen:
     fields = abi.ATTR.unpack_from(reply, at)
     return Seen(fields[0], fields[12], fields[9], fields[1], fields[10])
+
+
+def decode_listing(reply: bytes) -> Iterator[tuple[bytes, int]]:
+    """Yield the name and the offset of each entry in a reply to READDIRPLUS, except for "." and ".."."""
+    at = 0
+    while at < len(reply):
+        dirent = at + abi.ENTRY_OUT_HEAD.size + abi.ATTR.size
+        length = abi.DIRENT.unpack_from(reply, dirent)[2]
+        name = reply[dirent + abi.DIRENT.size :][:length]
+        if name not in (b".", b".."):
+            yield name, at
+        at = dirent + abi.DIRENT.size + length + -length % 8
 
 
 class Device:
@@ -168,6 +180,8 @@ class Kernel:
         self._held: dict[int, int] = {}
         """For each inode, the number of shared holders of its lock, or -1 if it is held exclusively."""
         self._waiting: list[asyncio.Future[None]] = []
+        self._on_unlock: list[Callable[[], None]] = []
+        self._offered = _OFFERED
         self._threads = itertools.count(1)
 
     def _notice(self, code: int, body: bytes) -> None:
@@ -182,7 +196,8 @@ class Kernel:
             self._process.world.fail(f"{self._process.name} waits for the kernel, which may be waiting for it")
 
     @asynccontextmanager
-    async def _locked(self, *nodes: int, shared: bool = False) -> AsyncIterator[None]:
+    async def locked(self, *nodes: int, shared: bool = False) -> AsyncIterator[None]:
+        """Hold the locks of these inodes."""
         held = self._held
         while any(held.get(node, 0) < 0 if shared else held.get(node, 0) for node in nodes):
             self._waiting.append(asyncio.get_running_loop().create_future())
@@ -194,63 +209,58 @@ class Kernel:
         finally:
             for node in nodes:
                 held[node] = held[node] - 1 if shared else 0
+            callbacks, self._on_unlock = self._on_unlock, []
+            for callback in callbacks:
+                callback()
             waiting, self._waiting = self._waiting, []
             for each in waiting:
                 each.set_result(None)
 
     async def begin(self) -> None:
-        body = abi.INIT_IN.pack(abi.MAJOR, abi.MINOR, 0, _OFFERED & 0xFFFFFFFF) + abi.INIT_IN_FLAGS2.pack(
-            _OFFERED >> 32
-        )
+        high, low = divmod(self._offered, 1 << 32)
+        body = abi.INIT_IN.pack(abi.MAJOR, abi.MINOR, 0, low) + abi.INIT_IN_FLAGS2.pack(high)
         await self._request(Opcode.INIT, 0, body)
 
     # --- names -------------------------------------------------------------------------------------------------------
 
     async def lookup(self, parent: int, name: bytes) -> Seen:
-        async with self._locked(parent, shared=True):
-            return _seen(await self._request(Opcode.LOOKUP, parent, name + b"\0"), abi.ENTRY_OUT_HEAD.size)
+        async with self.locked(parent, shared=True):
+            return decode_attributes(await self._request(Opcode.LOOKUP, parent, name + b"\0"), abi.ENTRY_OUT_HEAD.size)
 
     async def listing(self, node: int) -> dict[bytes, Seen]:
         """Return the entries of a directory, which must be small enough to fit into one reply."""
-        async with self._locked(node, shared=True):
+        async with self.locked(node, shared=True):
             reply = await self._request(Opcode.READDIRPLUS, node, abi.IO_IN.pack(0, 0, 4 * PAGE, 0, 0, 0, 0))
-        found, at = {}, 0
-        while at < len(reply):
-            seen = _seen(reply, at + abi.ENTRY_OUT_HEAD.size)
-            at += abi.ENTRY_OUT_HEAD.size + abi.ATTR.size
-            length = abi.DIRENT.unpack_from(reply, at)[2]
-            at += abi.DIRENT.size
-            name = reply[at : at + length]
+        found = {}
+        for name, at in decode_listing(reply):
             if name in found:
                 self._process.world.fail(f"{self._process.name} lists {name!r} twice")
-            if name not in (b".", b".."):
-                found[name] = seen
-            at += length + -length % 8
+            found[name] = decode_attributes(reply, at + abi.ENTRY_OUT_HEAD.size)
         return found
 
     async def _change(self, opcode: int, parent: int, body: bytes, *more: int, tag: int = 0) -> bytes:
-        async with self._locked(parent, *more):
+        async with self.locked(parent, *more):
             return await self._request(opcode, parent, body + b"\0", tag)
 
     async def mkdir(self, parent: int, name: bytes, tag: int) -> Seen:
         reply = await self._change(Opcode.MKDIR, parent, abi.MKDIR_IN.pack(0o755, 0) + name, tag=tag)
-        return _seen(reply, abi.ENTRY_OUT_HEAD.size)
+        return decode_attributes(reply, abi.ENTRY_OUT_HEAD.size)
 
     async def symlink(self, parent: int, name: bytes, tag: int) -> Seen:
         reply = await self._change(Opcode.SYMLINK, parent, name + b"\0there", tag=tag)
-        return _seen(reply, abi.ENTRY_OUT_HEAD.size)
+        return decode_attributes(reply, abi.ENTRY_OUT_HEAD.size)
 
     async def create(self, parent: int, name: bytes, tag: int, flags: int) -> tuple[Seen, Handle]:
         body = abi.CREATE_IN.pack(flags | os.O_CREAT, stat.S_IFREG | 0o644, 0, 0) + name
         reply = await self._change(Opcode.CREATE, parent, body, tag=tag)
-        seen = _seen(reply, abi.ENTRY_OUT_HEAD.size)
+        seen = decode_attributes(reply, abi.ENTRY_OUT_HEAD.size)
         return seen, self._opened(seen.node, flags, reply[abi.ENTRY_OUT_HEAD.size + abi.ATTR.size :])
 
     async def create_temporary(self, parent: int) -> Handle:
         """Open a new file with O_TMPFILE."""
         body = abi.CREATE_IN.pack(os.O_RDWR, stat.S_IFREG | 0o644, 0, 0) + b"/"
         reply = await self._change(Opcode.TMPFILE, parent, body)
-        node = _seen(reply, abi.ENTRY_OUT_HEAD.size).node
+        node = decode_attributes(reply, abi.ENTRY_OUT_HEAD.size).node
         return self._opened(node, os.O_RDWR, reply[abi.ENTRY_OUT_HEAD.size + abi.ATTR.size :])
 
     async def link(self, node: int, parent: int, name: bytes) -> None:
@@ -266,20 +276,20 @@ class Kernel:
         )
 
     async def sync_directory(self, node: int) -> None:
-        async with self._locked(node):
+        async with self.locked(node):
             await self._request(Opcode.FSYNCDIR, node, abi.FSYNC_IN.pack(0, 0, 0))
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
     async def stat(self, node: int) -> Seen:
-        return _seen(await self._request(Opcode.GETATTR, node, bytes(16)), abi.ATTR_OUT_HEAD.size)
+        return decode_attributes(await self._request(Opcode.GETATTR, node, bytes(16)), abi.ATTR_OUT_HEAD.size)
 
-    async def _set(self, node: int, valid: int, size: int = 0, mode: int = 0) -> None:
-        body = abi.SETATTR_IN.pack(valid, 0, 0, size, 0, 0, 0, 0, 0, 0, 0, mode, 0, 0, 0, 0)
+    async def _set(self, node: int, valid: int, size: int = 0, mode: int = 0, gid: int = 0) -> None:
+        body = abi.SETATTR_IN.pack(valid, 0, 0, size, 0, 0, 0, 0, 0, 0, 0, mode, 0, 0, gid, 0)
         await self._request(Opcode.SETATTR, node, body)
 
     async def chmod(self, seen: Seen, mode: int) -> None:
-        async with self._locked(seen.node):
+        async with self.locked(seen.node):
             try:
                 await self._set(seen.node, abi.SetAttr.MODE, mode=stat.S_IFMT(seen.mode) | mode)
             # For an unlinked file the mount applies the mode but replies ESTALE, so that the kernel repeats the lookup.
@@ -287,13 +297,20 @@ class Kernel:
                 if error.errno != errno.ESTALE or (await self.stat(seen.node)).mode & 0o777 != mode:
                     raise
 
+    async def chgrp(self, node: int, gid: int) -> None:
+        async with self.locked(node):
+            await self._set(node, abi.SetAttr.GID, gid=gid)
+
+    async def list_xattrs(self, node: int) -> list[bytes]:
+        return (await self._request(Opcode.LISTXATTR, node, abi.XATTR_SIZE.pack(PAGE, 0))).split(b"\0")[:-1]
+
     async def set_xattr(self, node: int, name: bytes, value: bytes) -> None:
         body = abi.SETXATTR_IN.pack(len(value), 0) + abi.SETXATTR_IN_EXT.pack(0, 0) + name + b"\0" + value
-        async with self._locked(node):
+        async with self.locked(node):
             await self._request(Opcode.SETXATTR, node, body)
 
     async def truncate(self, node: int, size: int) -> None:
-        async with self._locked(node):
+        async with self.locked(node):
             try:
                 await self._set(node, abi.SetAttr.SIZE, size=size)
             finally:
@@ -323,7 +340,7 @@ class Kernel:
         return await self._request(Opcode.READ, handle.node, body)
 
     async def write_through(self, handle: Handle, offset: int, data: bytes) -> None:
-        async with self._locked(handle.node):
+        async with self.locked(handle.node):
             await self._write(handle, offset, data)
 
     async def _write(self, handle: Handle, offset: int, data: bytes) -> None:
@@ -334,7 +351,7 @@ class Kernel:
         if handle.flags & os.O_DIRECT:
             return await self.read_through(handle, offset, size)
         # The shared inode lock stands in for the kernel's page locks.
-        async with self._locked(handle.node, shared=True):
+        async with self.locked(handle.node, shared=True):
             pages, wanted = self._pages.setdefault(handle.node, {}), range(offset, offset + size, PAGE)
             if all(at in pages for at in wanted):
                 self._process.world.counts["reads of pages"] += 1
@@ -344,7 +361,7 @@ class Kernel:
             return data
 
     async def write(self, handle: Handle, offset: int, data: bytes) -> None:
-        async with self._locked(handle.node):
+        async with self.locked(handle.node):
             pages = self._pages.setdefault(handle.node, {})
             for at in range(offset, offset + len(data), PAGE):
                 pages.pop(at, None)
@@ -359,7 +376,7 @@ class Kernel:
 
     async def punch(self, handle: Handle, offset: int, size: int) -> None:
         mode = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.KEEP_SIZE
-        async with self._locked(handle.node):
+        async with self.locked(handle.node):
             for at in range(offset, offset + size, PAGE):
                 self._pages.get(handle.node, {}).pop(at, None)
             await self._request(
@@ -367,7 +384,7 @@ class Kernel:
             )
 
     async def sync(self, handle: Handle) -> None:
-        async with self._locked(handle.node):
+        async with self.locked(handle.node):
             await self._request(Opcode.FSYNC, handle.node, abi.FSYNC_IN.pack(handle.number, 0, 0))
 
     async def flush(self, handle: Handle) -> None:

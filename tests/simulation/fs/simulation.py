@@ -26,7 +26,10 @@ from tests.simulation.cluster.simulation import ClusterRun
 from tests.simulation.cluster.workload import Director
 from tests.simulation.cluster.world import StorageMachine
 from tests.simulation.fs import store as files_store
+from tests.simulation.fs.coherence import CoherenceWorkload
+from tests.simulation.fs.coherence_races import CoherenceRaceWorkload
 from tests.simulation.fs.hostile import HostileClient
+from tests.simulation.fs.kernel import Kernel
 from tests.simulation.fs.ledger import everything, inconsistency
 from tests.simulation.fs.maintenance_races import MaintenanceRaceWorkload
 from tests.simulation.fs.object_servers import SERVICE, ObjectServers
@@ -47,6 +50,8 @@ EVENTS = 300
 OBJECT_SERVERS = "object servers"
 """The focus in which real object servers store the data and are killed and paused."""
 _WITHIN = 120.0
+_READY_WITHIN = 300.0
+"""The seconds for mounting and for a scripted scenario, in which several leases may have to expire."""
 _LOAD_WITHIN = 90.0
 _MAX_TOTAL = 12
 """The weight of the fault that a run focuses on."""
@@ -56,6 +61,8 @@ _OF_CLUSTERS = {
 }  # fmt: skip
 """The weights of the faults that are shared with the block storage simulation."""
 _WORKLOADS = {
+    "coherence": CoherenceWorkload,
+    "coherence races": CoherenceRaceWorkload,
     "quotas": QuotaWorkload,
     "read leases": RereadingWorkload,
     "stale lease": StaleLeaseWorkload,
@@ -120,6 +127,7 @@ class FileFaults(Faults):
             "takeover": self.takeover, "hand-over": self.hand_over, "node lost": self.lose_node,
             "node cut off": self.cut_off, "store away": self.store_away, "MDS away": self.mds_away,
             OBJECT_SERVERS: self.fail_object_server, "worker": self.fail_worker, "store full": self.fill_store,
+            "new leader": world.transfer_leadership,
         }  # fmt: skip
         weights: dict[str, float] = {**_OF_CLUSTERS, "takeover": 8, "hand-over": 2, "store away": 2, "MDS away": 1}
         weights |= {"node lost": self.rng.choice((0, 1)), "node cut off": self.rng.choice((0, 1))}
@@ -127,6 +135,9 @@ class FileFaults(Faults):
         if busy:
             weights = {name: weight / 6 if name in _OF_CLUSTERS else weight for name, weight in weights.items()}
             weights |= {"heal": 3, "store away": 0.3, "MDS away": 0.2}
+        if any(node.make_kernel is not Kernel for node in world.nodes):
+            # These faults take effect before a kernel's cache has timed out.
+            weights |= {"new leader": 4, "pause": 4, "reset": 3, "wall clock": 1, "hang": 1, "one-way": 1}
         if focus:
             weights[focus] = 4 if focus == OBJECT_SERVERS else _MAX_TOTAL
         self.names, self.weights = list(weights), list(weights.values())
@@ -349,6 +360,7 @@ class FilesLife(ClusterRun):
         if focus == OBJECT_SERVERS:
             world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if not volumes]
             world.object_servers, volumes = ObjectServers(world), False
+        nodes = 3 if workload is CoherenceRaceWorkload else nodes
         self.load = workload(world, nodes, patient=patient, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         # The scripted scenarios need a mount that takes leases.
@@ -357,6 +369,7 @@ class FilesLife(ClusterRun):
         world.nodes[0].read_leases |= workload in (StaleReadLeaseWorkload, RereadingWorkload)
         if workload is RereadingWorkload:
             world.read_lease_settings |= {"RETRY_SECONDS": 0.1, "CONTENDED_MS": 300}
+        self.load.configure()
         world.workers += [WorkerMachine(world, f"worker{number}") for number in range(2)]
         if scarce:
             world.store.headroom, world.store.foreign_bytes = 400 * KiB, rng.choice((0, 100 * MiB))
@@ -397,7 +410,7 @@ class FilesLife(ClusterRun):
         self._until(lambda: director.made, _WITHIN, "the file system is not made")
         for node in world.nodes:
             node.boot()
-        self._until(lambda: director.ready and self.load.ready, _WITHIN, "the file system is not mounted")
+        self._until(lambda: director.ready and self.load.ready, _READY_WITHIN, "the file system is not mounted")
         for worker in world.workers:
             worker.process.start()
         self.faults.start()
@@ -493,6 +506,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
 
     `focus` is the kind of fault to inject most often, or one of these workloads:
 
+    - "coherence": the kernels cache names and attributes, and every change must be seen everywhere at once.
     - "locks": the mounts compete for locks on a few files.
     - "open files": some unlinked files are held open for a long time.
     - "quotas": a quota directory is kept full while a hostile client attacks.
@@ -500,7 +514,8 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "scarce space": the store has so little free space that garbage is collected early and writes have to wait.
     - "snapshots": snapshots are taken, restored and deleted while the mounts write.
     - "stores": stores are added and drained, and unchanged files move to a cold store.
-    - "stale lease", "stale read lease", "maintenance races": the scenario in the module of that name runs first.
+    - "stale lease", "stale read lease", "maintenance races", "coherence races": the scenario in the module of that name
+      runs first.
 
     Raises:
         Violation: A check failed. The error includes the seed and the last 100 events.

@@ -63,6 +63,9 @@ class Workload:
         self.verified: set[int] = set()
         """The IDs of the mounts that have finished their final verification."""
 
+    def configure(self) -> None:
+        """Adapt the nodes to the workload, before they start."""
+
     def crowd_locks(self) -> None:
         """Make all mounts compete for the same few files, always under a lock."""
         self.pace, self.share_of_names, self.strangers, self.share_of_locks = 0.1, 0.05, 0.6, 1.0

@@ -70,6 +70,16 @@ class FilesWorld(World):
     def metaservers(self) -> list[MetaMachine]:
         return [each for each in self.chunkservers if isinstance(each, MetaMachine)]
 
+    def transfer_leadership(self) -> None:
+        """Make each leader among the metaservers hand over to another voter, which is faster than an election."""
+        for machine in self.metaservers:
+            for group in machine.host.engine.groups if machine.serving else ():
+                status = machine.host.status(group)
+                others = sorted(set(status.membership.voters) - {machine.host.member_id})
+                if status.role.value == "leader" and others and machine.process.loop is not None:
+                    self.note("fault", f"{machine.process.name} transfers its leadership")
+                    machine.process.loop.call_soon(machine.host.transfer_leader, group, self.rng.choice(others))
+
 
 class MetaMachine(StorageMachine):
     """A metaserver and its disk."""
@@ -107,6 +117,7 @@ class FileNode:
         self._cache = CacheLimits(world.rng.choice((0, 300 * KiB, 256 * MiB)), 0.1)
         self.write_behind = world.rng.random() >= 0.1
         self.read_leases = True
+        self.make_kernel: Callable[[Process], Kernel] = Kernel
 
     @property
     def read_cache(self) -> ReadCache:
@@ -116,7 +127,7 @@ class FileNode:
     def boot(self) -> None:
         """Start the node with a new mount."""
         self.mount = next(self.world.mounts)
-        self.kernel = Kernel(self.process)
+        self.kernel = self.make_kernel(self.process)
         self.mounted = False
         self._descriptor = FIRST_HANDLE - self.mount
         self._facts: SessionParameters | None = None

@@ -78,6 +78,7 @@ def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: WriteAdmission) -> N
 def all_mutations() -> list[Mutation]:
     from tests.simulation.mutations import (
         clusters,
+        coherence,
         consensus,
         layers,
         maintenance,
@@ -88,6 +89,6 @@ def all_mutations() -> list[Mutation]:
     )
     from tests.simulation.mutations import files as mutations_of_files
 
-    assert clusters and consensus and mutations_of_files and storage
+    assert clusters and coherence and consensus and mutations_of_files and storage
     assert layers and maintenance and object_servers and shared_volumes and snapshot_operations
     return MUTATIONS

@@ -138,6 +138,8 @@ class Process:
         """Whether disk operations never complete."""
         self.threaded = False
         """Whether the current code simulates a worker thread."""
+        self.thread_waits: list[Callable[[Callable[[], None]], None]] = []
+        """The blocking calls that the current worker thread has made. Each calls its argument when it has returned."""
         self._stuck: list[Callable[[], object]] = []
         self.on_kill: list[Callable[[], object]] = []
         self._buried: list[ProcessLoop] = []
@@ -388,6 +390,7 @@ class ProcessLoop:
                 failure = error
             finally:
                 self.process.threaded = False
+                waits, self.process.thread_waits = self.process.thread_waits, []
 
             def settle() -> None:
                 if future.done():
@@ -397,11 +400,17 @@ class ProcessLoop:
                 else:
                     future.set_result(result)
 
-            self.call_soon(settle)
+            self._after_waits(waits, settle)
 
         if self.alive:
             self.process.on_disk(executor.enqueue(work) if isinstance(executor, OneThread) else work)
         return future
+
+    def _after_waits(self, waits: list[Callable[[Callable[[], None]], None]], then: Callable[[], None]) -> None:
+        if waits and self.alive:
+            waits[0](lambda: self._after_waits(waits[1:], then))
+        else:
+            self.call_soon(then)
 
     def later(self, delay: float, action: Callable[[], Any]) -> None:
         """Run an action after `delay` seconds of virtual time, regardless of the process's clock rate."""

@@ -89,6 +89,21 @@ def test_stores_are_added_and_drained_under_load_and_faults() -> None:
     assert all(total[kind] for kind in kinds), total
 
 
+@pytest.mark.parametrize("seed", [1, pytest.param(4, marks=pytest.mark.slow)], ids=["new kernel", "old kernel"])
+def test_no_kernel_answers_from_its_cache_after_a_change_has_returned(seed: int) -> None:
+    simulation.run(seed, 0, focus="coherence races")
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.slow
+def test_changes_are_seen_on_every_mount_under_random_faults() -> None:
+    kinds = ("cached names", "cached attributes", "changes behind", "cached replies", "new leader", "takeover", "pause")
+    total: Counter[str] = Counter()
+    for seed in range(1, 7):
+        total += simulation.run(seed, 150, focus="coherence").world.counts
+    assert all(total[kind] for kind in kinds), total
+
+
 @pytest.mark.parametrize("seed", [1, 2])
 def test_maintenance_that_races_with_mounts_loses_nothing(seed: int) -> None:
     simulation.run(seed, 0, focus="maintenance races")
