@@ -186,7 +186,10 @@ class CachingKernel(Kernel):
         super()._notice(code, body)
         process = self._process
         if code == abi.Notify.INVAL_INODE:
-            directory, apply = 0, partial(self._invalidate, abi.NOTIFY_INVAL_INODE.unpack(body)[0])
+            node = abi.NOTIFY_INVAL_INODE.unpack(body)[0]
+            if node not in self._attributes:
+                raise FileNotFoundError(errno.ENOENT, "no such inode")
+            directory, apply = 0, partial(self._invalidate, node)
         elif code == abi.Notify.INVAL_ENTRY:
             directory, length, flags = abi.EXPIRE_ENTRY.unpack_from(body)
             apply = partial(self._expire, directory, body[abi.EXPIRE_ENTRY.size :][:length], flags)

@@ -174,8 +174,9 @@ class CoherenceRaceWorkload(CoherenceWorkload):
     async def _slow_thread(self, subject: Subject) -> None:
         """A thread applies its reply only after the invalidation, first for a new name and then for an expired one."""
         kernel = kernel_of(self.reader)
-        for _ in range(2):
-            kernel.wake_delays = (0.015,)
+        # Only the invalidation of a name that is being revalidated depends on a short delay.
+        for delay in (0.1, 0.1 if isinstance(subject, Owner) else 0.015):
+            kernel.wake_delays = (delay,)
             looking = asyncio.create_task(self.look(subject, self.reader))
             await asyncio.sleep(0.005)
             await self.change(subject, self.writer)

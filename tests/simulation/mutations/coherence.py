@@ -80,4 +80,9 @@ def new_data_processes_acknowledge_at_once(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("An invalidation overtakes a reply that the kernel has not processed yet", FILES, _RACES)
 def invalidations_overtake_replies(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(kernel_cache, "SETTLE_SECONDS", 0.0)
+    patch.setattr(kernel_cache, "SETTLE_SECONDS", 0.001)
+
+
+@mutation("An inode that the kernel does not have yet counts as invalidated", FILES, _RACES)
+def unknown_inodes_count_as_invalidated(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(kernel_cache, "_MAX_PROCESSING_SECONDS", 0.0)

@@ -34,6 +34,7 @@ UNCACHED_REPLIES: Final = 64
 """The number of GETATTR replies that are not cached after an invalidation. Further changes then need not wait."""
 UNCACHED_NAMES_SECONDS: Final = 30.0
 """Seconds for which names are not cached where the mount has had to wait for their timeout."""
+_MAX_PROCESSING_SECONDS: Final = HOLD_SECONDS - CACHE_SECONDS
 _ALL_DIRECTORIES: Final = 0
 _MAX_ACL_INODES: Final = 65536
 _RETRY_SECONDS: Final = 0.25
@@ -223,26 +224,39 @@ class KernelCache:
     async def invalidate(self, attributes: list[int], names: list[int]) -> None:
         """Wait until the kernel has stopped using the attributes of some inodes and the names of others."""
         now = self._invalidated_at = self._now()
-        cached, settled_at = [], self._inherited_until
+        cached: dict[int, float] = {}
+        settled_at = self._inherited_until
         for ino in attributes:
             sent = self._inodes.get(ino)
             if sent is not None and now < sent.until:
                 sent.until = sent.no_xattrs_until = _NEVER
                 sent.uncached_replies = UNCACHED_REPLIES
                 settled_at = max(settled_at, sent.settled_at)
-                cached.append(ino)
+                cached[ino] = sent.settled_at + _MAX_PROCESSING_SECONDS
         for name in self._names_sent_until(now, names).values():
             settled_at = max(settled_at, name.sent_at + SETTLE_SECONDS)
         if now < settled_at:
             await asyncio.sleep(settled_at - now)
-        for ino in cached:
-            self._files.kernel.invalidate_attributes(ino)
+        await self._invalidate_attributes(cached)
         # A rename in this mount can move a name while the kernel waits for the lock of its directory.
         while stale := self._names_sent_until(now, names):
             await self._expire(stale)
             for key, name in stale.items():
                 if self._names.get(key) is name:
                     self.forget(key)
+
+    async def _invalidate_attributes(self, deadlines: dict[int, float]) -> None:
+        """Invalidate the attributes of inodes, each of which the kernel may get to know until its monotonic deadline.
+
+        The kernel ignores the notification for an inode that it does not have. It has then either dropped the inode, or
+        the thread that looked it up has not run since and is still going to cache the old attributes.
+        """
+        while deadlines:
+            now, kernel = self._now(), self._files.kernel
+            unknown = [ino for ino in deadlines if not kernel.invalidate_if_known(ino)]
+            deadlines = {ino: deadlines[ino] for ino in unknown if now < deadlines[ino]}
+            if deadlines:
+                await asyncio.sleep(SETTLE_SECONDS)
 
     def _names_sent_until(self, time: float, inos: list[int]) -> dict[NameKey, _CachedName]:
         """Return the names of these inodes that the kernel has received up to `time` and may still use."""

@@ -37,14 +37,20 @@ class Mount:
     def __init__(self) -> None:
         self.clock = ManualClock()
         self.notified: list[Any] = []
+        self.has_inode_from = float("-inf")
         self.tasks: list[asyncio.Task[None]] = []
         self.files: Any = SimpleNamespace(
             clock=self.clock,
-            kernel=SimpleNamespace(invalidate_attributes=self.notified.append),
+            kernel=SimpleNamespace(invalidate_if_known=self._invalidate_if_known),
             expire_names=self._expire_names,
             start=lambda work: self.tasks.append(asyncio.create_task(work)),
         )
         self.cache = KernelCache(self.files, inherited=False)
+
+    def _invalidate_if_known(self, ino: int) -> bool:
+        if is_known := self.clock.monotonic() >= self.has_inode_from:
+            self.notified.append(ino)
+        return is_known
 
     async def _expire_names(self, names: list[Any]) -> None:
         self.notified += names
@@ -99,6 +105,16 @@ async def test_invalidation_does_not_overtake_a_recent_reply(mount: Mount) -> No
     mount.look_up()
     assert await mount.seconds_to_invalidate() == pytest.approx(SETTLE_SECONDS)
     assert mount.notified == [FILE, (DIRECTORY, b"file")]
+
+
+@pytest.mark.parametrize(("delay", "notified"), [(0.1, [FILE]), (float("inf"), [])], ids=["slow thread", "dropped"])
+async def test_invalidation_waits_briefly_for_the_kernel_to_have_the_inode(
+    mount: Mount, delay: float, notified: list[int]
+) -> None:
+    mount.cache.cache_attributes(inode(), mount.begin())
+    mount.has_inode_from = mount.clock.monotonic() + delay
+    assert await mount.seconds_to_invalidate() < 0.3
+    assert mount.notified == notified
 
 
 @pytest.mark.parametrize(("mode", "seconds"), [(0o100644, 0), (0o100600, SETTLE_SECONDS)])
