@@ -371,7 +371,7 @@ class Kernel:
 
     async def preallocate(self, handle: Handle, size: int) -> None:
         body = abi.FALLOCATE_IN.pack(handle.number, 0, size, abi.Fallocate.KEEP_SIZE, 0)
-        async with self._locked(handle.node):
+        async with self.locked(handle.node):
             await self._request(Opcode.FALLOCATE, handle.node, body)
 
     async def punch(self, handle: Handle, offset: int, size: int) -> None:
