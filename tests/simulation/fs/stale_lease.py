@@ -27,6 +27,8 @@ class StaleLeaseWorkload(Workload):
             await asyncio.sleep(0.05)
         await asyncio.sleep(1.0)
         directory = await holder.kernel.mkdir(ROOT_INO, b"leased", program._tag("directory"))
+        # That may have recalled another mount's lease, after which this mount briefly acquires none.
+        await asyncio.sleep(1.0)
         for name in (b"a", b"b", b"c"):
             leased: Seen = await holder.kernel.mkdir(directory.node, name, program._tag("directory"))
         await holder.kernel.sync_directory(directory.node)
