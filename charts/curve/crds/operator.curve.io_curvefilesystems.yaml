@@ -295,7 +295,7 @@ spec:
                     - *id005
                   afterDays:
                     default: 30
-                    description: Days since its last modification after which a file of 1Mi or more moves
+                    description: Days without any change after which a file of 1Mi or more moves
                     maximum: 36500
                     minimum: 1
                     type: integer

@@ -75,7 +75,7 @@ class Tiering(ApiModel):
         default=30,
         ge=1,
         le=36500,
-        description="Days since its last modification after which a file of 1Mi or more moves",
+        description="Days without any change after which a file of 1Mi or more moves",
     )
 
 

@@ -293,7 +293,7 @@ class MdsDaemon:
         log.warning("no longer the MDS leader", reason=reason)
 
     def _on_overload(self, seconds: float) -> None:
-        """Do not hold the time in which calls could not get through against the clients and chunkservers."""
+        """Count and log an overload of `seconds`, and extend the deadlines of clients and chunkservers by that time."""
         _overloaded.inc(seconds)
         if self._term is not None and self._election.is_leader():
             self._term.allow_for_overload(seconds)

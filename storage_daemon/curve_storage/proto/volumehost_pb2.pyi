@@ -547,7 +547,7 @@ class UnmountRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     force: _builtins.bool
-    """Unmount even if it is in use or the cluster is down. Data that was not closed or synced is lost."""
+    """Unmount even if it is in use or the cluster is down. Data that was not synced is lost."""
     def __init__(
         self,
         *,

@@ -37,7 +37,7 @@ its arguments:
     t id                       a removed name in the trash
     n dir id                   the index of those names by quota directory
     j parent name              the ID of the newest file in the trash that had this name
-    v dir id                   the index of the files in the trash that have such a newer one
+    v dir id                   the index of old versions: files in the trash whose name was removed again
     P parent                   the newest entry that was purged from a directory
     d id                       a deleted quota directory in the trash
     b                          the ID of the import that fills, or has filled, the partition

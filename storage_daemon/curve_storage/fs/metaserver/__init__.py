@@ -5,6 +5,7 @@ of `fs.metadata` to their own RocksDB database.
 
 - `main`, `daemon`, `config`: the program and its assembly.
 - `service`: receives commands and queries on the data port. `lease_recall` notifies lease holders.
+- `cache_holders`: delays the reply to a change until other mounts have invalidated their kernels' caches.
 - `state_machine`, `raft_snapshot`, `replica_store`: a replica, its transfer to another member, and its directory.
 - `kv_store`: the RocksDB wrapper. `deferred_writes` and `disk_full` handle a full disk.
 - `exports`, `wal_decoder`, `inventory`: support for `curve fs dump`, `curve fs waldump` and restoring the MDS.

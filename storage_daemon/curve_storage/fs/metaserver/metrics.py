@@ -61,7 +61,7 @@ class DeletionBacklogCollector(ScrapeCollector):
 
 
 class ServerCollector(ScrapeCollector):
-    """Exports the state of the disk and `MetaService.answered`, which is cheaper than a Prometheus counter."""
+    """Exports the state of the disk, and counts that are kept in dictionaries because that is cheaper."""
 
     def __init__(
         self, store: MetaStore, answered: Mapping[tuple[int, int, str], int], invalidations: Counter[str]

@@ -174,6 +174,7 @@ class MetadataStateMachine:
         """Do nothing, because `apply` leaves no work to finish at the end of a batch."""
 
     def on_role(self, leader: bool, term: int) -> None:
+        """Forget what mounts have cached, because another leader may have answered them in the meantime."""
         self._term, self._inherited_until = term, self._context.clock.monotonic() + HOLD_SECONDS
         self._holders: dict[tuple[int, int], CacheHolders] = {}
 

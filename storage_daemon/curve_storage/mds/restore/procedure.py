@@ -56,7 +56,7 @@ from curve_storage.units import SEGMENT_SIZE
 
 _POLL_INTERVAL = 0.25
 MAX_PENDING_CLAIMS = 64
-"""The number of claims in progress from which further clients are told to try again later."""
+"""The maximum number of claims in progress. Further clients are told to try again later."""
 _CONCURRENT_FENCES = 8
 """The number of volumes that are fenced at a time."""
 _UNSEEN_IDS = 1000
@@ -276,7 +276,7 @@ class RestoreProcedure:
             raise Unavailable("the metadata is being restored, and many writers are waiting", todo="Retry the request")
 
     def _await_more_claims(self) -> None:
-        """Leave time for another attempt: thousands of claims take longer than a session TTL."""
+        """Accept claims for at least another half session TTL, because thousands of them take longer than a TTL."""
         context = self._context
         self._claim_deadline = max(self._claim_deadline, context.clock.monotonic() + context.config.session_ttl / 2)
 

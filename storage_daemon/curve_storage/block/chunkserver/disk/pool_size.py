@@ -28,7 +28,7 @@ _OTHER_DAEMONS_BYTES: Final = GiB
 _MAX_FOREIGN_FRACTION: Final = 0.1
 """A file system counts as shared if other data takes more than this fraction of it."""
 _MIN_GROWTH: Final = 1.01
-"""The factor from which a file system counts as enlarged. The size that some report varies slightly with their use."""
+"""A file system counts as enlarged if it has grown by this factor. The size of some varies slightly with their use."""
 
 
 @dataclass(frozen=True)

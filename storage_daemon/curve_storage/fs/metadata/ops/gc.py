@@ -31,6 +31,7 @@ _MAX_GARBAGE_PER_REPLY: Final = 512
 """The maximum number of garbage slices in one reply."""
 _XATTR_BYTES_PER_SLICE: Final = 256
 _FEW_SLICES: Final = 2
+"""A file that has never had more slices than this is removed without truncating it first."""
 _POSTPONED: Final = 1 << 62
 """Added to the time in the key of garbage that could not be deleted, so that it sorts after all other garbage. Such
 a key ends with the time of the first failure."""

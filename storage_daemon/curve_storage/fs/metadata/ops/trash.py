@@ -122,6 +122,7 @@ def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
 
 
 def _least_needed(partition: Partition, quota_dir: int) -> list[TrashEntry]:
+    """Return the entries of a quota directory to purge first: old versions of files, or else the oldest entries."""
     versions = trash_entries.old_versions(partition, quota_dir, _ENTRIES_PER_STEP)
     return versions or trash_entries.oldest_in(partition, quota_dir, _ENTRIES_PER_STEP)
 

@@ -65,7 +65,11 @@ def find(partition: Partition, entry_id: int) -> TrashEntry | None:
 
 
 def oldest(partition: Partition, kind: bytes, limit: int = MAX_INT64, after: int = 0) -> list[TrashEntry]:
-    """Return the oldest entries of the kind TRASH or TRASHED_QUOTA_DIR, or the first of PURGED, after `after`."""
+    """Return the first entries of a kind whose key is greater than `after`.
+
+    For TRASH and TRASHED_QUOTA_DIR the key is the entry's ID, so these are the oldest. For PURGED it is the inode
+    number of the entry's directory.
+    """
     return [decode(value) for _, value in partition.scan(keys.key(kind, after + 1), keys.prefix_end(kind), limit)]
 
 

@@ -14,7 +14,13 @@ HOLD_SECONDS: Final = CACHE_SECONDS + 0.25
 
 
 class InvalidationsReply(Reply):
-    """The inodes whose attributes, and those whose names, have changed. `term` and `number` acknowledge them."""
+    """The inodes that a mount must invalidate in its kernel's cache.
+
+    Attributes:
+        attributes: The inodes whose attributes have changed.
+        names: The inodes whose cached names may no longer be valid.
+        term, number: What the mount sends in its next poll to acknowledge this reply. `number` is 0 if it is empty.
+    """
 
     attributes: list[int] = []
     names: list[int] = []
