@@ -14,6 +14,7 @@ from tests.simulation.fs.coherence import (
     CoherenceWorkload,
     DirectoryOwner,
     Owner,
+    Recreated,
     Replaced,
     Subject,
     Xattr,
@@ -44,10 +45,11 @@ class CoherenceRaceWorkload(CoherenceWorkload):
         network = self.world.network
         usual, network.jitter, network.duplicates = (network.jitter, network.duplicates), 0.0, 0.0
         await self._run("every kind of change", self._plain, *SUBJECTS)
+        await self._run("a slow thread", self._slow_thread, Owner, Recreated)
         await self._run("a listing without extended attributes", self._listed, Xattr)
         for scenario in (
             self._frozen_reader, self._new_leader, self._retried_command, self._slow_reply, self._new_data_process,
-            self._locked_directory, self._slow_thread, self._released_read_lease, self._expired_read_lease,
+            self._locked_directory, self._released_read_lease, self._expired_read_lease,
         ):  # fmt: skip
             await self._run(scenario.__name__, scenario, Owner, Replaced)
         for scenario in (self._new_write_lease, self._released_write_lease, self._expired_write_lease):
@@ -175,10 +177,10 @@ class CoherenceRaceWorkload(CoherenceWorkload):
         """A thread applies its reply only after the invalidation, first for a new name and then for an expired one."""
         kernel = kernel_of(self.reader)
         # Only the invalidation of a name that is being revalidated depends on a short delay.
-        for delay in (0.1, 0.1 if isinstance(subject, Owner) else 0.015):
+        for delay in (0.1, *[0.1 if isinstance(subject, Owner) else 0.018] * 2):
             kernel.wake_delays = (delay,)
             looking = asyncio.create_task(self.look(subject, self.reader))
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(0.002)
             await self.change(subject, self.writer)
             await looking
             kernel.wake_delays = (0.0,)
