@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import importlib
 import inspect
 import pkgutil
@@ -12,6 +11,8 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 from types import ModuleType
+
+import uvloop
 
 from bench.harness import output
 from bench.scale.report import Report
@@ -45,7 +46,7 @@ def main() -> int:
     case, report = cases[arguments.case], Report()
     print(f"{arguments.case}: {title(case)}", flush=True)
     if inspect.iscoroutine(result := case.run(arguments, report)):
-        asyncio.run(result)
+        uvloop.run(result)
     if arguments.output is not None:
         output.write(arguments.output, [asdict(figure) for figure in report.figures])
     return 1 if report.missed else 0

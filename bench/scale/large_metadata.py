@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import gc
 import os
 import shutil
 import socket
@@ -42,6 +41,7 @@ from curve_storage.playground.processes import MARK
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import snapshots_pb2
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.system.collector_pauses import limit_pauses
 from curve_storage.telemetry import logs
 from curve_storage.units import GiB, MiB, TiB
 from curve_storage.wire.token import Keyring
@@ -306,7 +306,8 @@ async def run(arguments: argparse.Namespace, report: Report) -> None:
             peers.spawn(chunkserver.send_heartbeats(clients[number % _CONNECTIONS]))
         for volume in cluster.attached:
             peers.spawn(SimulatedWriter(cluster, volume, clients[volume % _CONNECTIONS], benchmark.renewed).run())
-        gc.freeze()
+        # A pause of this process would delay all simulated peers at once.
+        limit_pauses()
         await benchmark.cold_start()
         await benchmark.sessions_are_renewed()
         for step in STEPS:
