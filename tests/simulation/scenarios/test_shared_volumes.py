@@ -163,7 +163,7 @@ async def test_write_from_an_earlier_ownership_fails_although_the_node_owns_the_
 async def test_request_that_waits_for_a_renewal_continues_in_the_next_session(admin: Administrator) -> None:
     _, second = await two_nodes(admin)
     session = await second.wait_for_session()
-    session._session.renew = lambda timeout: asyncio.sleep(timeout)
+    session._session.renew = lambda timeout, wait_for_ready: asyncio.sleep(timeout)
     waiting = asyncio.ensure_future(second.refresh())
     await second.acquire(30)
     await asyncio.wait([waiting])
