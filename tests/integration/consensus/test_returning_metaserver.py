@@ -43,7 +43,7 @@ class Metaservers(hosts.Cluster):
     async def do(self, command: Command, session: int = 1) -> Any:
         number = next(self._numbers)
         header = state_machine.encode_header(RequestHeader(1, 1, 0, session, 1, number, number).pack(), 1000.0)
-        reply = decode_reply(command, await self.propose(header, encode(command)))
+        reply = decode_reply(command, (await self.propose(header, encode(command))).result)
         assert not reply.errno
         return reply
 
