@@ -22,7 +22,7 @@ COPYSETS_PER_PART = 500
 
 @dataclass(slots=True)
 class CopysetSurvey:
-    """The problems of all copysets. Each list is sorted.
+    """The unhealthy copysets of the cluster, grouped by their problem. Each list is sorted.
 
     Attributes:
         not_available, not_healthy: How many cannot serve I/O, and how many lack a current replica for any reason.
@@ -70,7 +70,7 @@ def take_at_once(context: MdsContext) -> CopysetSurvey:
 
 
 def _fill(survey: CopysetSurvey, context: MdsContext) -> Iterator[None]:
-    """Add all suspect copysets to the survey, and yield between the parts."""
+    """Classify each copyset that may be unhealthy into `survey`. Yields after every COPYSETS_PER_PART copysets."""
     tables, monitor = context.tables, context.monitor
     suspects = sorted(find_suspect_copysets(tables, monitor, context.clock.monotonic()))
     for first in range(0, len(suspects), COPYSETS_PER_PART):

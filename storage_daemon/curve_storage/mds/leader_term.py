@@ -211,7 +211,7 @@ class LeaderTerm:
         self.node_liveness.extend_deadlines(seconds)
 
     def allow_for_overload(self, seconds: float) -> None:
-        """Do not count `seconds` in which calls queued up at this MDS as silence of clients or chunkservers.
+        """Extend the timeouts of sessions, nodes and chunkservers by `seconds`, for which this MDS was overloaded.
 
         Unlike `resume`, this does not postpone steps that merely wait for some time, because an overload can last.
         """

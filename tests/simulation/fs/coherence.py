@@ -169,7 +169,7 @@ def kernel_of(node: FileNode) -> CachingKernel:
 
 
 class CoherenceWorkload(Workload):
-    """The mounts take turns at changing the subjects, and all keep looking at them through their kernels' caches."""
+    """One mount at a time changes each test file or directory, while all mounts read it through their kernel caches."""
 
     def __init__(self, world: FilesWorld, nodes: int, *, patient: bool, busy: bool) -> None:
         super().__init__(world, nodes, patient=patient, busy=busy)

@@ -202,7 +202,10 @@ class CoherenceRaceWorkload(CoherenceWorkload):
         self.world.fail("a mount that keeps reading a directory does not get a read lease")
 
     async def _acquire_write_lease(self, subject: Subject, reader: FileNode | None = None) -> None:
-        """Let `leaser` change the subject until that takes no round trip. `reader` looks before and after each time."""
+        """Repeat changes on the mount `leaser` until it holds a write lease that covers `subject`.
+
+        If `reader` is given, that mount reads `subject` before and after each attempt.
+        """
         counts = self.world.counts
         for _ in range(_MAX_ATTEMPTS):
             behind = counts["changes behind"]

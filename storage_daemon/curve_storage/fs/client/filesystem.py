@@ -279,7 +279,10 @@ class Filesystem:
         return handle
 
     def _invalidate_blocks(self, inode: Inode, handle: int) -> None:
-        """Make the kernel forget `st_blocks` if opening or releasing a handle changes it. See `with_mapped_data`."""
+        """Invalidate a file's attributes in the kernel if opening or closing this handle changes `st_blocks`.
+
+        A sparse file is reported as fully allocated while it may be mapped for writing; see `with_mapped_data`.
+        """
         if handle & _MAPPABLE and inode.size and (inode.stored_bytes < inode.size or inode.preallocated):
             self.kernel.invalidate_attributes(inode.ino)
 

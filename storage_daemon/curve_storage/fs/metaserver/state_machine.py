@@ -57,7 +57,7 @@ class ReplicaContext:
     io: Executor
     clock: Clock = field(default_factory=SystemClock)
     invalidations: Counter[str] = field(default_factory=Counter)
-    """The number of notices to mounts, by outcome. See `CacheHolders`."""
+    """The number of cache invalidations that were sent to mounts, by outcome: acknowledged or expired."""
 
 
 def encode_header(head: bytes, wall: float) -> bytes:

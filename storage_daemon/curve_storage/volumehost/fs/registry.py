@@ -132,7 +132,10 @@ class MountRegistry:
         return mount
 
     async def _wait_for_predecessors(self, filesystem: str) -> None:
-        """Wait a limited time until this node's lost mounts of the file system have left their caches for reuse."""
+        """Wait until the file system's defunct mounts on this node are removed, so that a new one can reuse a cache.
+
+        Returns after _PREDECESSOR_WAIT_SECONDS even if some remain.
+        """
         until = self._clock.monotonic() + _PREDECESSOR_WAIT_SECONDS
         while self._clock.monotonic() < until and any(
             each.state.filesystem == filesystem and each.is_defunct for each in self.by_id.values()

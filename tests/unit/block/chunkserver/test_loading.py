@@ -17,7 +17,7 @@ async def test_each_replica_is_read_once_and_in_a_step_of_its_own(
     host = parts.FakeHost()
     for group in range(1, 25):
         host.add_group(group, disk.create(group))
-    (disk.path(1) / "meta").write_bytes(b"rotten")
+    (disk.path(1) / "meta").write_bytes(b"corrupt")
     with count_per_step(monkeypatch, Copyset, "load") as loads:
         await disk.copysets.preload()
         assert not disk.copysets.by_group

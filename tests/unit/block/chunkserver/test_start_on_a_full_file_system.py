@@ -42,7 +42,7 @@ def test_starts_on_full_disk_with_staged_pool_files(disk: Any, monkeypatch: pyte
 
 def test_starts_on_full_disk_with_corrupt_identity_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = identity.load(tmp_path)
-    (tmp_path / identity.FILE).write_bytes(b"rotten")
+    (tmp_path / identity.FILE).write_bytes(b"corrupt")
     fill(monkeypatch)
     assert identity.load(tmp_path) == first
 
@@ -53,7 +53,7 @@ async def test_starts_on_full_disk_with_damaged_replica(
     host = parts.FakeHost()
     for group in (1, 2):
         host.add_group(group, disk.create(group))
-    (disk.path(1) / "meta").write_bytes(b"rotten")
+    (disk.path(1) / "meta").write_bytes(b"corrupt")
     fill(monkeypatch)
     await disk.copysets.load(host)
     assert list(disk.copysets.by_group) == [2] and (disk.path(1) / "damaged").exists()
@@ -66,7 +66,7 @@ async def test_starts_on_full_disk_with_damaged_replica_and_empty_pool(
     host = parts.FakeHost()
     for group in (1, 2):
         host.add_group(group, disk.create(group))
-    (disk.path(1) / "meta").write_bytes(b"rotten")
+    (disk.path(1) / "meta").write_bytes(b"corrupt")
     while disk.pool.free:
         disk.pool.delete_free_file()
     fill(monkeypatch)

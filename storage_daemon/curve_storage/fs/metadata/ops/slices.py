@@ -153,7 +153,10 @@ def _deallocate(partition: Partition, inode: Inode, start: int, end: int) -> Non
 
 
 def _set_preallocated(partition: Partition, inode: Inode, ranges: list[tuple[int, int]], start: int, end: int) -> None:
-    """Replace a file's preallocated ranges with others that differ only from `start` to `end`."""
+    """Set a file's preallocated byte ranges, and update the count of the bytes that are stored in them.
+
+    The old and the new ranges may differ only between the offsets `start` and `end`.
+    """
     old, new = inode.preallocated, tuple(sorted(ranges))
     for key, value in _scan_range(partition, inode, start, end, MAX_INT64):
         each = decode_slice(value)
