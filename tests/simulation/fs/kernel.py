@@ -290,12 +290,7 @@ class Kernel:
 
     async def chmod(self, seen: Seen, mode: int) -> None:
         async with self.locked(seen.node):
-            try:
-                await self._set(seen.node, abi.SetAttr.MODE, mode=stat.S_IFMT(seen.mode) | mode)
-            # For an unlinked file the mount applies the mode but replies ESTALE, so that the kernel repeats the lookup.
-            except OSError as error:
-                if error.errno != errno.ESTALE or (await self.stat(seen.node)).mode & 0o777 != mode:
-                    raise
+            await self._set(seen.node, abi.SetAttr.MODE, mode=stat.S_IFMT(seen.mode) | mode)
 
     async def chgrp(self, node: int, gid: int) -> None:
         async with self.locked(node):
