@@ -30,9 +30,16 @@ async def test_spare_ends_after_a_minute_without_data_processes(tmp_path: Path) 
 
 
 def test_memory_of_a_process_grows_with_its_allocations() -> None:
-    before = anonymous_memory(os.getpid())
-    held = b"x" * (64 * MiB)
-    assert anonymous_memory(os.getpid()) - before == pytest.approx(len(held), rel=0.25)
+    # A new process is measured, because this one may reuse or release memory of earlier tests at any time.
+    script = f"print(); input(); held = b'x' * {64 * MiB}; print(); input()"
+    with subprocess.Popen([sys.executable, "-uc", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdin is not None and child.stdout is not None
+        sizes = []
+        for _ in range(2):
+            child.stdout.readline()
+            sizes.append(anonymous_memory(child.pid))
+            os.write(child.stdin.fileno(), b"\n")
+    assert sizes[1] - sizes[0] == pytest.approx(64 * MiB, rel=0.1)
 
 
 @pytest.mark.parametrize("program", ["volume_process", "filesystem_process", "main"])
