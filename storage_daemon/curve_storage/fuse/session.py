@@ -227,10 +227,6 @@ class FuseSession:
         """Invalidate the kernel's cached attributes of an inode, but keep its cached data. Raise OSError on failure."""
         self._invalidate(inode, -1)
 
-    def invalidate_if_known(self, inode: int) -> bool:
-        """Like `invalidate_attributes`, but return whether the kernel has the inode."""
-        return self._invalidate(inode, -1)
-
     def invalidate_pages(self, inode: int) -> None:
         """Invalidate the kernel's cached attributes and data of an inode.
 
@@ -278,15 +274,14 @@ class FuseSession:
         """
         return self._seen_new_request and not self._pending_resent
 
-    def _invalidate(self, inode: int, offset: int) -> bool:
+    def _invalidate(self, inode: int, offset: int) -> None:
         body = abi.NOTIFY_INVAL_INODE.pack(inode, offset, 0)
         head = _out_header(abi.OUT_HEADER.size + len(body), abi.Notify.INVAL_INODE, 0)
         try:
             os.writev(self._fd, (head, body))
         # The inode is not in the kernel's cache.
         except FileNotFoundError:
-            return False
-        return True
+            return
 
     # -- Reading requests
 

@@ -19,9 +19,6 @@ from tests.integration.fs.random_io import report, steps
 
 
 def main(seed: int, tree: Path) -> None:
-    # A thread that is kept off the CPU can leave a stale name in the cache, as the compatibility page says.
-    with suppress(PermissionError):
-        os.nice(-20)
     rng = random.Random(seed)
     for _ in steps():
         parents = rng.choices((*DIRECTORIES, LINK), k=rng.randrange(3))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import struct
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from bench.harness.fs_cluster import read_metric
+from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from tests.integration.fs.cluster import METASERVERS, FsPlayground, MountedFilesystem, until
 
 pytestmark = pytest.mark.main_path
@@ -233,6 +236,75 @@ def test_frozen_mount_delays_a_change_only_until_its_cache_times_out(
     finally:
         os.kill(process, signal.SIGCONT)
     assert (mounted.other / "current").stat().st_ino != old
+
+
+_STARVED_READER = """
+import os, sys
+os.sched_setaffinity(0, [int(sys.argv[2])])
+os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+print(flush=True)
+input()
+os.access(sys.argv[1], os.F_OK)
+"""
+_BUSY_LOOP = """
+import os, sys, time
+os.sched_setaffinity(0, [int(sys.argv[2])])
+os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+end = time.monotonic() + float(sys.argv[1])
+print(flush=True)
+while time.monotonic() < end:
+    pass
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_known", [True, False], ids=["expired name", "new name"])
+@pytest.mark.parametrize(("starved_for", "change_after"), [(0.3, 0.05), (2.5, 0.05), (2.5, 2.0)])
+def test_rename_is_seen_although_a_thread_processes_its_lookup_late(
+    files: FsPlayground, mounted: MountedFilesystem, is_known: bool, starved_for: float, change_after: float
+) -> None:
+    """The mount is stopped until the reader waits for its reply and a real-time process has taken the reader's CPU."""
+    process, current, cpu = files.data_process(mounted.other), mounted.other / "current", max(os.sched_getaffinity(0))
+
+    def start(script: str, argument: object) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-c", script, str(argument), str(cpu)]
+        started = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        assert started.stdout.readline()
+        return started
+
+    (mounted.one / "current").mkdir()
+    old = (current if is_known else mounted.one / "current").stat().st_ino
+    with start(_STARVED_READER, current) as reader:
+        time.sleep(HOLD_SECONDS)
+        # The root's attributes are then cached, so that the lookup is the reader's only request.
+        mounted.other.stat()
+        os.kill(process, signal.SIGSTOP)
+        try:
+            reader.stdin.write(b"\n")
+            until(lambda: "request_wait_answer" in Path(f"/proc/{reader.pid}/wchan").read_text())
+            busy = start(_BUSY_LOOP, starved_for)
+        finally:
+            os.kill(process, signal.SIGCONT)
+        with busy:
+            time.sleep(change_after)
+            rotate(mounted.one)
+    assert current.stat().st_ino != old
+
+
+def test_directory_that_another_mount_has_moved_can_be_moved_again_after_a_stat(here: Path, there: Path) -> None:
+    """Linux cannot move its old entry for the directory during a rename, because both need the same lock."""
+    for name in ("a", "a/job", "b", "c"):
+        (here / name).mkdir()
+    (there / "a/job").stat()
+    (here / "a/job").rename(here / "b/job")
+    try:
+        (there / "b/job").rename(there / "c/job")
+    except OSError as error:
+        print("ESTALE SEEN")
+        assert error.errno == errno.ESTALE
+        (there / "b/job").stat()
+        (there / "b/job").rename(there / "c/job")
+    assert [os.listdir(here / name) for name in "abc"] == [[], [], ["job"]]
 
 
 @pytest.mark.slow

@@ -72,6 +72,7 @@ class CachingKernel(Kernel):
         self._names: dict[tuple[int, bytes], _Name] = {}
         self._attributes: dict[int, _Attributes] = {}
         self._versions = itertools.count(1)
+        self._threads = itertools.count(1)
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
@@ -118,10 +119,15 @@ class CachingKernel(Kernel):
     # --- replies -----------------------------------------------------------------------------------------------------
 
     async def _send(self, opcode: int, node: int, body: bytes, gid: int = 0, pid: int = 0) -> bytes:
-        reply = await self.device.request(opcode, node, body, gid, pid)
-        if delay := self._process.rng.choice(self.wake_delays):
-            await asyncio.sleep(delay)
-        return reply
+        device, thread = self.device, next(self._threads)
+        device.runnable.add(thread)
+        try:
+            reply = await device.request(opcode, node, body, gid, thread)
+            if delay := self._process.rng.choice(self.wake_delays):
+                await asyncio.sleep(delay)
+            return reply
+        finally:
+            device.runnable.remove(thread)
 
     async def _request_and_cache(self, opcode: int, node: int, body: bytes, gid: int = 0, pid: int = 0) -> bytes:
         since = next(self._versions)

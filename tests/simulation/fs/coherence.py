@@ -183,7 +183,10 @@ class CoherenceWorkload(Workload):
     def configure(self) -> None:
         """Give the nodes kernels that cache. Some are too old to expire names, and some are short of CPU time."""
         for node in self.world.nodes:
-            is_old, delays = self.rng.random() < 0.2, self.rng.choice(((0.0,), (0.0, 0.003, 0.015)))
+            is_old, delays = (
+                self.rng.random() < 0.2,
+                self.rng.choice(((0.0,), (0.0, 0.003, 0.015), (*[0.0] * 30, 0.05, 0.4))),
+            )
             node.make_kernel = partial(CachingKernel, can_expire_names=not is_old, wake_delays=delays)
 
     async def work(self, node: FileNode) -> None:

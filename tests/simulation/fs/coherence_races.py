@@ -176,14 +176,14 @@ class CoherenceRaceWorkload(CoherenceWorkload):
     async def _slow_thread(self, subject: Subject) -> None:
         """A thread applies its reply only after the invalidation, first for a new name and then for an expired one."""
         kernel = kernel_of(self.reader)
-        # Only the invalidation of a name that is being revalidated depends on a short delay.
-        for delay in (0.1, *[0.1 if isinstance(subject, Owner) else 0.018] * 2):
+        # The last change comes when the leader would have forgotten the reply.
+        for delay, change_after in ((2.0, 0.002), (0.1, 0.002), (2.0, 0.002), (0.9, 1.5), (3.0, 2.9)):
             kernel.wake_delays = (delay,)
             looking = asyncio.create_task(self.look(subject, self.reader))
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(change_after)
+            kernel.wake_delays = (0.0,)
             await self.change(subject, self.writer)
             await looking
-            kernel.wake_delays = (0.0,)
             await self.look(subject, self.reader)
             await asyncio.sleep(_TIMED_OUT)
 

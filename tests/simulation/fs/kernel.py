@@ -77,6 +77,8 @@ class Device:
         self._reader: tuple[ProcessLoop, Callable[[], None]] | None = None
         self._calling: ProcessLoop | None = None
         self._ended = False
+        self.runnable: set[int] = set()
+        """The threads that have not processed their reply yet."""
         self.traps: list[tuple[frozenset[int], Callable[[], None]]] = []
         """Pairs of opcodes and a callback.
 
@@ -111,6 +113,9 @@ class Device:
     def watch(self, loop: ProcessLoop, callback: Callable[[], None] | None) -> None:
         self._reader = None if callback is None else (loop, callback)
         self._wake()
+
+    def is_runnable(self, thread: int) -> bool:
+        return RUNNING.process is self._process and thread in self.runnable
 
     def _wake(self) -> None:
         if self._reader is not None and (self._unread or self._ended) and self._calling is not self._reader[0]:

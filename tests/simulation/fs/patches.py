@@ -31,6 +31,7 @@ from curve_storage.fs.metaserver import (
 )
 from curve_storage.fs.mount import mount  # noqa: F401
 from curve_storage.fs.protocol.requests import read_leases as read_requests
+from curve_storage.fuse import threads
 from curve_storage.system import headroom
 from tests.simulation.fs import database
 from tests.simulation.fs.object_servers import patch_servers
@@ -157,6 +158,9 @@ def simulated_files(world: Any) -> Iterator[None]:
         world.counts["prefetched listings"] += has_fetched
         return has_fetched
 
+    def cpu_time_if_runnable(thread: int) -> float | None:
+        return 0.0 if any(device.is_runnable(thread) for device in world.devices.values()) else None
+
     with simulated(world), pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
         # Killed processes leave coroutines behind that never started.
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
@@ -167,6 +171,7 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(shutil, "rmtree", _remove_tree)
         patch.setattr(shutil, "disk_usage", _disk_usage)
         patch.setattr(headroom, "is_node_disk", lambda path: False)
+        patch.setattr(threads, "cpu_time_if_runnable", cpu_time_if_runnable)
         patch.setattr(kv_store, "Rdict", database.Database)
         patch.setattr(kv_store, "WriteBatch", database.Batch)
         patch.setattr(kv_store, "ReadOptions", database.Bounds)

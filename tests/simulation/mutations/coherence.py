@@ -10,8 +10,8 @@ import pytest
 from curve_storage.fs.metadata.commands import CommandOutcome
 from curve_storage.fs.metaserver import cache_holders, state_machine
 from curve_storage.fs.metaserver.cache_holders import CacheHolders
-from curve_storage.fs.mount import kernel_cache
 from curve_storage.fs.mount.kernel_cache import KernelCache
+from curve_storage.fs.mount.pending_replies import PendingReplies
 from curve_storage.fs.protocol.requests.leases import AcquireLease
 from tests.simulation.mutations.registry import FILES, mutation
 
@@ -69,7 +69,7 @@ def new_leases_do_not_expire_names(patch: pytest.MonkeyPatch) -> None:
 @mutation("The kernel's timeout is not shortened by the duration of the request", FILES, _RACES)
 def request_duration_is_not_subtracted(patch: pytest.MonkeyPatch) -> None:
     original = KernelCache._timeout
-    patch.setattr(KernelCache, "_timeout", lambda self, since, now: original(self, since, since))
+    patch.setattr(KernelCache, "_timeout", lambda self, reply, now: original(self, reply, reply.since))
 
 
 @mutation("A new data process acknowledges invalidations of what its predecessor has sent", FILES, _RACES)
@@ -80,9 +80,14 @@ def new_data_processes_acknowledge_at_once(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("An invalidation overtakes a reply that the kernel has not processed yet", FILES, _RACES)
 def invalidations_overtake_replies(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(kernel_cache, "SETTLE_SECONDS", 0.001)
+    patch.setattr(PendingReplies, "_is_pending", lambda self, reply: self.on_request(reply.tid))
 
 
-@mutation("An inode that the kernel does not have yet counts as invalidated", FILES, _RACES)
-def unknown_inodes_count_as_invalidated(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(kernel_cache, "_MAX_PROCESSING_SECONDS", 0.0)
+@mutation("The timeouts of a reply that the kernel processes late count from when it was sent", FILES, _RACES)
+def late_replies_are_not_held(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(KernelCache, "_on_late", lambda self, inos: None)
+
+
+@mutation("The leader does not wait for an invalidation that a mount reports as unfinished", FILES, _RACES)
+def unfinished_invalidations_expire(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(cache_holders, "MAX_WAIT_SECONDS", 0.0)

@@ -70,8 +70,6 @@ class KernelNotifier(Protocol):
 
     def invalidate_attributes(self, inode: int) -> None: ...
 
-    def invalidate_if_known(self, inode: int) -> bool: ...
-
     def invalidate_pages(self, inode: int) -> None: ...
 
     def extend_size(self, inode: int, size: int) -> None: ...
@@ -639,9 +637,9 @@ class Filesystem:
     async def _drop_pages(self, ino: int) -> None:
         await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self.kernel.invalidate_pages, ino)
 
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
+    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine in the background until it finishes or `stop` is called."""
-        self._tasks.spawn(work)
+        return self._tasks.spawn(work)
 
     def stop(self) -> None:
         """Stop all changes to the cluster and to the mount's state directory."""

@@ -2,7 +2,8 @@
 
 A mount *holds* an inode for HOLD_SECONDS after the leader has sent it. When a command changes that inode, the leader
 sends the holder a *notice* through a long poll, and replies once the holder has acknowledged it or its hold has run
-out. A dead, frozen or hostile mount therefore delays a change by at most HOLD_SECONDS.
+out. A dead or frozen mount therefore delays a change by at most HOLD_SECONDS. A mount that is waiting for one of its
+node's threads keeps renewing its hold, for up to MAX_WAIT_SECONDS. Changes of other inodes do not wait for that.
 
 Nothing is replicated. A new leader assumes that the other mounts hold everything for its first HOLD_SECONDS. That
 covers the replies of its predecessor, because these are linearizable and a mount counts from before its request.
@@ -27,13 +28,19 @@ from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, Rep
 from curve_storage.fs.protocol.requests.codec import Command, decode_reply
 from curve_storage.fs.protocol.requests.compaction import Compact
 from curve_storage.fs.protocol.requests.directories import ListReply
-from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS, InvalidationsReply, WatchInvalidations
+from curve_storage.fs.protocol.requests.invalidations import (
+    HOLD_SECONDS,
+    MAX_WAIT_SECONDS,
+    InvalidationsReply,
+    WatchInvalidations,
+)
 from curve_storage.fs.protocol.requests.leases import ReplayJournal
 from curve_storage.fs.protocol.requests.sessions import EndSession
 
 MAX_HELD_INODES: Final = 32768
 """A mount that receives more inodes than this within HOLD_SECONDS counts as holding all of them."""
 _MAX_INODES_PER_POLL: Final = 16384
+_UNFINISHED_POLL_TIMEOUT: Final = 0.02
 
 PollCallback = Callable[[InvalidationsReply], None]
 
@@ -55,8 +62,12 @@ class _Change:
 
 @dataclass
 class _Notice:
+    """What a holder must invalidate for a command of the session `sender`. `deadline` is a monotonic time."""
+
     number: int
     change: _Change
+    sender: int
+    deadline: float
     timer: asyncio.TimerHandle
     waiting: list[Callable[[], None]]
 
@@ -75,7 +86,7 @@ class _Holder:
         """The quota directories in which a lease has ended, each with the time until which all of it is held."""
         self.invalidated: set[int] = set()
         """The inodes whose attributes are excepted from that, because they have had a notice since."""
-        self.notices: deque[_Notice] = deque()
+        self.notices: dict[int, _Notice] = {}
         self.unacknowledged: dict[int, int] = {}
         """For each inode in `notices`, the number of its last notice."""
 
@@ -107,7 +118,7 @@ class _Holder:
         )
 
     def add(self, notice: _Notice) -> None:
-        self.notices.append(notice)
+        self.notices[notice.number] = notice
         self.unacknowledged.update(dict.fromkeys(notice.change.inos, notice.number))
         if self.quota_dirs:
             self.invalidated.update(notice.change.inos)
@@ -133,7 +144,8 @@ class CacheHolders:
         self._inherited = inherited
         self._inherited_until = inherited_until
         self._holders: dict[int, _Holder] = {}
-        self._polls: dict[int, tuple[PollCallback, asyncio.TimerHandle]] = {}
+        self._polls: dict[int, tuple[PollCallback, asyncio.TimerHandle, int]] = {}
+        """For each session, its long poll and the number of the last notice that it has received."""
         self._last_number = 0
 
     def on_answered(self, header: RequestHeader, request: object, reply: Reply) -> None:
@@ -160,7 +172,8 @@ class CacheHolders:
             self.on_answered(header, command, decode_reply(cast("BaseCommand[Reply]", command), outcome.result))
         if isinstance(command, EndSession) and session in self._holders:
             self._holders[session].until = 0.0
-            self._finish(self._holders[session], self._last_number, "acknowledged")
+            for number in list(self._holders[session].notices):
+                self._finish(self._holders[session], number, "acknowledged")
         # An administrator's retry looks like a command without effect. The first attempt may still be waiting.
         may_be_retry = outcome.is_duplicate or not session
         is_visible = bool(change.inos) and not (outcome.is_leased or isinstance(command, Compact))
@@ -177,12 +190,12 @@ class CacheHolders:
         for other, holder in self._holders.items():
             if other == session:
                 continue
-            is_affected = is_visible and holder.is_affected(change, now)
-            if is_affected:
-                self._notify(other, holder, change)
-            if holder.notices and (is_affected or may_be_retry):
+            awaited = [each for each in holder.notices.values() if each.sender == session] if may_be_retry else []
+            if is_visible and holder.is_affected(change, now):
+                awaited.append(self._notify(other, holder, change, session))
+            for notice in awaited:
                 remaining += 1
-                holder.notices[-1].waiting.append(count_down)
+                notice.waiting.append(count_down)
         if now < self._inherited_until and any(other != session for other in self._inherited):
             asyncio.get_running_loop().call_later(self._inherited_until - now, count_down)
         else:
@@ -190,13 +203,33 @@ class CacheHolders:
 
     def watch(self, session: int, query: WatchInvalidations, answer: PollCallback) -> None:
         """Process a mount's acknowledgement and register its long poll. `answer` is called exactly once."""
+        received = query.number if query.term == self._term else 0
+        if query.late or (received and query.unfinished):
+            self._hold(session, query.late)
         holder = self._holders.get(session)
-        if holder is not None and query.term == self._term:
-            self._finish(holder, query.number, "acknowledged")
+        if holder is not None and received:
+            self._acknowledge(holder, query)
         self._answer_poll(session)
-        self._polls[session] = answer, asyncio.get_running_loop().call_later(POLL_TIMEOUT, self._answer_poll, session)
-        if holder is not None and holder.notices:
+        timeout = _UNFINISHED_POLL_TIMEOUT if query.unfinished else POLL_TIMEOUT
+        timer = asyncio.get_running_loop().call_later(timeout, self._answer_poll, session)
+        self._polls[session] = answer, timer, received
+        if holder is not None and any(number > received for number in holder.notices):
             self._answer_poll(session)
+
+    def _acknowledge(self, holder: _Holder, query: WatchInvalidations) -> None:
+        """Finish the notices that the holder has carried out, and extend the wait for those that it is working on."""
+        blocked: set[int] = set()
+        unfinished = deque(query.unfinished)
+        for notice in list(holder.notices.values()):
+            while unfinished and unfinished[0][1] < notice.number:
+                unfinished.popleft()
+            # An earlier change of the same inode can hide a later one. See `_Holder.is_affected`.
+            if (unfinished and unfinished[0][0] <= notice.number) or not blocked.isdisjoint(notice.change.inos):
+                blocked.update(notice.change.inos)
+                notice.timer.cancel()
+                notice.timer = self._expire_at(min(holder.until, notice.deadline), holder, notice.number)
+            elif notice.number <= query.number:
+                self._finish(holder, notice.number, "acknowledged")
 
     def _hold(self, session: int, inos: Collection[int]) -> _Holder:
         holder = self._holders.get(session)
@@ -219,33 +252,38 @@ class CacheHolders:
         else:
             del self._holders[session]
 
-    def _notify(self, session: int, holder: _Holder, change: _Change) -> None:
+    def _notify(self, session: int, holder: _Holder, change: _Change, sender: int) -> _Notice:
         number = self._last_number = self._last_number + 1
-        delay = holder.until - self._now()
-        timer = asyncio.get_running_loop().call_later(delay, self._finish, holder, number, "expired")
-        holder.add(_Notice(number, change, timer, []))
+        timer = self._expire_at(holder.until, holder, number)
+        notice = _Notice(number, change, sender, self._now() + MAX_WAIT_SECONDS, timer, [])
+        holder.add(notice)
         self._answer_poll(session)
+        return notice
 
-    def _finish(self, holder: _Holder, up_to: int, outcome: str) -> None:
-        """Stop waiting for a holder's notices with numbers up to `up_to`."""
-        while holder.notices and holder.notices[0].number <= up_to:
-            notice = holder.notices.popleft()
-            notice.timer.cancel()
-            self._counts[outcome] += 1
-            for ino in notice.change.inos:
-                if holder.unacknowledged[ino] == notice.number:
-                    del holder.unacknowledged[ino]
-            for callback in notice.waiting:
-                callback()
+    def _expire_at(self, time: float, holder: _Holder, number: int) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(time - self._now(), self._finish, holder, number, "expired")
+
+    def _finish(self, holder: _Holder, number: int, outcome: str) -> None:
+        """Stop waiting for one of a holder's notices."""
+        notice = holder.notices.pop(number)
+        notice.timer.cancel()
+        self._counts[outcome] += 1
+        for ino in notice.change.inos:
+            if holder.unacknowledged.get(ino) == number:
+                del holder.unacknowledged[ino]
+        for callback in notice.waiting:
+            callback()
 
     def _answer_poll(self, session: int) -> None:
-        """End a mount's long poll, if it has one, with its unacknowledged notices."""
+        """End a mount's long poll, if it has one, with the notices that it has not received."""
         if session not in self._polls:
             return
-        answer, timer = self._polls.pop(session)
+        answer, timer, received = self._polls.pop(session)
         timer.cancel()
         reply = InvalidationsReply(term=self._term)
-        for notice in self._holders[session].notices if session in self._holders else ():
+        for notice in self._holders[session].notices.values() if session in self._holders else ():
+            if notice.number <= received:
+                continue
             reply.attributes += notice.change.inos
             reply.names += notice.change.names
             reply.number = notice.number

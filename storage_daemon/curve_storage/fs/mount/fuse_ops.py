@@ -20,8 +20,9 @@ from curve_storage.fs.client.filesystem import Filesystem, bypasses_cache, may_w
 from curve_storage.fs.client.locks import LockManager, run_uninterrupted
 from curve_storage.fs.mount import privileges, replies
 from curve_storage.fs.mount.directory_statistics import DirectoryStatistics
-from curve_storage.fs.mount.kernel_cache import UNCACHEABLE, KernelCache
+from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager
+from curve_storage.fs.mount.pending_replies import KernelReply
 from curve_storage.fs.protocol.model import FIRST_POSITION, MAX_INT64, FileLock, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
@@ -113,29 +114,29 @@ class FilesystemOperations(Operations):
     def statistics_for(self, inode: int) -> SessionStatistics | None:
         return self.directories.find(inode)
 
-    def _entry(self, parent: int, name: bytes, inode: Inode, since: float) -> bytes:
-        """Encode the FUSE reply for a name and its inode. `since` is the result of `KernelCache.begin`."""
+    def _entry(self, parent: int, name: bytes, inode: Inode, answer: KernelReply) -> bytes:
+        """Encode the FUSE reply for a name and its inode."""
         self.directories.on_sent(inode)
-        name_timeout = self._cache.cache_name(parent, name, inode.ino, since)
+        name_timeout = self._cache.cache_name(parent, name, inode.ino, answer)
         return replies.entry(
-            self._files.with_mapped_data(inode), name_timeout, self._cache.cache_attributes(inode, since)
+            self._files.with_mapped_data(inode), name_timeout, self._cache.cache_attributes(inode, answer)
         )
 
-    def _attributes(self, inode: Inode, since: float, *, is_getattr: bool) -> bytes:
+    def _attributes(self, inode: Inode, answer: KernelReply, *, is_getattr: bool) -> bytes:
         self.directories.on_sent(inode)
-        timeout = self._cache.cache_attributes(inode, since, is_getattr=is_getattr)
+        timeout = self._cache.cache_attributes(inode, answer, is_getattr=is_getattr)
         return replies.attributes(self._files.with_mapped_data(inode), timeout)
 
     # ---- Names
 
     async def _lookup(self, request: Request, ino: int, body: memoryview) -> bytes | int:
-        name, since = _names(body)[0], self._cache.begin(request)
+        name, answer = _names(body)[0], self._cache.begin(request)
         reply = await self._metadata.query(ino, Lookup(ino, name), expected=_MISSING)
         if reply.errno:
             return errno.ENOENT
         inode = self._files.local_view(reply.inode)
         await self._files.invalidate_stale_pages(inode)
-        return self._entry(ino, name, inode, since)
+        return self._entry(ino, name, inode, answer)
 
     async def _create_inode(
         self, request: Request, parent: int, name: bytes | None, mode: int, umask: int,
@@ -147,20 +148,20 @@ class FilesystemOperations(Operations):
 
     async def _mknod(self, request: Request, ino: int, body: memoryview) -> bytes:
         mode, device, umask, _ = abi.MKNOD_IN.unpack_from(body)
-        name, since = _names(body, abi.MKNOD_IN.size)[0], self._cache.begin(request)
-        return self._entry(ino, name, await self._create_inode(request, ino, name, mode, umask, device=device), since)
+        name, answer = _names(body, abi.MKNOD_IN.size)[0], self._cache.begin(request)
+        return self._entry(ino, name, await self._create_inode(request, ino, name, mode, umask, device=device), answer)
 
     async def _mkdir(self, request: Request, ino: int, body: memoryview) -> bytes:
         mode, umask = abi.MKDIR_IN.unpack_from(body)
-        name, since = _names(body, abi.MKDIR_IN.size)[0], self._cache.begin(request)
+        name, answer = _names(body, abi.MKDIR_IN.size)[0], self._cache.begin(request)
         inode = await self._create_inode(request, ino, name, stat.S_IFDIR | stat.S_IMODE(mode), umask)
-        return self._entry(ino, name, inode, since)
+        return self._entry(ino, name, inode, answer)
 
     async def _symlink(self, request: Request, ino: int, body: memoryview) -> bytes:
         name, target = _names(body)[:2]
-        since = self._cache.begin(request)
+        answer = self._cache.begin(request)
         inode = await self._create_inode(request, ino, name, stat.S_IFLNK | 0o777, 0, target=target)
-        return self._entry(ino, name, inode, since)
+        return self._entry(ino, name, inode, answer)
 
     async def _create(self, request: Request, ino: int, body: memoryview) -> bytes:
         """Create and open a file.
@@ -170,7 +171,7 @@ class FilesystemOperations(Operations):
         """
         flags, mode, umask, how = abi.CREATE_IN.unpack_from(body)
         name, or_open = _names(body, abi.CREATE_IN.size)[0], not flags & os.O_EXCL
-        since = self._cache.begin(request)
+        answer = self._cache.begin(request)
         try:
             inode = await self._create_inode(request, ino, name, mode, umask, or_open=or_open)
         except FileExistsError:
@@ -183,7 +184,7 @@ class FilesystemOperations(Operations):
             inode = await self._files.flush_and_execute(request.fuse_request_id | _SECOND_COMMAND, cut)
             await self._refresh_passthrough(inode.ino)
         opened = await self._open_new(request, inode, flags)
-        return self._entry(ino, name, inode, since) + opened
+        return self._entry(ino, name, inode, answer) + opened
 
     async def _tmpfile(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
@@ -198,9 +199,9 @@ class FilesystemOperations(Operations):
 
     async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:
         linked, name = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0]
-        since = self._cache.begin(request)
+        answer = self._cache.begin(request)
         inode = await self._files.change_inode(ino, Link(linked, ino, name, self._files.now()), request.fuse_request_id)
-        return self._entry(ino, name, inode, since)
+        return self._entry(ino, name, inode, answer)
 
     async def _unlink(self, request: Request, ino: int, body: memoryview, directory: bool = False) -> bytes:
         command = Remove(ino, _names(body)[0], directory, self._files.now())
@@ -240,7 +241,7 @@ class FilesystemOperations(Operations):
         if after >= _END_OF_LISTING:
             return b""
         limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), MAX_PAGE_ITEMS))
-        since = self._cache.begin(request)
+        answer = self._cache.begin(request)
         reply = await self._metadata.query(ino, ListDirectory(ino, after, limit))
         assert reply.inode is not None
         dots = [(b".", _DOT, ino, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
@@ -254,7 +255,7 @@ class FilesystemOperations(Operations):
             if inode.ino in self._files.files:
                 await self._files.invalidate_stale_pages(inode)
         return replies.listing(
-            [*dots, *found], size, plus=plus, encode=lambda name, inode: self._entry(ino, name, inode, since)
+            [*dots, *found], size, plus=plus, encode=lambda name, inode: self._entry(ino, name, inode, answer)
         )
 
     async def _readdirplus(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -263,17 +264,18 @@ class FilesystemOperations(Operations):
     # ---- Attributes
 
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
-        since, cached = self._cache.begin(request), self._cache.may_cache_getattr(ino)
+        answer, cached = self._cache.begin(request), self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not cached))
         await self._files.invalidate_stale_pages(inode)
         # If an invalidation overtakes this reply, the kernel discards it and reads on with its old size and pages. A
         # reply that reports a change of an open file is therefore not cached, so that nothing invalidates it.
-        is_changed = self._files.announce_version(inode)
-        return self._attributes(inode, since if cached and not is_changed else UNCACHEABLE, is_getattr=True)
+        if self._files.announce_version(inode) or not cached:
+            answer.is_cacheable = False
+        return self._attributes(inode, answer, is_getattr=True)
 
     async def _setattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
-        since = self._cache.begin(request)
+        answer = self._cache.begin(request)
         if self.granted & _KILLPRIV:
             await privileges.before_setattr(self._files, ino, valid, request.uid)
         now = self._files.now()
@@ -293,8 +295,8 @@ class FilesystemOperations(Operations):
         if self._files.announce_version(inode):
             # The kernel would adopt the mtime of another mount's write but keep its pages. With a wrong one that it may
             # not cache, it notices the write before the next read.
-            inode, since = replace(inode, mtime=inode.mtime - 1), UNCACHEABLE
-        return self._attributes(inode, since, is_getattr=False)
+            inode, answer.is_cacheable = replace(inode, mtime=inode.mtime - 1), False
+        return self._attributes(inode, answer, is_getattr=False)
 
     async def _getxattr(self, request: Request, ino: int, body: memoryview) -> bytes | int:
         name = _xattr_name(body, abi.XATTR_SIZE.size)

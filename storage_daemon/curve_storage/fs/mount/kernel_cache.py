@@ -3,6 +3,8 @@
 The leader of a partition tells the mount which inodes have changed, and delays its reply to the change until the mount
 has acknowledged that. See `fs.metaserver.cache_holders`. Missing names and listings are not cached by the kernel.
 
+An invalidation first waits until the kernel has processed the earlier replies about its inodes. See `pending_replies`.
+
 Attributes are expired with a notification that never blocks. Names are expired with FUSE_EXPIRE_ONLY (Linux 6.2), which
 needs the lock of their directory. The other ways to invalidate a name, a plain FUSE_NOTIFY_INVAL_ENTRY and
 FUSE_NOTIFY_INC_EPOCH, also detach whatever is mounted on or below it. If the kernel is too old or the lock is held, the
@@ -19,28 +21,22 @@ from curve_storage.aio.tasks import ignore_exception
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.model import Inode
+from curve_storage.fs.mount.pending_replies import KernelReply, PendingReplies
+from curve_storage.fs.protocol.model import INO_BITS, Inode
 from curve_storage.fs.protocol.requests.invalidations import CACHE_SECONDS, HOLD_SECONDS, WatchInvalidations
 from curve_storage.fuse.request import Request
 from curve_storage.telemetry import logs
 
-SETTLE_SECONDS: Final = 0.02
-"""Seconds that the kernel gets to process a reply before it is invalidated.
-
-The calling thread does that when it next runs. An invalidation that overtakes the reply has no effect, or makes the
-kernel discard the reply and go on with older attributes.
-"""
 UNCACHED_REPLIES: Final = 64
 """The number of GETATTR replies that are not cached after an invalidation. Further changes then need not wait."""
 UNCACHED_NAMES_SECONDS: Final = 30.0
 """Seconds for which names are not cached where the mount has had to wait for their timeout."""
-_MAX_PROCESSING_SECONDS: Final = HOLD_SECONDS - CACHE_SECONDS
+_SLOW_INVALIDATION_SECONDS: Final = 0.05
+"""Seconds after which an invalidation continues in the background, so that it does not delay later ones."""
 _ALL_DIRECTORIES: Final = 0
 _MAX_ACL_INODES: Final = 65536
 _RETRY_SECONDS: Final = 0.25
 _NEVER: Final = float("-inf")
-UNCACHEABLE: Final = _NEVER
-"""The value of `since` for a reply that the kernel may not cache."""
 
 _log = logs.get("files")
 
@@ -63,13 +59,12 @@ class _SentInode:
     Attributes:
         until: When the kernel stops using the attributes or the ACL.
         no_xattrs_until: Until when the inode is known to have no extended attributes, unless `had_xattrs` is set.
-        settled_at: When the kernel has processed the last reply that an invalidation must not overtake.
         uncached_replies: The number of GETATTR replies that are still not to be cached.
     """
 
     def __init__(self) -> None:
-        self.inode: Inode | None = None
-        self.used_at = self.until = self.no_xattrs_until = self.settled_at = _NEVER
+        self.size = 0
+        self.used_at = self.until = self.no_xattrs_until = _NEVER
         self.had_xattrs = False
         self.uncached_replies = 0
 
@@ -77,7 +72,7 @@ class _SentInode:
 class KernelCache:
     """Decides for how long the kernel may cache names and attributes, and invalidates them.
 
-    A request calls `begin` before it asks for metadata, and passes the result in as `since`. `inherited` means that the
+    A request calls `begin` before it asks for metadata, and passes the result in as `reply`. `inherited` means that the
     kernel may still use the replies of an earlier data process.
     """
 
@@ -94,16 +89,37 @@ class KernelCache:
         self._uncached_until: dict[int, float] = {}
         """For each directory, until when its names are not cached."""
         self._watch_until: dict[int, float] = {}
+        self._pending = PendingReplies(self._now, self._on_late)
+        self._late_until: dict[int, float] = {}
+        """The inodes of late replies, each with the time until which the polls ask the leader to hold it."""
 
     # ---- Replies to the kernel
 
-    def begin(self, request: Request) -> float:
-        """Return the time from which the reply's timeouts count. A resent request may get an old, stored reply."""
-        return UNCACHEABLE if request.resent else self._now()
+    def begin(self, request: Request) -> KernelReply:
+        """Start the reply to a request.
 
-    def _timeout(self, since: float, now: float) -> float:
+        It cannot be cached if the request was resent, because it may then be an old, stored reply. Nor can it if the
+        thread is outside the mount's PID namespace, where its ID is 0 and its state is not visible.
+        """
+        self._pending.on_request(request.pid)
+        return KernelReply(request.pid, self._now(), is_cacheable=request.pid != 0 and not request.resent)
+
+    def _timeout(self, reply: KernelReply, now: float) -> float:
         # A reply that was in flight during an invalidation may be older than it.
-        return 0.0 if since <= self._invalidated_at else max(0.0, since + CACHE_SECONDS - now)
+        if not reply.is_cacheable or reply.since <= self._invalidated_at:
+            return 0.0
+        return max(0.0, reply.since + CACHE_SECONDS - now)
+
+    def _on_late(self, inos: list[int]) -> None:
+        """Assume that the kernel starts the timeouts of these inodes and their names now."""
+        now = self._now()
+        until = now + HOLD_SECONDS
+        for ino in inos:
+            self._late_until[ino] = until
+            if (sent := self._track(ino, now)).until != _NEVER:
+                sent.until = until
+            for key in self._names_of.get(ino, ()):
+                self._names[key].until = until
 
     def _track(self, ino: int, now: float) -> _SentInode:
         sent = self._inodes.pop(ino, None) or _SentInode()
@@ -112,14 +128,12 @@ class KernelCache:
             self._inodes.popitem(last=False)
         return sent
 
-    def cache_attributes(self, inode: Inode, since: float, *, is_getattr: bool = False) -> float:
+    def cache_attributes(self, inode: Inode, reply: KernelReply, *, is_getattr: bool = False) -> float:
         """Record that the kernel is sent an inode's attributes, and return the seconds for which it may cache them."""
         now = self._now()
-        sent, timeout = self._track(inode.ino, now), self._timeout(since, now)
-        # The kernel orders GETATTR replies and invalidations itself, and an unchanged reply may as well be discarded.
-        if not is_getattr or sent.inode is None or _access_state(sent.inode) != _access_state(inode):
-            sent.settled_at = now + SETTLE_SECONDS
-        sent.inode = inode
+        sent, timeout = self._track(inode.ino, now), self._timeout(reply, now)
+        self._pending.add(reply, inode.ino, now)
+        sent.size = inode.size
         # With an ACL, the mode's group bits are its mask. An older reply must never pair them with a missing ACL.
         sent.had_xattrs = sent.had_xattrs or inode.xattr_list_size > 0
         if timeout:
@@ -138,7 +152,7 @@ class KernelCache:
     def recent_size(self, ino: int) -> int:
         """Return the file size that the kernel has last received, or 0 if that is not known."""
         sent = self._inodes.get(ino)
-        return 0 if sent is None or sent.inode is None else sent.inode.size
+        return 0 if sent is None else sent.size
 
     def has_no_xattrs(self, ino: int) -> bool:
         """Return whether an inode is known to have no extended attributes. `ls -l` asks for those of every entry."""
@@ -158,14 +172,14 @@ class KernelCache:
             if len(self._with_acl) > _MAX_ACL_INODES:
                 self._with_acl.popitem(last=False)
 
-    def cache_name(self, parent: int, name: bytes, ino: int, since: float) -> float:
+    def cache_name(self, parent: int, name: bytes, ino: int, reply: KernelReply) -> float:
         """Record that the kernel is sent a directory entry, and return the seconds for which it may cache it."""
         now, uncached = self._now(), self._uncached_until
         if uncached and now < max(uncached.get(parent, _NEVER), uncached.get(_ALL_DIRECTORIES, _NEVER)):
             return 0.0
-        timeout = self._timeout(since, now)
+        timeout = self._timeout(reply, now)
         if timeout:
-            self._add((parent, name), _CachedName(ino, now, since + HOLD_SECONDS))
+            self._add((parent, name), _CachedName(ino, now, reply.since + HOLD_SECONDS))
             while next(iter(self._names.values())).until < now:
                 self.forget(next(iter(self._names)))
         return timeout
@@ -204,59 +218,60 @@ class KernelCache:
             self._files.start(self._poll(metadata, partition_ino))
 
     async def _poll(self, metadata: MetadataClient, partition_ino: int) -> None:
-        query = WatchInvalidations()
-        while metadata.calls.fatal_error is None and (query.number or self._now() < self._watch_until[partition_ino]):
+        term = number = 0
+        # The invalidations that the leader does not know to be finished, by their range of numbers.
+        tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
+        while metadata.calls.fatal_error is None:
+            late = self._late_inodes(partition_ino)
+            if not (tasks or late or self._now() < self._watch_until[partition_ino]):
+                break
             try:
+                for finished in [each for each, task in tasks.items() if task.done()]:
+                    tasks.pop(finished).result()
+                query = WatchInvalidations(term, number, list(tasks), late)
                 reply = await metadata.query_partition(partition_ino, query)
+                if reply.term != term:
+                    term, number = reply.term, 0
+                    tasks.clear()
                 if reply.number:
-                    await self.invalidate(reply.attributes, reply.names)
-                query = WatchInvalidations(reply.term, reply.number)
+                    task = self._files.start(self.invalidate(reply.attributes, reply.names))
+                    tasks[number + 1, reply.number], number = task, reply.number
+                    await asyncio.wait([task], timeout=_SLOW_INVALIDATION_SECONDS)
                 continue
             except (CurveError, OSError) as error:
                 if metadata.calls.fatal_error is None:
                     _log.warning(
                         "failed to invalidate cached metadata; changes wait for its timeout", reason=str(error)
                     )
-                query = WatchInvalidations()
+                # The leader then sends all unacknowledged invalidations again.
+                term = number = 0
             await asyncio.sleep(_RETRY_SECONDS)
         del self._watch_until[partition_ino]
+
+    def _late_inodes(self, partition_ino: int) -> list[int]:
+        now = self._now()
+        self._late_until = {ino: until for ino, until in self._late_until.items() if now < until}
+        return [ino for ino in self._late_until if ino >> INO_BITS == partition_ino >> INO_BITS]
 
     async def invalidate(self, attributes: list[int], names: list[int]) -> None:
         """Wait until the kernel has stopped using the attributes of some inodes and the names of others."""
         now = self._invalidated_at = self._now()
-        cached: dict[int, float] = {}
-        settled_at = self._inherited_until
-        for ino in attributes:
-            sent = self._inodes.get(ino)
-            if sent is not None and now < sent.until:
-                sent.until = sent.no_xattrs_until = _NEVER
-                sent.uncached_replies = UNCACHED_REPLIES
-                settled_at = max(settled_at, sent.settled_at)
-                cached[ino] = sent.settled_at + _MAX_PROCESSING_SECONDS
-        for name in self._names_sent_until(now, names).values():
-            settled_at = max(settled_at, name.sent_at + SETTLE_SECONDS)
-        if now < settled_at:
-            await asyncio.sleep(settled_at - now)
-        await self._invalidate_attributes(cached)
+        if now < self._inherited_until:
+            await asyncio.sleep(self._inherited_until - now)
+        cached = [ino for ino in attributes if ino in self._inodes and self._now() < self._inodes[ino].until]
+        for ino in cached:
+            sent = self._inodes[ino]
+            sent.until = sent.no_xattrs_until = _NEVER
+            sent.uncached_replies = UNCACHED_REPLIES
+        await self._pending.wait({*cached, *names})
+        for ino in cached:
+            self._files.kernel.invalidate_attributes(ino)
         # A rename in this mount can move a name while the kernel waits for the lock of its directory.
         while stale := self._names_sent_until(now, names):
             await self._expire(stale)
             for key, name in stale.items():
                 if self._names.get(key) is name:
                     self.forget(key)
-
-    async def _invalidate_attributes(self, deadlines: dict[int, float]) -> None:
-        """Invalidate the attributes of inodes, each of which the kernel may get to know until its monotonic deadline.
-
-        The kernel ignores the notification for an inode that it does not have. It has then either dropped the inode, or
-        the thread that looked it up has not run since and is still going to cache the old attributes.
-        """
-        while deadlines:
-            now, kernel = self._now(), self._files.kernel
-            unknown = [ino for ino in deadlines if not kernel.invalidate_if_known(ino)]
-            deadlines = {ino: deadlines[ino] for ino in unknown if now < deadlines[ino]}
-            if deadlines:
-                await asyncio.sleep(SETTLE_SECONDS)
 
     def _names_sent_until(self, time: float, inos: list[int]) -> dict[NameKey, _CachedName]:
         """Return the names of these inodes that the kernel has received up to `time` and may still use."""
@@ -287,8 +302,3 @@ class KernelCache:
         now = self._now()
         self._uncached_until = {ino: until for ino, until in self._uncached_until.items() if now < until}
         self._uncached_until.update(dict.fromkeys(directories, now + UNCACHED_NAMES_SECONDS))
-
-
-def _access_state(inode: Inode) -> tuple[int, int, int, int]:
-    """Return what the kernel needs for permission checks and reads. stat(2) takes its result from the reply."""
-    return inode.mode, inode.uid, inode.gid, inode.version

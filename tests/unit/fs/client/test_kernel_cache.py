@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from curve_storage.clock import ManualClock
-from curve_storage.fs.mount.kernel_cache import SETTLE_SECONDS, UNCACHED_NAMES_SECONDS, UNCACHED_REPLIES, KernelCache
+from curve_storage.fs.mount.kernel_cache import UNCACHED_NAMES_SECONDS, UNCACHED_REPLIES, KernelCache
+from curve_storage.fs.mount.pending_replies import KernelReply
 from curve_storage.fs.protocol.model import ROOT_INO, Inode
 from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.invalidations import (
@@ -20,11 +21,11 @@ from curve_storage.fs.protocol.requests.invalidations import (
     InvalidationsReply,
     WatchInvalidations,
 )
-from curve_storage.fuse import abi
+from curve_storage.fuse import abi, threads
 from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.request import Request
 
-DIRECTORY, FILE = 5, 7
+DIRECTORY, FILE, THREAD = 5, 7, 100
 
 
 def inode(xattr_list_size: int = 0, mode: int = 0o100644) -> Inode:
@@ -37,30 +38,36 @@ class Mount:
     def __init__(self) -> None:
         self.clock = ManualClock()
         self.notified: list[Any] = []
-        self.has_inode_from = float("-inf")
+        self.runnable_until = float("-inf")
+        self.cpu_share = 0.0
         self.tasks: list[asyncio.Task[None]] = []
         self.files: Any = SimpleNamespace(
             clock=self.clock,
-            kernel=SimpleNamespace(invalidate_if_known=self._invalidate_if_known),
+            kernel=SimpleNamespace(invalidate_attributes=self.notified.append),
             expire_names=self._expire_names,
-            start=lambda work: self.tasks.append(asyncio.create_task(work)),
+            start=self._start,
         )
         self.cache = KernelCache(self.files, inherited=False)
 
-    def _invalidate_if_known(self, ino: int) -> bool:
-        if is_known := self.clock.monotonic() >= self.has_inode_from:
-            self.notified.append(ino)
-        return is_known
+    def _start(self, work: Any) -> asyncio.Task[None]:
+        self.tasks.append(asyncio.create_task(work))
+        return self.tasks[-1]
+
+    def cpu_time_if_runnable(self, tid: int) -> float | None:
+        now = self.clock.monotonic()
+        return now * self.cpu_share if now < self.runnable_until else None
 
     async def _expire_names(self, names: list[Any]) -> None:
         self.notified += names
 
-    def begin(self, *, resent: bool = False) -> float:
+    def begin(self, *, resent: bool = False, thread: int = THREAD) -> KernelReply:
         self.clock.advance(2**-10)
-        return self.cache.begin(Request(0, resent, 0, 0, 0))
+        return self.cache.begin(Request(0, resent, 0, 0, thread))
 
     def look_up(self, parent: int = DIRECTORY) -> float:
-        return self.cache.cache_name(parent, b"file", FILE, self.begin())
+        reply = self.begin()
+        self.cache.cache_attributes(inode(), reply)
+        return self.cache.cache_name(parent, b"file", FILE, reply)
 
     async def seconds_to_invalidate(self) -> float:
         start = self.clock.monotonic()
@@ -76,10 +83,11 @@ def mount(monkeypatch: pytest.MonkeyPatch) -> Mount:
         made.clock.advance(seconds)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
+    monkeypatch.setattr(threads, "cpu_time_if_runnable", made.cpu_time_if_runnable)
     return made
 
 
-def test_timeouts_count_from_the_start_of_the_request(mount: Mount) -> None:
+async def test_timeouts_count_from_the_start_of_the_request(mount: Mount) -> None:
     since = mount.begin()
     mount.clock.advance(0.75)
     assert (
@@ -89,8 +97,9 @@ def test_timeouts_count_from_the_start_of_the_request(mount: Mount) -> None:
     assert mount.cache.cache_attributes(inode(), since) == 0
 
 
-def test_reply_to_a_resent_request_is_not_cached(mount: Mount) -> None:
+async def test_reply_to_a_resent_request_or_an_invisible_thread_is_not_cached(mount: Mount) -> None:
     assert mount.cache.cache_attributes(inode(), mount.begin(resent=True)) == 0
+    assert mount.cache.cache_attributes(inode(), mount.begin(thread=0)) == 0
 
 
 async def test_reply_that_was_in_flight_during_an_invalidation_is_not_cached(mount: Mount) -> None:
@@ -100,29 +109,25 @@ async def test_reply_that_was_in_flight_during_an_invalidation_is_not_cached(mou
     assert mount.look_up() == CACHE_SECONDS
 
 
-async def test_invalidation_does_not_overtake_a_recent_reply(mount: Mount) -> None:
-    mount.cache.cache_attributes(inode(), mount.begin())
+@pytest.mark.parametrize(
+    ("runnable_seconds", "cpu_share", "seconds"),
+    [(0, 0, 0), (5, 0, 5), (5, 1, 0)],
+    ids=["sleeping", "starved", "running"],
+)
+async def test_invalidation_waits_until_the_thread_has_processed_its_reply(
+    mount: Mount, runnable_seconds: float, cpu_share: float, seconds: float
+) -> None:
     mount.look_up()
-    assert await mount.seconds_to_invalidate() == pytest.approx(SETTLE_SECONDS)
+    mount.runnable_until, mount.cpu_share = mount.clock.monotonic() + runnable_seconds, cpu_share
+    assert await mount.seconds_to_invalidate() == pytest.approx(seconds, abs=0.06)
     assert mount.notified == [FILE, (DIRECTORY, b"file")]
 
 
-@pytest.mark.parametrize(("delay", "notified"), [(0.1, [FILE]), (float("inf"), [])], ids=["slow thread", "dropped"])
-async def test_invalidation_waits_briefly_for_the_kernel_to_have_the_inode(
-    mount: Mount, delay: float, notified: list[int]
-) -> None:
-    mount.cache.cache_attributes(inode(), mount.begin())
-    mount.has_inode_from = mount.clock.monotonic() + delay
-    assert await mount.seconds_to_invalidate() < 0.3
-    assert mount.notified == notified
-
-
-@pytest.mark.parametrize(("mode", "seconds"), [(0o100644, 0), (0o100600, SETTLE_SECONDS)])
-async def test_getattr_reply_may_be_overtaken_only_if_unchanged(mount: Mount, mode: int, seconds: float) -> None:
-    mount.cache.cache_attributes(inode(), mount.begin())
-    mount.clock.advance(0.5)
-    mount.cache.cache_attributes(inode(mode=mode), mount.begin(), is_getattr=True)
-    assert await mount.seconds_to_invalidate() == pytest.approx(seconds)
+async def test_next_request_of_a_thread_shows_that_it_has_processed_its_reply(mount: Mount) -> None:
+    mount.look_up()
+    mount.runnable_until = mount.clock.monotonic() + 5
+    mount.begin()
+    assert await mount.seconds_to_invalidate() == 0
 
 
 async def test_changed_inode_is_not_cached_for_some_replies(mount: Mount) -> None:
@@ -135,7 +140,7 @@ async def test_old_kernel_waits_for_the_timeout_and_then_caches_no_names(mount: 
     mount.cache.can_expire_names = False
     assert mount.look_up() == CACHE_SECONDS
     assert await mount.seconds_to_invalidate() == pytest.approx(HOLD_SECONDS)
-    assert (mount.notified, mount.look_up(ROOT_INO)) == ([], 0)
+    assert (mount.notified, mount.look_up(ROOT_INO)) == ([FILE], 0)
     mount.clock.advance(UNCACHED_NAMES_SECONDS)
     assert mount.look_up() == CACHE_SECONDS
 
@@ -149,6 +154,7 @@ async def test_locked_directory_is_awaited_only_until_its_names_time_out(mount: 
 
     mount.files.expire_names = expire_names
     mount.look_up()
+    await mount.cache._pending.wait({FILE})
     mount.clock.advance(HOLD_SECONDS - 0.01)
     await mount.seconds_to_invalidate()
     assert (mount.look_up(), mount.look_up(ROOT_INO)) == (0, CACHE_SECONDS)
@@ -157,7 +163,7 @@ async def test_locked_directory_is_awaited_only_until_its_names_time_out(mount: 
 
 async def test_name_is_expired_where_a_concurrent_rename_has_moved_it(mount: Mount) -> None:
     async def expire_names(names: list[Any]) -> None:
-        if not mount.notified:
+        if mount.notified == [FILE]:
             mount.cache.on_renamed((DIRECTORY, b"file"), (DIRECTORY, b"moved"), exchange=False)
         mount.notified += names
 
@@ -211,7 +217,7 @@ async def test_mode_of_an_inode_with_an_acl_never_comes_without_it(world: Any, h
     requests._cache._now = lambda: 1.0
 
     async def ask(opcode: Opcode, node: int, body: bytes) -> Any:
-        request = Request(next(world.numbers), False, 0, 0, 0)
+        request = Request(next(world.numbers), False, 0, 0, THREAD)
         return await requests.handlers[opcode](requests, request, node, memoryview(body))
 
     await ask(Opcode.READDIRPLUS, ROOT_INO, abi.IO_IN_START.pack(0, 0, 4096))
@@ -231,7 +237,7 @@ async def test_reply_that_reports_another_mounts_change_of_an_open_file_is_not_c
     reader.requests._cache._now = lambda: 1.0
 
     async def getattr_timeout() -> int:
-        reply = await reader.requests._getattr(Request(0, False, 0, 0, 0), world.node, memoryview(b""))
+        reply = await reader.requests._getattr(Request(0, False, 0, 0, THREAD), world.node, memoryview(b""))
         return abi.ATTR_OUT_HEAD.unpack_from(reply)[0]
 
     await reader.open()

@@ -19,7 +19,12 @@ from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, Se
 from curve_storage.fs.protocol.requests.base import RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import Command, Query
 from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory, Lookup, Remove, Rename
-from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS, InvalidationsReply, WatchInvalidations
+from curve_storage.fs.protocol.requests.invalidations import (
+    HOLD_SECONDS,
+    MAX_WAIT_SECONDS,
+    InvalidationsReply,
+    WatchInvalidations,
+)
 from curve_storage.fs.protocol.requests.leases import AcquireLease, ReleaseInode, ReplayJournal
 from curve_storage.fs.protocol.requests.partitions import FormatPartition
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory
@@ -71,10 +76,10 @@ class Leader:
     def chmod(self, ino: int = 0, session: int = WRITER, number: int = 0) -> list[bool]:
         return self.send(SetAttributes(ino or self.file, 2, 0o600), session, number)
 
-    def poll(self, term: int = 0, number: int = 0, filesystem: int = 1) -> list[InvalidationsReply]:
+    def poll(self, term: int = 0, number: int = 0, filesystem: int = 1, **reported: Any) -> list[InvalidationsReply]:
         answers: list[InvalidationsReply] = []
         holders = self.machine.cache_holders(RequestHeader(1, filesystem, 0))
-        holders.watch(READER, WatchInvalidations(term, number), answers.append)
+        holders.watch(READER, WatchInvalidations(term, number, **reported), answers.append)
         return answers
 
     def acknowledge(self) -> InvalidationsReply:
@@ -125,6 +130,34 @@ def test_mount_that_never_acknowledges_delays_a_change_for_one_hold(leader: Lead
     leader.wait(0.125)
     assert replied == [True]
     assert leader.machine._context.invalidations == {"expired": 1}
+
+
+@pytest.mark.parametrize(
+    ("then", "seconds"), [("finishes", 5), ("freezes", 4 + HOLD_SECONDS), ("never finishes", MAX_WAIT_SECONDS)]
+)
+def test_unfinished_invalidation_delays_only_the_changes_of_its_inodes(
+    leader: Leader, then: str, seconds: float
+) -> None:
+    leader.read(GetInode(leader.file))
+    leader.read(GetInode(ROOT_INO))
+    first = leader.chmod()
+    (slow,) = leader.poll()
+    overlapping, unrelated = leader.chmod(session=THIRD), leader.chmod(ROOT_INO)
+    (fast,) = leader.poll(slow.term, slow.number, unfinished=[(slow.number, slow.number)])
+    assert fast.attributes == [leader.file, ROOT_INO]
+    for quarter in range(int(4 * seconds)):
+        if then != "freezes" or quarter <= 16:
+            assert not leader.poll(fast.term, fast.number, unfinished=[(slow.number, slow.number)])
+        assert unrelated and not first and not overlapping
+        leader.wait(0.25)
+    if then == "finishes":
+        leader.poll(fast.term, fast.number)
+    assert first and overlapping
+
+
+def test_late_reply_is_held_again(leader: Leader) -> None:
+    leader.poll(late=[leader.file])
+    assert leader.chmod(ROOT_INO) and not leader.chmod()
 
 
 def test_hold_lasts_for_its_whole_time_and_is_then_forgotten(leader: Leader) -> None:

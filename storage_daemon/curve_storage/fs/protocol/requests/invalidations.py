@@ -11,6 +11,8 @@ CACHE_SECONDS: Final = 1.0
 """Seconds for which a kernel may use a name or attributes, counted from before the mount requested them."""
 HOLD_SECONDS: Final = CACHE_SECONDS + 0.25
 """Seconds after which a kernel has stopped using a reply. It starts its timeout only when it processes the reply."""
+MAX_WAIT_SECONDS: Final = 30.0
+"""Seconds for which a change waits for a mount that keeps reporting an unfinished invalidation."""
 
 
 class InvalidationsReply(Reply):
@@ -29,7 +31,15 @@ class InvalidationsReply(Reply):
 
 
 class WatchInvalidations(BaseQuery[InvalidationsReply], tag=96):
-    """Acknowledge the invalidations of an earlier reply, and wait briefly for further ones."""
+    """Acknowledge invalidations, and wait briefly for further ones.
+
+    Attributes:
+        term, number: The last invalidation that the mount has received.
+        unfinished: The first and last number of each range of invalidations that it is still working on.
+        late: Inodes that it may cache for another HOLD_SECONDS, because its kernel was late to process a reply.
+    """
 
     term: Number = 0
     number: Number = 0
+    unfinished: list[tuple[Number, Number]] = []
+    late: list[Number] = []

@@ -1,0 +1,99 @@
+"""Find out when the kernel has processed a reply that contains names or attributes.
+
+The thread that made a request processes the reply when it next runs, which can take seconds on a busy node. An
+invalidation that overtakes the reply has no effect, and the reply's timeouts start only then. FUSE does not report that
+moment, so it is inferred from the thread. The reply makes the thread runnable. It has been processed once the thread
+has sent another request, has gone to sleep, has exited, or has used more CPU time than the processing takes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from curve_storage.fs.protocol.requests.invalidations import CACHE_SECONDS, HOLD_SECONDS
+from curve_storage.fuse import threads
+
+CHECK_SECONDS: Final = 0.05
+LATE_SECONDS: Final = HOLD_SECONDS - CACHE_SECONDS - CHECK_SECONDS
+"""The age from which a pending reply may stay in the kernel's cache for longer than HOLD_SECONDS."""
+_CPU_SECONDS_PER_REPLY: Final = 1e-3
+_CPU_SECONDS_PER_INODE: Final = 1e-5
+_FIRST_WAIT_SECONDS: Final = 0.001
+
+
+class KernelReply:
+    """The reply to one FUSE request. Times are monotonic.
+
+    Attributes:
+        since: The time from which the reply's timeouts count.
+        inos: The inodes that it contains.
+        cpu_time: The thread's CPU seconds when it was first found runnable after the reply.
+    """
+
+    def __init__(self, tid: int, since: float, *, is_cacheable: bool) -> None:
+        self.tid = tid
+        self.since = self.sent_at = since
+        self.is_cacheable = is_cacheable
+        self.inos: list[int] = []
+        self.cpu_time: float | None = None
+
+
+class PendingReplies:
+    """Each thread's last reply, until the kernel has processed it.
+
+    `on_late` is called repeatedly with the inodes of a reply that is still pending after LATE_SECONDS.
+    """
+
+    def __init__(self, now: Callable[[], float], on_late: Callable[[list[int]], None]) -> None:
+        self._now = now
+        self._on_late = on_late
+        self._replies: dict[int, KernelReply] = {}
+        self._is_checking = False
+
+    def on_request(self, tid: int) -> None:
+        """Record that a thread has sent a new request."""
+        self._replies.pop(tid, None)
+
+    def add(self, reply: KernelReply, ino: int, now: float) -> None:
+        """Record that a reply contains an inode. It must be sent before the event loop runs anything else."""
+        reply.inos.append(ino)
+        reply.sent_at = now
+        self._replies[reply.tid] = reply
+        if not self._is_checking:
+            self._is_checking = True
+            asyncio.get_running_loop().call_later(CHECK_SECONDS, self.check)
+
+    def check(self) -> None:
+        """Report the late replies and forget the processed ones. This repeats itself while any are pending."""
+        try:
+            for reply in list(self._replies.values()):
+                self._is_pending(reply)
+        finally:
+            self._is_checking = bool(self._replies)
+            if self._is_checking:
+                asyncio.get_running_loop().call_later(CHECK_SECONDS, self.check)
+
+    async def wait(self, inos: set[int]) -> None:
+        """Wait until the kernel has processed the replies that have been sent so far about any of these inodes."""
+        delay = _FIRST_WAIT_SECONDS
+        for reply in [each for each in self._replies.values() if not inos.isdisjoint(each.inos)]:
+            while self._is_pending(reply):
+                await asyncio.sleep(delay)
+                delay = min(2 * delay, CHECK_SECONDS)
+
+    def _is_pending(self, reply: KernelReply) -> bool:
+        if self._replies.get(reply.tid) is not reply:
+            return False
+        cpu_time, first = threads.cpu_time_if_runnable(reply.tid), reply.cpu_time
+        # This also applies if the reply turns out to be processed, because that may have happened just now.
+        if self._now() - reply.sent_at > LATE_SECONDS:
+            self._on_late(reply.inos)
+        needed = _CPU_SECONDS_PER_REPLY + len(reply.inos) * _CPU_SECONDS_PER_INODE
+        if cpu_time is None or (first is not None and cpu_time - first > needed):
+            del self._replies[reply.tid]
+            return False
+        if first is None:
+            reply.cpu_time = cpu_time
+        return True

@@ -1,0 +1,22 @@
+"""Read the scheduling state of the threads that send FUSE requests. See proc_pid_stat(5) and sched-stats.rst."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+
+def cpu_time_if_runnable(tid: int) -> float | None:
+    """Return the seconds of CPU time that a thread has used, or None if it is sleeping or has exited."""
+    directory = Path(f"/proc/{tid}/task/{tid}")
+    try:
+        # The thread's name precedes these fields, and can contain any character.
+        fields = (directory / "stat").read_bytes().rpartition(b")")[2].split()
+        if fields[:1] != [b"R"]:
+            return None
+        if (exact := directory / "schedstat").exists():
+            return int(exact.read_bytes().split()[0]) / 1e9
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+    # These two fields count in steps of 10 ms, so progress is noticed later.
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
