@@ -243,6 +243,16 @@ def files() -> None:
             assert error.errno == errno.ENODEV and KERNEL < (6, 6), error
 
 
+def visibility() -> None:
+    """A rename and a chmod are seen at once on the other mount, which has just used the old name and mode."""
+    for number in range(3):
+        sh(f"mkdir {ONE}/current; echo old > {ONE}/current/model; stat {OTHER}/current/model")
+        (ONE / "current/model").chmod(0o600)
+        assert (OTHER / "current/model").stat().st_mode & 0o777 == 0o600
+        (ONE / "current").rename(ONE / f"previous{number}")
+        assert not (OTHER / "current/model").exists()
+
+
 def files_restart() -> None:
     """A mount survives an upgrade without an error, and a crash without losing synced data."""
     writer = Writer(ONE / "upgrade")
@@ -259,8 +269,8 @@ def files_restart() -> None:
     assert Writer(ONE / "later").finish() is None
 
 
-STEPS = (attach, grow, upgrade, pressure, kill, crypt, lvm, nbd, files, files_restart)
-"""The steps in their order. Those from `grow` to `lvm` need `attach`, and `files_restart` needs `files`."""
+STEPS = (attach, grow, upgrade, pressure, kill, crypt, lvm, nbd, files, visibility, files_restart)
+"""The steps in their order. Those from `grow` to `lvm` need `attach`, and the last two need `files`."""
 
 
 def main() -> None:

@@ -217,7 +217,7 @@ class Comparison:
         names = self.rng.choice((FILES, FILES, (LINK,)))
         old, new, target = self.path(names), self.path(names, exists=self.rng.random() < 0.3), self.rng.choice(TARGETS)
         calls: Calls = {
-            f"rename {old} {new}": lambda: os.rename(old, new),
+            f"rename {old} {new}": lambda: self._rename(old, new),
             f"link {old} {new}": lambda: os.link(old, new, follow_symlinks=False),
             f"unlink {old}": lambda: os.unlink(old),
         }
@@ -235,9 +235,17 @@ class Comparison:
             return [old], {f"remove the tree {old}": lambda: self._remove_tree(old)}
         return [old, new], {
             f"rmdir {old}": lambda: os.rmdir(old),
-            f"rename {old} {new}": lambda: os.rename(old, new),
-            f"rename {old} {new} and mkdir {old}": lambda: (os.rename(old, new), os.mkdir(old)),
+            f"rename {old} {new}": lambda: self._rename(old, new),
+            f"rename {old} {new} and mkdir {old}": lambda: (self._rename(old, new), os.mkdir(old)),
         }
+
+    def _rename(self, old: Path, new: Path) -> None:
+        # Linux fails with ESTALE if it learns during this call that a directory has a new parent. See
+        # `test_directory_that_another_mount_has_moved_can_be_moved_again_after_a_stat`.
+        for path in (old, new) if old.parent != new.parent else ():
+            if os.path.isdir(self.local / path):
+                os.path.lexists(path)
+        os.rename(old, new)
 
     def _remove_tree(self, path: Path) -> None:
         # Only root removes trees. Another user would fail at an entry that depends on the order of the listing.

@@ -1,9 +1,9 @@
 """Delay the reply to a change until no other mount's kernel can use the old names and attributes.
 
 A mount *holds* an inode for HOLD_SECONDS after the leader has sent it. When a command changes that inode, the leader
-sends the holder a *notice* through a long poll, and replies once the holder has acknowledged it or its hold has run
-out. A dead or frozen mount therefore delays a change by at most HOLD_SECONDS. A mount that is waiting for one of its
-node's threads keeps renewing its hold, for up to MAX_WAIT_SECONDS. Changes of other inodes do not wait for that.
+sends the holder an invalidation through a long poll, and replies once the holder has acknowledged it or its hold has
+run out. A dead or frozen mount therefore delays a change by at most HOLD_SECONDS. A mount that is waiting for one of
+its node's threads keeps renewing its hold, for up to MAX_WAIT_SECONDS. Changes of other inodes do not wait for that.
 
 Nothing is replicated. A new leader assumes that the other mounts hold everything for its first HOLD_SECONDS. That
 covers the replies of its predecessor, because these are linearizable and a mount counts from before its request.
@@ -61,7 +61,7 @@ class _Change:
 
 
 @dataclass
-class _Notice:
+class _Invalidation:
     """What a holder must invalidate for a command of the session `sender`. `deadline` is a monotonic time."""
 
     number: int
@@ -85,10 +85,10 @@ class _Holder:
         self.quota_dirs: dict[int, float] = {}
         """The quota directories in which a lease has ended, each with the time until which all of it is held."""
         self.invalidated: set[int] = set()
-        """The inodes whose attributes are excepted from that, because they have had a notice since."""
-        self.notices: dict[int, _Notice] = {}
+        """The inodes whose attributes are excepted from that, because they have had an invalidation since."""
+        self.invalidations: dict[int, _Invalidation] = {}
         self.unacknowledged: dict[int, int] = {}
-        """For each inode in `notices`, the number of its last notice."""
+        """For each inode in `invalidations`, the number of its last invalidation."""
 
     def age(self, now: float) -> None:
         for generations in (self.attributes, self.names):
@@ -117,21 +117,21 @@ class _Holder:
             for ino, quota_dir in change.quota_dirs.items()
         )
 
-    def add(self, notice: _Notice) -> None:
-        self.notices[notice.number] = notice
-        self.unacknowledged.update(dict.fromkeys(notice.change.inos, notice.number))
+    def add(self, invalidation: _Invalidation) -> None:
+        self.invalidations[invalidation.number] = invalidation
+        self.unacknowledged.update(dict.fromkeys(invalidation.change.inos, invalidation.number))
         if self.quota_dirs:
-            self.invalidated.update(notice.change.inos)
+            self.invalidated.update(invalidation.change.inos)
         for attributes, names in zip(self.attributes, self.names, strict=True):
-            attributes.difference_update(notice.change.inos)
-            names.difference_update(notice.change.names)
+            attributes.difference_update(invalidation.change.inos)
+            names.difference_update(invalidation.change.names)
 
 
 class CacheHolders:
     """The holders of one partition's inodes during one Raft term.
 
     Args:
-        counts: Receives the number of notices that were "acknowledged" and that have "expired".
+        counts: Receives the number of invalidations that were "acknowledged" and that have "expired".
         inherited: The mounts that may hold anything from an earlier leader, until the monotonic time `inherited_until`.
     """
 
@@ -145,7 +145,7 @@ class CacheHolders:
         self._inherited_until = inherited_until
         self._holders: dict[int, _Holder] = {}
         self._polls: dict[int, tuple[PollCallback, asyncio.TimerHandle, int]] = {}
-        """For each session, its long poll and the number of the last notice that it has received."""
+        """For each session, its long poll and the number of the last invalidation that it has received."""
         self._last_number = 0
 
     def on_answered(self, header: RequestHeader, request: object, reply: Reply) -> None:
@@ -172,7 +172,7 @@ class CacheHolders:
             self.on_answered(header, command, decode_reply(cast("BaseCommand[Reply]", command), outcome.result))
         if isinstance(command, EndSession) and session in self._holders:
             self._holders[session].until = 0.0
-            for number in list(self._holders[session].notices):
+            for number in list(self._holders[session].invalidations):
                 self._finish(self._holders[session], number, "acknowledged")
         # An administrator's retry looks like a command without effect. The first attempt may still be waiting.
         may_be_retry = outcome.is_duplicate or not session
@@ -190,12 +190,12 @@ class CacheHolders:
         for other, holder in self._holders.items():
             if other == session:
                 continue
-            awaited = [each for each in holder.notices.values() if each.sender == session] if may_be_retry else []
+            awaited = [each for each in holder.invalidations.values() if each.sender == session] if may_be_retry else []
             if is_visible and holder.is_affected(change, now):
                 awaited.append(self._notify(other, holder, change, session))
-            for notice in awaited:
+            for invalidation in awaited:
                 remaining += 1
-                notice.waiting.append(count_down)
+                invalidation.waiting.append(count_down)
         if now < self._inherited_until and any(other != session for other in self._inherited):
             asyncio.get_running_loop().call_later(self._inherited_until - now, count_down)
         else:
@@ -213,23 +213,27 @@ class CacheHolders:
         timeout = _UNFINISHED_POLL_TIMEOUT if query.unfinished else POLL_TIMEOUT
         timer = asyncio.get_running_loop().call_later(timeout, self._answer_poll, session)
         self._polls[session] = answer, timer, received
-        if holder is not None and any(number > received for number in holder.notices):
+        if holder is not None and any(number > received for number in holder.invalidations):
             self._answer_poll(session)
 
     def _acknowledge(self, holder: _Holder, query: WatchInvalidations) -> None:
-        """Finish the notices that the holder has carried out, and extend the wait for those that it is working on."""
+        """Finish the invalidations that the holder has carried out, and extend the wait for the others."""
         blocked: set[int] = set()
         unfinished = deque(query.unfinished)
-        for notice in list(holder.notices.values()):
-            while unfinished and unfinished[0][1] < notice.number:
+        for invalidation in list(holder.invalidations.values()):
+            while unfinished and unfinished[0][1] < invalidation.number:
                 unfinished.popleft()
             # An earlier change of the same inode can hide a later one. See `_Holder.is_affected`.
-            if (unfinished and unfinished[0][0] <= notice.number) or not blocked.isdisjoint(notice.change.inos):
-                blocked.update(notice.change.inos)
-                notice.timer.cancel()
-                notice.timer = self._expire_at(min(holder.until, notice.deadline), holder, notice.number)
-            elif notice.number <= query.number:
-                self._finish(holder, notice.number, "acknowledged")
+            if (unfinished and unfinished[0][0] <= invalidation.number) or not blocked.isdisjoint(
+                invalidation.change.inos
+            ):
+                blocked.update(invalidation.change.inos)
+                invalidation.timer.cancel()
+                invalidation.timer = self._expire_at(
+                    min(holder.until, invalidation.deadline), holder, invalidation.number
+                )
+            elif invalidation.number <= query.number:
+                self._finish(holder, invalidation.number, "acknowledged")
 
     def _hold(self, session: int, inos: Collection[int]) -> _Holder:
         holder = self._holders.get(session)
@@ -246,47 +250,47 @@ class CacheHolders:
 
     def _age(self, session: int) -> None:
         holder = self._holders[session]
-        if self._now() < holder.until or holder.notices:
+        if self._now() < holder.until or holder.invalidations:
             holder.age(self._now())
             asyncio.get_running_loop().call_later(HOLD_SECONDS, self._age, session)
         else:
             del self._holders[session]
 
-    def _notify(self, session: int, holder: _Holder, change: _Change, sender: int) -> _Notice:
+    def _notify(self, session: int, holder: _Holder, change: _Change, sender: int) -> _Invalidation:
         number = self._last_number = self._last_number + 1
         timer = self._expire_at(holder.until, holder, number)
-        notice = _Notice(number, change, sender, self._now() + MAX_WAIT_SECONDS, timer, [])
-        holder.add(notice)
+        invalidation = _Invalidation(number, change, sender, self._now() + MAX_WAIT_SECONDS, timer, [])
+        holder.add(invalidation)
         self._answer_poll(session)
-        return notice
+        return invalidation
 
     def _expire_at(self, time: float, holder: _Holder, number: int) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(time - self._now(), self._finish, holder, number, "expired")
 
     def _finish(self, holder: _Holder, number: int, outcome: str) -> None:
-        """Stop waiting for one of a holder's notices."""
-        notice = holder.notices.pop(number)
-        notice.timer.cancel()
+        """Stop waiting for one of a holder's invalidations."""
+        invalidation = holder.invalidations.pop(number)
+        invalidation.timer.cancel()
         self._counts[outcome] += 1
-        for ino in notice.change.inos:
+        for ino in invalidation.change.inos:
             if holder.unacknowledged.get(ino) == number:
                 del holder.unacknowledged[ino]
-        for callback in notice.waiting:
+        for callback in invalidation.waiting:
             callback()
 
     def _answer_poll(self, session: int) -> None:
-        """End a mount's long poll, if it has one, with the notices that it has not received."""
+        """End a mount's long poll, if it has one, with the invalidations that it has not received."""
         if session not in self._polls:
             return
         answer, timer, received = self._polls.pop(session)
         timer.cancel()
         reply = InvalidationsReply(term=self._term)
-        for notice in self._holders[session].notices.values() if session in self._holders else ():
-            if notice.number <= received:
+        for invalidation in self._holders[session].invalidations.values() if session in self._holders else ():
+            if invalidation.number <= received:
                 continue
-            reply.attributes += notice.change.inos
-            reply.names += notice.change.names
-            reply.number = notice.number
+            reply.attributes += invalidation.change.inos
+            reply.names += invalidation.change.names
+            reply.number = invalidation.number
             if len(reply.attributes) >= _MAX_INODES_PER_POLL:
                 break
         answer(reply)

@@ -105,11 +105,11 @@ def test_change_waits_for_the_acknowledgement_of_a_reader(leader: Leader, kind: 
     }
     leader.read(queries[kind])
     answers, replied = leader.poll(), leader.chmod()
-    (notice,) = answers
-    assert (notice.attributes, notice.names, replied) == ([leader.file], [], [])
-    leader.poll(notice.term + 1, notice.number)
+    (invalidation,) = answers
+    assert (invalidation.attributes, invalidation.names, replied) == ([leader.file], [], [])
+    leader.poll(invalidation.term + 1, invalidation.number)
     assert not replied
-    leader.poll(notice.term, notice.number)
+    leader.poll(invalidation.term, invalidation.number)
     assert replied and leader.chmod()
     assert not leader.send(Remove(ROOT_INO, b"file", False, 3)), "the name is still cached"
     assert leader.acknowledge().names == [leader.file]
