@@ -46,6 +46,8 @@ class CoherenceRaceWorkload(CoherenceWorkload):
         usual, network.jitter, network.duplicates = (network.jitter, network.duplicates), 0.0, 0.0
         await self._run("every kind of change", self._plain, *SUBJECTS)
         await self._run("a slow thread", self._slow_thread, Owner, Recreated)
+        for scenario in (self._slow_thread_and_new_leader, self._slow_thread_elsewhere):
+            await self._run(scenario.__name__, scenario, Owner)
         await self._run("a listing without extended attributes", self._listed, Xattr)
         for scenario in (
             self._frozen_reader, self._new_leader, self._retried_command, self._slow_reply, self._new_data_process,
@@ -186,6 +188,36 @@ class CoherenceRaceWorkload(CoherenceWorkload):
             await looking
             await self.look(subject, self.reader)
             await asyncio.sleep(_TIMED_OUT)
+
+    async def _look_slowly(self, subject: Subject, delay: float) -> asyncio.Task[None]:
+        """Start a look on `reader`, whose thread applies its first reply only after `delay` seconds."""
+        kernel = kernel_of(self.reader)
+        kernel.wake_delays = (delay,)
+        task = asyncio.create_task(self.look(subject, self.reader))
+        await asyncio.sleep(0.05)
+        kernel.wake_delays = (0.0,)
+        return task
+
+    async def _slow_thread_and_new_leader(self, subject: Subject) -> None:
+        """The invalidation for the former leader still waits for the thread when the new leader sends another."""
+        looking = await self._look_slowly(subject, 4.0)
+        self.world.scheduler.later(0.3, self.world.transfer_leadership)
+        for _ in range(2):
+            await self.change(subject, self.writer)
+        await looking
+        await self.look(subject, self.reader)
+
+    async def _slow_thread_elsewhere(self, subject: Subject) -> None:
+        """One poll brings two invalidations. Only one of them has to wait for a thread."""
+        other = await self.add(Owner, self.writer)
+        await self.look(subject, self.reader)
+        await self.reader.kernel.stat(subject.directory)
+        looking = await self._look_slowly(other, 2 * MAX_DELAY)
+        self._freeze(self.reader, 0.15)
+        # This ends the poll that the mount has sent before it froze.
+        first = asyncio.create_task(kernel_of(self.writer).chgrp(subject.directory, 1))
+        await asyncio.gather(self.change(other, self.writer), self._change_and_look(subject, self.writer, self.reader))
+        await asyncio.gather(first, looking)
 
     # --- mounts with leases ------------------------------------------------------------------------------------------
 

@@ -145,6 +145,8 @@ class Filesystem:
         """For each released file, the content version of the pages that the kernel has cached."""
         self._tasks = TaskSet()
         self._invalidation_executor = ThreadPoolExecutor(thread_name_prefix="pages")
+        # These threads wait for directory locks. The holder of such a lock may be waiting for the threads above.
+        self._name_executor = ThreadPoolExecutor(thread_name_prefix="names")
         """Threads for invalidating pages.
 
         Invalidation waits for pending reads, and reads from a directory-backed object store need the event loop's
@@ -575,7 +577,7 @@ class Filesystem:
 
     async def expire_names(self, names: list[tuple[int, bytes]]) -> None:
         """Make the kernel look up these (parent inode, name) entries again before it uses them."""
-        await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self.kernel.expire_names, names)
+        await asyncio.get_running_loop().run_in_executor(self._name_executor, self.kernel.expire_names, names)
 
     async def refresh_after_lock(self, inode: Inode | None) -> None:
         """Update the kernel's pages and size after a lock was acquired, so that they show the last holder's writes.

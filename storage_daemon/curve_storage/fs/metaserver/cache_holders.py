@@ -12,7 +12,7 @@ covers the replies of its predecessor, because these are linearizable and a moun
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import cached_property
@@ -218,15 +218,10 @@ class CacheHolders:
 
     def _acknowledge(self, holder: _Holder, query: WatchInvalidations) -> None:
         """Finish the invalidations that the holder has carried out, and extend the wait for the others."""
-        blocked: set[int] = set()
-        unfinished = deque(query.unfinished)
+        blocked = set(query.unfinished)
         for invalidation in list(holder.invalidations.values()):
-            while unfinished and unfinished[0][1] < invalidation.number:
-                unfinished.popleft()
-            # An earlier change of the same inode can hide a later one. See `_Holder.is_affected`.
-            if (unfinished and unfinished[0][0] <= invalidation.number) or not blocked.isdisjoint(
-                invalidation.change.inos
-            ):
+            if not (blocked.isdisjoint(invalidation.change.inos) and blocked.isdisjoint(invalidation.change.names)):
+                # An earlier change of the same inode can hide a later one. See `_Holder.is_affected`.
                 blocked.update(invalidation.change.inos)
                 invalidation.timer.cancel()
                 invalidation.timer = self._expire_at(

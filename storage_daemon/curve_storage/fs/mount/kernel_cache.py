@@ -120,6 +120,7 @@ class KernelCache:
                 sent.until = until
             for key in self._names_of.get(ino, ()):
                 self._names[key].until = until
+                self._names.move_to_end(key)
 
     def _track(self, ino: int, now: float) -> _SentInode:
         sent = self._inodes.pop(ino, None) or _SentInode()
@@ -177,6 +178,10 @@ class KernelCache:
         now, uncached = self._now(), self._uncached_until
         if uncached and now < max(uncached.get(parent, _NEVER), uncached.get(_ALL_DIRECTORIES, _NEVER)):
             return 0.0
+        # The kernel uses the name's former inode until it has processed this reply, so that one must stay tracked.
+        former = self._names.get((parent, name))
+        if former is not None and former.ino != ino and now < former.until:
+            return 0.0
         timeout = self._timeout(reply, now)
         if timeout:
             self._add((parent, name), _CachedName(ino, now, reply.since + HOLD_SECONDS))
@@ -219,23 +224,24 @@ class KernelCache:
 
     async def _poll(self, metadata: MetadataClient, partition_ino: int) -> None:
         term = number = 0
-        # The invalidations that the leader does not know to be finished, by their range of numbers.
-        tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
+        # The invalidations that the leader does not know to be finished, each with its remaining inodes.
+        tasks: dict[asyncio.Task[None], set[int]] = {}
         while metadata.calls.fatal_error is None:
             late = self._late_inodes(partition_ino)
             if not (tasks or late or self._now() < self._watch_until[partition_ino]):
                 break
             try:
-                for finished in [each for each, task in tasks.items() if task.done()]:
-                    tasks.pop(finished).result()
-                query = WatchInvalidations(term, number, list(tasks), late)
+                for finished in [each for each in tasks if each.done()]:
+                    del tasks[finished]
+                    finished.result()
+                query = WatchInvalidations(term, number, [ino for inos in tasks.values() for ino in inos], late)
                 reply = await metadata.query_partition(partition_ino, query)
                 if reply.term != term:
                     term, number = reply.term, 0
-                    tasks.clear()
                 if reply.number:
-                    task = self._files.start(self.invalidate(reply.attributes, reply.names))
-                    tasks[number + 1, reply.number], number = task, reply.number
+                    number, unfinished = reply.number, {*reply.attributes, *reply.names}
+                    task = self._files.start(self.invalidate(reply.attributes, reply.names, unfinished))
+                    tasks[task] = unfinished
                     await asyncio.wait([task], timeout=_SLOW_INVALIDATION_SECONDS)
                 continue
             except (CurveError, OSError) as error:
@@ -253,8 +259,12 @@ class KernelCache:
         self._late_until = {ino: until for ino, until in self._late_until.items() if now < until}
         return [ino for ino in self._late_until if ino >> INO_BITS == partition_ino >> INO_BITS]
 
-    async def invalidate(self, attributes: list[int], names: list[int]) -> None:
-        """Wait until the kernel has stopped using the attributes of some inodes and the names of others."""
+    async def invalidate(self, attributes: list[int], names: list[int], unfinished: set[int]) -> None:
+        """Wait until the kernel has stopped using the attributes of some inodes and the names of others.
+
+        `unfinished` starts with all of these inodes. Each is removed when it is done, so that a starved thread delays
+        only the changes of its own inodes.
+        """
         now = self._invalidated_at = self._now()
         if now < self._inherited_until:
             await asyncio.sleep(self._inherited_until - now)
@@ -263,11 +273,25 @@ class KernelCache:
             sent = self._inodes[ino]
             sent.until = sent.no_xattrs_until = _NEVER
             sent.uncached_replies = UNCACHED_REPLIES
-        await self._pending.wait({*cached, *names})
-        for ino in cached:
-            self._files.kernel.invalidate_attributes(ino)
+        unfinished.intersection_update(cached + names)
+        replies = self._pending.about(unfinished)
+        try:
+            while unfinished:
+                ready = await self._pending.wait_for_any(unfinished, replies)
+                for ino in cached:
+                    if ino in ready:
+                        self._files.kernel.invalidate_attributes(ino)
+                await self._invalidate_names(now, [each for each in names if each in ready])
+                unfinished.difference_update(ready)
+        except OSError:
+            # The next attempt must not take these attributes for invalidated.
+            for ino in cached:
+                self._track(ino, self._now()).until = self._now() + HOLD_SECONDS
+            raise
+
+    async def _invalidate_names(self, time: float, inos: list[int]) -> None:
         # A rename in this mount can move a name while the kernel waits for the lock of its directory.
-        while stale := self._names_sent_until(now, names):
+        while stale := self._names_sent_until(time, inos):
             await self._expire(stale)
             for key, name in stale.items():
                 if self._names.get(key) is name:

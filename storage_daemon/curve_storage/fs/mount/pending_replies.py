@@ -75,13 +75,19 @@ class PendingReplies:
             if self._is_checking:
                 asyncio.get_running_loop().call_later(CHECK_SECONDS, self.check)
 
-    async def wait(self, inos: set[int]) -> None:
-        """Wait until the kernel has processed the replies that have been sent so far about any of these inodes."""
+    def about(self, inos: set[int]) -> list[KernelReply]:
+        """Return the replies that contain any of these inodes and may still be pending."""
+        return [each for each in self._replies.values() if not inos.isdisjoint(each.inos)]
+
+    async def wait_for_any(self, inos: set[int], replies: list[KernelReply]) -> set[int]:
+        """Wait until some of `inos` are in none of the `replies` that are pending, and return those."""
         delay = _FIRST_WAIT_SECONDS
-        for reply in [each for each in self._replies.values() if not inos.isdisjoint(each.inos)]:
-            while self._is_pending(reply):
-                await asyncio.sleep(delay)
-                delay = min(2 * delay, CHECK_SECONDS)
+        while True:
+            ready = inos - {ino for reply in replies if self._is_pending(reply) for ino in reply.inos}
+            if ready:
+                return ready
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, CHECK_SECONDS)
 
     def _is_pending(self, reply: KernelReply) -> bool:
         if self._replies.get(reply.tid) is not reply:

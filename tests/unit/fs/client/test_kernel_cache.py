@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import stat
+import threading
 from types import SimpleNamespace
 from typing import Any
 
@@ -71,7 +73,7 @@ class Mount:
 
     async def seconds_to_invalidate(self) -> float:
         start = self.clock.monotonic()
-        await self.cache.invalidate([FILE], [FILE])
+        await self.cache.invalidate([FILE], [FILE], {FILE})
         return self.clock.monotonic() - start
 
 
@@ -130,6 +132,49 @@ async def test_next_request_of_a_thread_shows_that_it_has_processed_its_reply(mo
     assert await mount.seconds_to_invalidate() == 0
 
 
+async def test_failed_invalidation_is_carried_out_when_it_is_sent_again(
+    mount: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(tid: int) -> None:
+        raise OSError(errno.EMFILE, "too many open files")
+
+    mount.cache.cache_attributes(inode(), mount.begin())
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="too many"):
+        patch.setattr(threads, "cpu_time_if_runnable", fail)
+        await mount.seconds_to_invalidate()
+    await mount.seconds_to_invalidate()
+    assert mount.notified == [FILE]
+
+
+async def test_starved_thread_does_not_keep_other_names_in_memory(mount: Mount) -> None:
+    mount.look_up()
+    mount.runnable_until = float("inf")
+    for number in range(100):
+        mount.clock.advance(HOLD_SECONDS / 2)
+        mount.cache._pending.check()
+        mount.cache.cache_name(DIRECTORY, b"%d" % number, FILE + 1, mount.begin(thread=THREAD + 1))
+    assert len(mount.cache._names) < 5
+
+
+async def test_name_is_expired_although_a_listing_has_shown_its_new_inode(mount: Mount) -> None:
+    mount.look_up()
+    mount.cache.cache_name(DIRECTORY, b"file", FILE + 1, mount.begin())
+    await mount.seconds_to_invalidate()
+    assert (DIRECTORY, b"file") in mount.notified
+
+
+async def test_names_that_wait_for_a_directory_lock_do_not_block_its_holder(world: Any) -> None:
+    """A lookup or a listing drops stale pages while it holds the lock."""
+    files, unlocked = world.mount(1).files, threading.Event()
+    files.kernel.expire_names = lambda _: unlocked.wait()
+    expiring = [asyncio.create_task(files.expire_names([])) for _ in range(40)]
+    try:
+        await asyncio.wait_for(asyncio.create_task(files._drop_pages(world.node)), 10)
+    finally:
+        unlocked.set()
+    await asyncio.gather(*expiring)
+
+
 async def test_changed_inode_is_not_cached_for_some_replies(mount: Mount) -> None:
     mount.cache.cache_attributes(inode(), mount.begin())
     await mount.seconds_to_invalidate()
@@ -154,7 +199,7 @@ async def test_locked_directory_is_awaited_only_until_its_names_time_out(mount: 
 
     mount.files.expire_names = expire_names
     mount.look_up()
-    await mount.cache._pending.wait({FILE})
+    mount.cache._pending.check()
     mount.clock.advance(HOLD_SECONDS - 0.01)
     await mount.seconds_to_invalidate()
     assert (mount.look_up(), mount.look_up(ROOT_INO)) == (0, CACHE_SECONDS)

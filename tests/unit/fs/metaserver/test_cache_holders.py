@@ -143,11 +143,11 @@ def test_unfinished_invalidation_delays_only_the_changes_of_its_inodes(
     first = leader.chmod()
     (slow,) = leader.poll()
     overlapping, unrelated = leader.chmod(session=THIRD), leader.chmod(ROOT_INO)
-    (fast,) = leader.poll(slow.term, slow.number, unfinished=[(slow.number, slow.number)])
+    (fast,) = leader.poll(slow.term, slow.number, unfinished=[leader.file])
     assert fast.attributes == [leader.file, ROOT_INO]
     for quarter in range(int(4 * seconds)):
         if then != "freezes" or quarter <= 16:
-            assert not leader.poll(fast.term, fast.number, unfinished=[(slow.number, slow.number)])
+            assert not leader.poll(fast.term, fast.number, unfinished=[leader.file])
         assert unrelated and not first and not overlapping
         leader.wait(0.25)
     if then == "finishes":

@@ -35,11 +35,11 @@ class WatchInvalidations(BaseQuery[InvalidationsReply], tag=96):
 
     Attributes:
         term, number: The last invalidation that the mount has received.
-        unfinished: The first and last number of each range of invalidations that it is still working on.
+        unfinished: The inodes that it is still invalidating, whichever leader has asked for that.
         late: Inodes that it may cache for another HOLD_SECONDS, because its kernel was late to process a reply.
     """
 
     term: Number = 0
     number: Number = 0
-    unfinished: list[tuple[Number, Number]] = []
+    unfinished: list[Number] = []
     late: list[Number] = []
