@@ -145,13 +145,13 @@ class Filesystem:
         """For each released file, the content version of the pages that the kernel has cached."""
         self._tasks = TaskSet()
         self._invalidation_executor = ThreadPoolExecutor(thread_name_prefix="pages")
-        # These threads wait for directory locks. The holder of such a lock may be waiting for the threads above.
-        self._name_executor = ThreadPoolExecutor(thread_name_prefix="names")
         """Threads for invalidating pages.
 
         Invalidation waits for pending reads, and reads from a directory-backed object store need the event loop's
         default executor. Sharing that executor could deadlock.
         """
+        # These threads wait for directory locks. The holder of such a lock may be waiting for the threads above.
+        self._name_executor = ThreadPoolExecutor(thread_name_prefix="names")
         for ino, staging_files in staging.load_all(self._staged).items():
             self._get_open_file(ino).staging_files = staging_files
         self._inherited = [staging_file for file in self.files.values() for staging_file in file.staging_files]
