@@ -6,12 +6,14 @@ import asyncio
 import itertools
 import stat
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.lease_policy import MIN_CHANGES_PER_SECOND
+from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.attributes import GetInode
@@ -29,6 +31,14 @@ from curve_storage.fs.protocol.requests.leases import RecallLease, WatchLease, W
 from curve_storage.fs.protocol.requests.slices import Write
 
 FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
+
+
+async def recover(
+    client: WriteBehindClient, directory: Path, uploader: SmallFileUploader | None = None, *, take_leases: bool = True
+) -> None:
+    """Enable write-behind, and wait until the journals of all partitions have been sent."""
+    client.open_journals(directory, uploader, take_leases=take_leases)
+    await asyncio.gather(*[client.start_recovery(each) for each in client.partition_inos])
 
 
 class Link:

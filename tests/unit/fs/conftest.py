@@ -43,7 +43,7 @@ from curve_storage.fuse.request import Request
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import MiB
-from tests.support.lease_client import Client, Link
+from tests.support.lease_client import Client, Link, recover
 
 FILESYSTEM = pb.Filesystem(id=1, name="test")
 Hook = Callable[[Command], Awaitable[None]]
@@ -206,7 +206,7 @@ async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Ca
         (directory := world.folder / f"mount{session}").mkdir(exist_ok=True)
         await made[-1].execute(ROOT_INO, RenewSession())
         if recovered:
-            await made[-1].recover(directory, take_leases=take_leases)
+            await recover(made[-1], directory, take_leases=take_leases)
         return Client(made[-1], world)
 
     yield one

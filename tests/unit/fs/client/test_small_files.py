@@ -26,7 +26,7 @@ from curve_storage.fs.protocol.requests.slices import GetSlices, Write
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.proto import filesystems_pb2
 from curve_storage.units import KiB, MiB
-from tests.support.lease_client import Client, Mount
+from tests.support.lease_client import Client, Mount, recover
 
 
 class Store(DirectoryStore):
@@ -63,7 +63,7 @@ class Process:
 
     async def begin(self) -> int:
         """Return a leased directory, after one successful upload to the store."""
-        await self.client.behind.recover(self.folder, self.cargo)
+        await recover(self.client.behind, self.folder, self.cargo)
         work = await self.client.busy_in(b"a")
         await self.put(work, b"first", content(0, 20 * KiB))
         await self.files.sync(work)
@@ -225,7 +225,7 @@ async def test_restarted_data_process_uploads_journaled_small_files(
     nodes = [await one.put(work, b"%d" % number, content(number, 200 * KiB)) for number in range(6)]
     one.files.stop()
     successor = Process(await mount(1, 2, recovered=False), world, Store(world.store), 2)
-    await successor.client.behind.recover(successor.folder, successor.cargo)
+    await recover(successor.client.behind, successor.folder, successor.cargo)
     for number, node in enumerate(nodes):
         assert await other.get(node) == content(number, 200 * KiB)
         assert all(record.objects for record in await other.records(node))

@@ -93,8 +93,8 @@ class WriteBehindClient(MetadataClient):
     batches. Other queries go through `read_cache`, and other commands are passed to `remote`, which must not be used
     for commands directly.
 
-    Call `open_journals` or `recover` before the first request. Until then the client acquires no leases, and every
-    operation is synchronous.
+    Call `open_journals` before the first request. Until then the client acquires no leases, and every operation is
+    synchronous.
     """
 
     def __init__(self, remote: RemoteMetadataClient) -> None:
@@ -127,13 +127,6 @@ class WriteBehindClient(MetadataClient):
     @property
     def used_partition_inos(self) -> list[int]:
         return self.remote.used_partition_inos
-
-    async def recover(
-        self, directory: Path, uploader: SmallFileUploader | None = None, *, take_leases: bool = True
-    ) -> None:
-        """Call `open_journals`, and wait until all partitions have been recovered. Raises CurveError or OSError."""
-        self.open_journals(directory, uploader, take_leases=take_leases)
-        await gather_or_cancel([self._wait_for_recovery(each) for each in self.partition_inos])
 
     def open_journals(self, directory: Path, uploader: SmallFileUploader | None, *, take_leases: bool) -> None:
         """Enable write-behind. From now on, the requests to each partition wait for its `start_recovery`.
