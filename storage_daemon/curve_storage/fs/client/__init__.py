@@ -1,8 +1,8 @@
 """The file system client, which serves one mount inside one data process.
 
 Metadata operations go to the metaservers, or are applied locally while the mount holds a lease. Writes are first
-appended to staging files on the node's disk, then uploaded to the object store and committed as slices. File content
-has close-to-open consistency, and locks also make changes visible across mounts.
+appended to staging files on the node's disk, then uploaded to the object store and committed as slices. Other mounts
+see a write once it has been flushed, and any other change once it has returned.
 
 The data process can crash or be upgraded while the mount stays in use. Everything that has been acknowledged to the
 kernel is therefore recorded in the mount's state directory (open handles, staging files, journals), from which the next
