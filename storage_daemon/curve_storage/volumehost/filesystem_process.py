@@ -81,6 +81,7 @@ class FilesystemProcess(Worker):
                     arguments.passthrough,
                     write_behind=arguments.write_behind,
                     read_leases=arguments.read_leases,
+                    mount_point=arguments.path,
                 )
             except (FailedPrecondition, InvalidArgument) as error:
                 if not self._arguments.takeover:

@@ -96,6 +96,18 @@ def test_write_does_not_reach_a_rotated_directory(here: Path, there: Path) -> No
     assert [(here / name / "model").read_text() for name in ("previous", "current")] == ["last good model", "new"]
 
 
+@pytest.mark.parametrize("moved", ["todo/job/work", "todo/job"], ids=["directory", "its parent"])
+def test_path_leaves_a_moved_directory_through_its_new_parent(here: Path, there: Path, moved: str) -> None:
+    sh("mkdir -p todo/job/work done", here)
+    directory = os.open(there / "todo/job/work", os.O_RDONLY)
+    try:
+        (here / moved).rename(here / "done/moved")
+        os.mkdir("../result" if moved.endswith("work") else "../../result", dir_fd=directory)
+    finally:
+        os.close(directory)
+    assert sorted(os.listdir(here / "done")) == ["moved", "result"]
+
+
 def test_filled_file_does_not_look_empty(here: Path, there: Path) -> None:
     (here / "result").touch()
     (there / "result").stat()
@@ -300,7 +312,6 @@ def test_directory_that_another_mount_has_moved_can_be_moved_again_after_a_stat(
     try:
         (there / "b/job").rename(there / "c/job")
     except OSError as error:
-        print("ESTALE SEEN")
         assert error.errno == errno.ESTALE
         (there / "b/job").stat()
         (there / "b/job").rename(there / "c/job")
@@ -314,6 +325,22 @@ def test_change_is_seen_after_the_data_process_was_replaced(files: FsPlayground,
     files.kill(process)
     rotate(mounted.one)
     assert (mounted.other / "current").stat().st_ino != old
+
+
+@pytest.mark.slow
+def test_new_data_process_follows_a_moved_directory_in_a_quota_directory(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
+    files.curve("fs", "quota", mounted.name, "--tree", "claim", "--size", "1Gi")
+    sh("mkdir -p claim/todo/job claim/done", mounted.one)
+    directory = os.open(mounted.other / "claim/todo/job", os.O_PATH)
+    try:
+        files.kill(files.data_process(mounted.other))
+        sh("mv claim/todo/job claim/done", mounted.one)
+        os.mkdir("../result", dir_fd=directory)
+    finally:
+        os.close(directory)
+    assert sorted(os.listdir(mounted.one / "claim/done")) == ["job", "result"]
 
 
 @pytest.mark.slow

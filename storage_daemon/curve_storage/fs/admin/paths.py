@@ -35,6 +35,28 @@ async def resolve(metadata: MetadataClient, path: str) -> Inode:
     return inode
 
 
+async def path_of(metadata: MetadataClient, directory: Inode) -> bytes | None:
+    """Return a directory's path from the root of the file system, or None if it has just been moved or removed.
+
+    This lists each of its ancestors. Raises OSError if one of them no longer exists.
+    """
+    path = b""
+    while directory.ino != ROOT_INO:
+        # A quota directory can be in another partition than its name.
+        parent = ROOT_INO if directory.ino == directory.quota_dir else directory.parent
+        after = 0
+        names: list[bytes] = []
+        while not names:
+            page = await metadata.query(parent, ListDirectory(parent, after, MAX_PAGE_ITEMS))
+            names = [each.name for each in page.entries if each.inode.ino == directory.ino]
+            if not names and (page.is_last or not page.entries):
+                return None
+            after = page.entries[-1].position
+        assert page.inode is not None
+        path, directory = b"/" + names[0] + path, page.inode
+    return path
+
+
 async def walk_files(metadata: MetadataClient, root: Inode) -> AsyncIterator[Inode]:
     """Yield `root` if it is a regular file, and all regular files below it if it is a directory."""
     if root.is_file:

@@ -21,6 +21,7 @@ from curve_storage.fs.client.locks import LockManager, run_uninterrupted
 from curve_storage.fs.mount import privileges, replies
 from curve_storage.fs.mount.directory_statistics import DirectoryStatistics
 from curve_storage.fs.mount.kernel_cache import KernelCache
+from curve_storage.fs.mount.moved_directories import MovedDirectories
 from curve_storage.fs.mount.passthrough import PassthroughManager
 from curve_storage.fs.mount.pending_replies import KernelReply
 from curve_storage.fs.protocol.model import FIRST_POSITION, MAX_INT64, FileLock, Inode
@@ -93,8 +94,10 @@ class FilesystemOperations(Operations):
     interrupt_delay = LEASE_TTL + 5
 
     def __init__(
-        self, filesystem: Filesystem, passthrough: PassthroughManager | None = None, cache: KernelCache | None = None
-    ) -> None:
+        self, filesystem: Filesystem, passthrough: PassthroughManager | None = None, cache: KernelCache | None = None,
+        mount_point: str | None = None,
+    ) -> None:  # fmt: skip
+        self._moved = MovedDirectories(filesystem, mount_point)
         self._cache = cache or KernelCache(filesystem, inherited=False)
         self.handlers = HANDLERS
         self.granted = 0
@@ -114,9 +117,14 @@ class FilesystemOperations(Operations):
     def statistics_for(self, inode: int) -> SessionStatistics | None:
         return self.directories.find(inode)
 
+    def forget(self, inode: int, lookups: int) -> None:
+        self._moved.parents.pop(inode, None)
+
     def _entry(self, parent: int, name: bytes, inode: Inode, answer: KernelReply) -> bytes:
         """Encode the FUSE reply for a name and its inode."""
         self.directories.on_sent(inode)
+        if inode.is_directory:
+            self._moved.parents[inode.ino] = parent
         name_timeout = self._cache.cache_name(parent, name, inode.ino, answer)
         return replies.entry(
             self._files.with_mapped_data(inode), name_timeout, self._cache.cache_attributes(inode, answer)
@@ -124,6 +132,8 @@ class FilesystemOperations(Operations):
 
     def _attributes(self, inode: Inode, answer: KernelReply, *, is_getattr: bool) -> bytes:
         self.directories.on_sent(inode)
+        if inode.is_directory and self._moved.may_have_moved(inode):
+            answer.is_cacheable = False
         timeout = self._cache.cache_attributes(inode, answer, is_getattr=is_getattr)
         return replies.attributes(self._files.with_mapped_data(inode), timeout)
 
@@ -226,7 +236,9 @@ class FilesystemOperations(Operations):
         how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
         command = Rename(source, names[0], target, names[1], self._files.now(), *how)
         reply = await self._metadata.execute(source, command, request.fuse_request_id)
-        self._cache.on_renamed((source, names[0]), (target, names[1]), exchange=how[1])
+        moved = self._cache.on_renamed((source, names[0]), (target, names[1]), exchange=how[1])
+        if moved in self._moved.parents:
+            self._moved.parents[moved] = target
         await self._files.charge_if_open(reply.unlinked)
         return b""
 
@@ -266,6 +278,8 @@ class FilesystemOperations(Operations):
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         answer, cached = self._cache.begin(request), self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not cached))
+        if inode.is_directory and self._moved.may_have_moved(inode):
+            await self._moved.follow(inode)
         await self._files.invalidate_stale_pages(inode)
         # If an invalidation overtakes this reply, the kernel discards it and reads on with its old size and pages. A
         # reply that reports a change of an open file is therefore not cached, so that nothing invalidates it.

@@ -203,8 +203,11 @@ class KernelCache:
                 del self._names_of[name.ino]
         return name
 
-    def on_renamed(self, source: NameKey, target: NameKey, *, exchange: bool) -> None:
-        """Record a rename in this mount. The kernel moves the cached name and keeps its timeout."""
+    def on_renamed(self, source: NameKey, target: NameKey, *, exchange: bool) -> int:
+        """Record a rename in this mount, and return the moved inode, or 0 if its name is not cached.
+
+        The kernel moves the cached name and keeps its timeout.
+        """
         # A lookup in flight would renew the moved name, but be tracked under the old one.
         self._invalidated_at = self._now()
         moved, replaced = self.forget(source), self.forget(target)
@@ -212,6 +215,7 @@ class KernelCache:
             self._add(target, moved)
         if exchange and replaced is not None:
             self._add(source, replaced)
+        return 0 if moved is None else moved.ino
 
     # ---- Invalidations
 

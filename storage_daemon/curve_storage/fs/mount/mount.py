@@ -108,7 +108,7 @@ class FilesystemMount:
 
     async def take_over(
         self, directory: Path, caches: Path, device: int, limits: CacheLimits, policy: PassthroughPolicy,
-        *, write_behind: bool = True, read_leases: bool = True,
+        *, write_behind: bool = True, read_leases: bool = True, mount_point: str | None = None,
     ) -> FilesystemOperations:  # fmt: skip
         """Fence earlier processes, resume from their state, and return the handler for FUSE requests.
 
@@ -120,6 +120,7 @@ class FilesystemMount:
             device: The file descriptor of the FUSE connection.
             write_behind: Whether the mount acquires leases, under which it applies changes locally.
             read_leases: Whether the mount acquires read leases, under which it caches metadata.
+            mount_point: Where this process sees the mount. See `moved_directories`.
         """
         owner = CacheOwner(retained.filesystem_identity(self._grant.filesystem), self._metadata.session)
         retained.claim(caches, owner.filesystem, directory / retained.CACHE_DIRECTORY)
@@ -142,7 +143,7 @@ class FilesystemMount:
         passthrough = PassthroughManager(filesystem, cache, directory / "passed", device, policy)
         filesystem.start(cache.run())
         filesystem.start(passthrough.run())
-        return FilesystemOperations(filesystem, passthrough, kernel_cache)
+        return FilesystemOperations(filesystem, passthrough, kernel_cache, mount_point)
 
     async def _recover_first_partition(self) -> None:
         """Start to recover the partitions that earlier processes may have used, and wait until one of them is ready."""

@@ -1,0 +1,66 @@
+"""Tell the kernel the new location of a directory that another mount has moved.
+
+The kernel resolves `..` from its own tree without asking the mount, and moves a directory in that tree only when it is
+looked up under its new path. A working directory may never be. The kernel does check the permissions of the directory
+that a path leaves, however, and so requests its attributes after the move. The mount delays that reply until it has
+looked up the new path itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+from typing import Final
+
+from curve_storage.fs.admin.paths import path_of
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.protocol.model import ROOT_INO, Inode
+from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
+from curve_storage.telemetry import logs
+
+_POLL_SECONDS: Final = 0.002
+
+_log = logs.get("files")
+
+
+class MovedDirectories:
+    """The parent under which the kernel knows each directory. Without a `mount_point`, no directory counts as moved."""
+
+    def __init__(self, filesystem: Filesystem, mount_point: str | None) -> None:
+        self.parents: dict[int, int] = {}
+        self._files = filesystem
+        self._mount_point = os.fsencode(mount_point or "")
+        self._lookups: dict[int, asyncio.Task[None]] = {}
+
+    def may_have_moved(self, directory: Inode) -> bool:
+        """Return whether the kernel may have a directory under another parent. After a takeover, that is not known."""
+        is_movable = directory.links > 0 and directory.ino not in (ROOT_INO, directory.quota_dir)
+        return bool(self._mount_point) and is_movable and self.parents.get(directory.ino) != directory.parent
+
+    async def follow(self, directory: Inode) -> None:
+        """Make the kernel move a directory to its present path.
+
+        The wait is limited, because the call that needs the directory's attributes may hold a lock on that path.
+        """
+        if directory.ino not in self._lookups:
+            self._lookups[directory.ino] = self._files.start(self._look_up(directory))
+        await asyncio.wait([self._lookups[directory.ino]], timeout=HOLD_SECONDS)
+
+    async def _look_up(self, directory: Inode) -> None:
+        try:
+            path = await path_of(self._files.metadata, directory)
+            if path is None:
+                return
+            # A thread of this process could not be killed while it waits for this process. Unlike stat, readlink does
+            # not request the directory's attributes, which would wait for this lookup.
+            command = [b"readlink", b"--quiet", b"--", self._mount_point + path]
+            lookup = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+            # The event loop's own subprocesses would fork this whole process.
+            while lookup.poll() is None:
+                await asyncio.sleep(_POLL_SECONDS)
+            self.parents[directory.ino] = directory.parent
+        except OSError as error:
+            _log.warning("failed to look up a moved directory; `..` leads to its old parent", reason=str(error))
+        finally:
+            del self._lookups[directory.ino]
