@@ -9,14 +9,19 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import multiprocessing
 import os
+import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -67,6 +72,14 @@ def free_address() -> str:
         return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
+def _peak_kib(pid: int) -> int:
+    """Return the most memory that a process has had resident, or 0 if it has ended."""
+    with suppress(OSError):
+        if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
+            return int(found[1])
+    return 0
+
+
 async def until(what: str, holds: Callable[[], Awaitable[object]], interval: float = 0.2) -> None:
     """Wait until `holds` returns a true value without an error."""
     deadline = time.monotonic() + _PATIENCE_SECONDS
@@ -76,6 +89,32 @@ async def until(what: str, holds: Callable[[], Awaitable[object]], interval: flo
                 return
         await asyncio.sleep(interval)
     raise SystemExit(f"bench: gave up waiting until {what}")
+
+
+async def _serves(mds: MdsClient) -> bool:
+    return bool(await mds.namespace.GetVolume(pb.GetVolumeRequest(volume=pb.VolumeRef(id=FIRST_VOLUME))))
+
+
+def _time_takeover(etcd: EtcdConfig, addresses: list[str], leader_pid: int) -> float:
+    """Kill the leader, and return the seconds from the end of its lease until another MDS answers a client."""
+
+    async def measure() -> float:
+        client, mds = EtcdClient(etcd, deadline=60, attempt=30), MdsClient(addresses, deadline=120)
+        former = (await read_candidates(client, ELECTION_KEY))[0]
+
+        async def has_lease_ended() -> bool:
+            return former not in await read_candidates(client, ELECTION_KEY)
+
+        await until("the leader serves", partial(_serves, mds))
+        os.kill(leader_pid, signal.SIGKILL)
+        await until("the lease has ended", has_lease_ended, 0.02)
+        ended = time.monotonic()
+        await until("a standby serves", partial(_serves, mds), 0.02)
+        seconds = time.monotonic() - ended
+        await asyncio.gather(client.close(), mds.close())
+        return seconds
+
+    return asyncio.run(measure())
 
 
 class Daemons:
@@ -139,10 +178,13 @@ class Daemons:
         command = [sys.executable, "-m", "curve_storage.cli.main", *arguments]
         environment = {**os.environ, "CURVE_CLIENT_CONFIG": str(self.directory / "client.yaml")}
         pid = os.posix_spawn(sys.executable, command, environment, file_actions=[(os.POSIX_SPAWN_DUP2, 2, 1)])
-        _, status, usage = await asyncio.to_thread(os.wait4, pid, 0)
-        if status:
+        ended, peak = asyncio.create_task(asyncio.to_thread(os.waitpid, pid, 0)), 0
+        # The peak that `wait4` reports would include the memory of this process.
+        while not (await asyncio.wait([ended], timeout=0.2))[0]:
+            peak = max(peak, _peak_kib(pid))
+        if ended.result()[1]:
             raise SystemExit(f"bench: curve {' '.join(arguments)} failed")
-        return usage.ru_maxrss / 1024
+        return peak / 1024
 
 
 class Benchmark:
@@ -182,9 +224,6 @@ class Benchmark:
         database = self.daemons.directory / "etcd/member/snap/db"
         self.report.figure("etcd's database", database.stat().st_size / MiB, "MiB")
 
-    async def serves(self) -> bool:
-        return bool(await self.mds.namespace.GetVolume(pb.GetVolumeRequest(volume=pb.VolumeRef(id=FIRST_VOLUME))))
-
     async def leader(self) -> str:
         return (await read_candidates(self.etcd, ELECTION_KEY))[0].name
 
@@ -203,7 +242,7 @@ class Benchmark:
             for name in NAMES:
                 self.daemons.start_mds(name)
             await until("all MDS instances have loaded the metadata", self.all_are_candidates)
-            await until("the leader serves", self.serves)
+            await until("the leader serves", partial(_serves, self.mds))
         self.report_memory()
 
     def report_memory(self) -> None:
@@ -226,17 +265,16 @@ class Benchmark:
         self.report_memory()
 
     async def takeover(self) -> None:
-        async def has_lease_ended() -> bool:
-            return await self.leader() != former
-
-        former = await self.leader()
-        async with self.step("the leader is killed, until all sessions are renewed"):
-            self.daemons.kill(former)
-            await until("the lease has ended", has_lease_ended, 0.02)
-            ended = time.monotonic()
-            await until("a standby serves", self.serves, 0.02)
-            takeover = time.monotonic() - ended
-            await self.sessions_are_renewed()
+        daemons, former, loop = self.daemons, await self.leader(), asyncio.get_running_loop()
+        # In this process, the calls that measure would wait behind those of all simulated peers.
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+            # The new process imports this module before the step begins.
+            await loop.run_in_executor(pool, free_address)
+            async with self.step("the leader is killed, until all sessions are renewed"):
+                addresses, pid = self.mds.addresses, daemons.processes[former].pid
+                takeover = await loop.run_in_executor(pool, _time_takeover, daemons.etcd, addresses, pid)
+                daemons.kill(former)
+                await self.sessions_are_renewed()
         self.report.figure("  a standby serves after the end of the lease", takeover, "s", at_most=5)
 
     async def restore(self) -> None:
