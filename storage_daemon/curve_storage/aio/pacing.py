@@ -2,7 +2,7 @@
 
 Use `cooperatively` in a loop or comprehension over single items, and `batches` to choose the size of a step or to
 handle its items together. Steps are counted in items and not in time, so that simulations stay deterministic. Aim for a
-few milliseconds: a gRPC call needs about ten iterations of the loop, and waits for one step in each.
+few milliseconds.
 """
 
 from __future__ import annotations
@@ -14,14 +14,25 @@ from typing import TypeVar
 
 T = TypeVar("T")
 ITEMS_PER_STEP = 500
+_ITERATIONS_PER_PAUSE = 16
 
 
-async def cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield the items, and let other tasks run after every ITEMS_PER_STEP of them."""
+async def pause() -> None:
+    """Let the event loop serve other work between two steps.
+
+    One iteration is not enough. Under load, gRPC delivers only one event per iteration, and each call has several. The
+    events of all calls share one queue, so the renewal of an etcd lease would wait for hundreds of steps.
+    """
+    for _ in range(_ITERATIONS_PER_PAUSE):
+        await asyncio.sleep(0)
+
+
+async def cooperatively(items: Iterable[T], per_step: int = 0) -> AsyncIterator[T]:
+    """Yield the items, and let other tasks run after every `per_step` of them, or by default ITEMS_PER_STEP."""
     for count, item in enumerate(items, 1):
         yield item
-        if not count % ITEMS_PER_STEP:
-            await asyncio.sleep(0)
+        if not count % (per_step or ITEMS_PER_STEP):
+            await pause()
 
 
 async def batches(items: Iterable[T], size: int = 200) -> AsyncIterator[list[T]]:
@@ -33,7 +44,7 @@ async def batches(items: Iterable[T], size: int = 200) -> AsyncIterator[list[T]]
     while batch := list(islice(remaining, size)):
         yield batch
         if len(batch) == size:
-            await asyncio.sleep(0)
+            await pause()
 
 
 def split_pairs(pairs: Mapping[str, bytes], max_bytes: int, max_pairs: int | None = None) -> Iterator[dict[str, bytes]]:
@@ -57,6 +68,6 @@ class Turnstile:
         self._lock = asyncio.Lock()
 
     async def wait(self) -> None:
-        """Return in an iteration of the event loop in which no other caller returns."""
+        """Return one `pause` after the previous caller."""
         async with self._lock:
-            await asyncio.sleep(0)
+            await pause()

@@ -6,11 +6,11 @@ the MDS can serve requests in between.
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from curve_storage.aio.pacing import pause
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import copyset_balance, recover, replica_count
 from curve_storage.mds.state.tables import CopysetKey
@@ -57,7 +57,7 @@ async def take(context: MdsContext) -> CopysetSurvey:
     """Examine the copysets, and let other tasks run between the parts."""
     survey = CopysetSurvey()
     for _ in _fill(survey, context):
-        await asyncio.sleep(0)
+        await pause()
     return survey
 
 

@@ -46,7 +46,8 @@ from curve_storage.wire.token import Keyring
 
 log = logs.get("mds")
 _overloaded = metrics.counter(
-    "curve_mds_overloaded_seconds_total", "Time in which calls queued up at this MDS, so that no session expired"
+    "curve_mds_overloaded_seconds_total",
+    "Time in which calls queued up at this MDS, which prolongs its timeouts",
 )
 
 ELECTION_KEY = b"mds/leader"
@@ -287,20 +288,22 @@ class MdsDaemon:
         if term is None:
             return
         term.close()
-        unfreeze_tables()
+        # The next full collection then takes long, which is worthwhile only if there is much to free.
+        if term.context.tables.entries:
+            unfreeze_tables()
         if self._known_leader is not None and self._known_leader.value == self._config.advertise:
             self._known_leader = None
         log.warning("no longer the MDS leader", reason=reason)
 
     def _on_overload(self, seconds: float) -> None:
-        """Count and log an overload of `seconds`, and extend the deadlines of clients and chunkservers by that time."""
+        """Count and log an overload of `seconds`, and extend the deadlines of clients and chunkservers."""
         _overloaded.inc(seconds)
         if self._term is not None and self._election.is_leader():
             self._term.allow_for_overload(seconds)
         if (now := self._clock.monotonic()) - self._overload_logged_at >= ERROR_LOG_INTERVAL:
             self._overload_logged_at = now
             log.warning(
-                "this MDS is overloaded; until it recovers, no session expires and no node is fenced",
+                "this MDS is overloaded; until it recovers, sessions expire and nodes are fenced much later",
                 hint="If this continues, give it more CPU time or raise session_ttl",
             )
 

@@ -41,6 +41,7 @@ from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.node_liveness import NodeLiveness
 from curve_storage.mds.volumes.segments import Segments
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.rpc.overload import MAX_STRETCH
 from curve_storage.telemetry import logs
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
@@ -211,14 +212,16 @@ class LeaderTerm:
         self.node_liveness.extend_deadlines(seconds)
 
     def allow_for_overload(self, seconds: float) -> None:
-        """Extend the timeouts of sessions, nodes and chunkservers by `seconds`, for which this MDS was overloaded.
+        """Extend the timeouts of sessions, nodes and chunkservers after `seconds` in which this MDS was overloaded.
 
-        Unlike `resume`, this does not postpone steps that merely wait for some time, because an overload can last.
+        An overload can last. A small part of it therefore still counts, and unlike `resume`, this does not postpone
+        steps that merely wait for some time.
         """
-        self.context.monitor.excuse_silence(seconds, self.context.clock.monotonic())
-        self.sessions.extend_deadlines(seconds)
+        excused = seconds - seconds / MAX_STRETCH
+        self.context.monitor.excuse_silence(excused, self.context.clock.monotonic())
+        self.sessions.extend_deadlines(excused)
         self.restore.allow_for_overload()
-        self.node_liveness.extend_deadlines(seconds)
+        self.node_liveness.extend_deadlines(excused)
 
     def close(self) -> None:
         """End the term: cancel the background tasks and make all further commits fail with NotLeader."""

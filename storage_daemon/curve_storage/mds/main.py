@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import signal
 import sys
 from contextlib import suppress
@@ -24,6 +25,11 @@ EXIT_FAILED = 1
 EXIT_CONFIG = 2
 REREAD_INTERVAL = 5.0
 """Seconds between reloads of the configuration file."""
+GIL_SWITCH_INTERVAL = 0.0002
+"""Seconds for which the event loop waits for the GIL while a thread plans copysets.
+
+The loop releases the GIL several times for each call, so Python's default of 5 ms would stall it under load.
+"""
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -36,6 +42,7 @@ def main(argv: list[str] | None = None) -> int:
     try:
         config = load(MdsConfig, arguments.config)
         logs.configure(config.log_level, component="mds", node=config.name)
+        sys.setswitchinterval(GIL_SWITCH_INTERVAL)
         uvloop.run(_serve(config, arguments.config))
     except CurveError as error:
         print(f"curve-mds: {error}", file=sys.stderr)
@@ -46,6 +53,8 @@ def main(argv: list[str] | None = None) -> int:
 async def _serve(config: MdsConfig, path: Path) -> None:
     daemon = MdsDaemon(config, SystemClock())
     limit_pauses()
+    # By default, the tables grow so much between two full collections that one of them takes over 100 ms.
+    gc.set_threshold(*gc.get_threshold()[:2], 1)
     loop = asyncio.get_running_loop()
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, daemon.stop)

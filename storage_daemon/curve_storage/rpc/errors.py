@@ -81,6 +81,15 @@ async def abort(context: aio.ServicerContext, error: CurveError) -> NoReturn:  #
     raise AssertionError("gRPC's context.abort() returned instead of raising an exception")
 
 
+def set_status(context: aio.ServicerContext, error: CurveError) -> grpc.StatusCode:  # type: ignore[type-arg]
+    """Make a unary call fail with `error` when its handler returns, and return the status code."""
+    code = grpc_code(error)
+    context.set_code(code)
+    context.set_details(str(error)[:_MAX_TEXT])
+    context.set_trailing_metadata(to_metadata(error))
+    return code
+
+
 def from_status(
     code: grpc.StatusCode,
     details: str | None,

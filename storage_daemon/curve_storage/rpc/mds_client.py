@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import random
 import secrets
+import traceback
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
@@ -215,9 +216,19 @@ class _Method:
         self._deserializer = deserializer
 
     async def __call__(self, request: Any, *, timeout: float | None = None, wait_for_ready: bool = True) -> Any:
+        try:
+            return await self._call_leader(
+                request, self._group.deadline if timeout is None else timeout, wait_for_ready
+            )
+        except CurveError as error:
+            # The errors of the attempts form reference cycles with the frames in their tracebacks. An outage would
+            # produce such garbage at a high rate.
+            traceback.clear_frames(error.__traceback__)
+            raise
+
+    async def _call_leader(self, request: Any, limit: float, wait_for_ready: bool) -> Any:
         group = self._group
         loop = asyncio.get_running_loop()
-        limit = group.deadline if timeout is None else timeout
         deadline = loop.time() + limit
         request_id = _request_id()
         errors: dict[str, CurveError] = {}

@@ -19,7 +19,7 @@ from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError, CurveError, Internal, Unavailable
 from curve_storage.rpc.channel import SERVER_OPTIONS, read_pem
-from curve_storage.rpc.errors import abort, grpc_code
+from curve_storage.rpc.errors import abort, grpc_code, set_status
 from curve_storage.rpc.overload import OverloadDetector
 from curve_storage.telemetry import logs, metrics
 from curve_storage.wire.tls import tls_stamp
@@ -92,9 +92,9 @@ class ErrorInterceptor(aio.ServerInterceptor):
                     code = "cancelled"
                     raise
                 except Exception as raised:
-                    error = _as_curve_error(raised, method)
-                    code = grpc_code(error).name.lower()
-                    await abort(context, error)
+                    # Not `abort`: its exception forms a reference cycle, and collecting many of them stalls the loop.
+                    code = set_status(context, _as_curve_error(raised, method)).name.lower()
+                    return None
                 finally:
                     self._observe(method, code, perf_counter() - started)
 

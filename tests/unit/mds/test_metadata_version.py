@@ -208,6 +208,18 @@ async def test_new_leader_waits_for_chunkserver_reports_before_serving(pooled: C
     await pooled.term.version_guard.wait_confirmed(0)
 
 
+async def test_calls_that_wait_for_a_new_leader_continue_one_at_a_time(pooled: Cluster) -> None:
+    guard = (await pooled.lead()).version_guard
+    calls = [asyncio.create_task(guard.wait_confirmed(60)) for _ in range(200)]
+    with pytest.raises(Unavailable, match="0 of 3"):
+        await guard.wait_confirmed(0.01)
+    for disk in pooled.disks:
+        await disk.beat()
+    await calls[0]
+    assert sum(call.done() for call in calls) < 10
+    await asyncio.gather(*calls)
+
+
 async def test_new_leader_stops_waiting_for_permanently_lost_chunkservers(pooled: Cluster) -> None:
     await pooled.lead()
     pooled.clock.advance(60.0)

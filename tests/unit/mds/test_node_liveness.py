@@ -10,7 +10,7 @@ from curve_storage.errors import FailedPrecondition, Fenced, PermissionDenied, U
 from curve_storage.mds.api import convert
 from curve_storage.mds.state.records import MountRecord
 from curve_storage.mds.volumes.attachment import attached_by
-from curve_storage.rpc.overload import OverloadDetector
+from curve_storage.rpc.overload import MAX_STRETCH, MIN_LATE_CALLS, OverloadDetector
 from curve_storage.units import GiB
 
 Cluster = Any  # At run time, this is conftest.MiniCluster.
@@ -76,6 +76,17 @@ async def test_overload_of_the_mds_neither_ends_sessions_nor_lets_a_node_be_fenc
     await term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
 
 
+async def test_lasting_overload_does_not_keep_a_dead_node_from_being_fenced(pooled: Cluster) -> None:
+    opened, term = await written(pooled, "/a", "n1"), pooled.term
+    detector = OverloadDetector(pooled.clock.monotonic, term.allow_for_overload)
+    for _ in range(MAX_STRETCH * 31):
+        await pooled.beats()
+        for _ in range(MIN_LATE_CALLS):
+            detector.record_wait("RefreshSession", 1000.0)
+    assert await term.sessions.expire() == [opened.session]
+    await term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
+
+
 async def test_backlog_of_other_calls_does_not_keep_a_dead_node_from_being_fenced(pooled: Cluster) -> None:
     opened, term = await written(pooled, "/a", "n1"), pooled.term
     detector = OverloadDetector(pooled.clock.monotonic, term.resume)
@@ -121,7 +132,7 @@ async def test_attached_by_label_is_cleared_on_release(pooled: Cluster) -> None:
 async def test_mount_of_unadopted_filesystem_is_listed_without_name(pooled: Cluster) -> None:
     term = pooled.term
     await term.context.state.commit(MountRecord(id=7, filesystem=9, node="", path=""))
-    (node,) = convert.nodes(term.context, term.node_liveness.holders(), 0).nodes
+    (node,) = (await convert.nodes(term.context, term.node_liveness.holders(), 0)).nodes
     assert (node.name, node.mounts[0].filesystem) == ("", "")
 
 

@@ -30,11 +30,14 @@ from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.state.records import (
     DELETING,
     CopysetRecord,
+    CounterRecord,
     FilesystemRecord,
     LevelRecord,
     MountRecord,
     RestoreRecord,
     SegmentRecord,
+    decode,
+    encode,
     pack_ids,
 )
 from curve_storage.mds.state.tables import Tables
@@ -45,6 +48,7 @@ from curve_storage.mds.view.reports import DiskState
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.proto import filesystems_pb2, mds_pb2
+from curve_storage.rpc.overload import MAX_STRETCH
 from curve_storage.units import GiB
 from curve_storage.wire.inventory import DELETED, Inventory, PartitionInventory, VolumeWriter
 from curve_storage.wire.messages import MessageType, split_group
@@ -298,6 +302,43 @@ async def test_overload_prolongs_a_restore_only_while_a_writer_is_missing(scene:
         assert (term.restore._claim_deadline > clock.monotonic()) is is_missing
         await scene.say(request)
     assert term.context.monitor.started == started
+
+
+async def test_lasting_overload_prolongs_a_restore_only_while_writers_keep_claiming(scene: RestoreHarness) -> None:
+    request = scene.claim(await scene.opened("/a"))
+    await scene.opened("/b")
+    await scene.begin(dict(scene.cluster.pairs))
+    term, clock = scene.term, scene.cluster.clock
+    limit = MAX_STRETCH * term.context.config.session_ttl
+    clock.advance(limit - 1)
+    await scene.say(request)
+    for seconds, is_waiting in ((limit - 1, True), (2, False)):
+        clock.advance(seconds)
+        term.allow_for_overload(1)
+        assert (term.restore._claim_deadline > clock.monotonic()) is is_waiting
+
+
+async def test_backup_is_verified_in_short_steps_on_the_event_loop(
+    scene: RestoreHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counters = [CounterRecord(name=f"c{number}", reserved=1) for number in range(5000)]
+    backup = {**scene.cluster.pairs, **{each.key: encode(each) for each in counters}}
+    decoded: list[object] = []
+
+    def counting_decode(key: str, value: bytes) -> object:
+        # This fails in a thread.
+        decoded.append(asyncio.get_running_loop())
+        return decode(key, value)
+
+    monkeypatch.setattr(load_backup, "decode", counting_decode)
+    verifying = asyncio.create_task(load_backup.verify_backup_in_steps(backup))
+    while not verifying.done():
+        decoded.clear()
+        await asyncio.sleep(0)
+        assert len(decoded) <= 500
+    assert verifying.result() == scene.term.context.tables.cluster
+    with pytest.raises(Corruption, match="c4999"):
+        await load_backup.verify_backup_in_steps({**backup, counters[-1].key: b""})
 
 
 async def test_writer_with_unverifiable_token_is_fenced(scene: RestoreHarness) -> None:

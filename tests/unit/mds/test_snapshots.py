@@ -175,7 +175,7 @@ async def test_restore_takes_only_an_empty_segment_out_of_a_snapshot_that_has_mi
     informed = copysets if reason_to_keep == "has the snapshot" else [(segment.pool + 1, 1)]
     inventory.volumes[volume].cuts = dict.fromkeys(informed, VolumeCut(volume, 1, 11, [10]))
     if reason_to_keep == "has data":
-        inventory.occupied.add(segment.first_chunk // CHUNKS_PER_SEGMENT)
+        inventory.occupied[segment.first_chunk // CHUNKS_PER_SEGMENT] = None
     elif reason_to_keep == "is unreachable":
         inventory.unreached[copysets[0]] = "no leader"
     changed = without_missed_snapshots(tables, tables.entries[volume], inventory)

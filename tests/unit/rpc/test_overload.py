@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
+from grpc import aio
 
 from curve_storage.block.client.session import VolumeSession
 from curve_storage.errors import CurveError, NotLeader, Unavailable
@@ -85,4 +88,24 @@ async def test_failed_background_renewal_makes_few_calls(two: list[Mds], situati
     for _ in range(4):
         assert 1 <= await failed.get() <= max_calls
     await session.close()
+    await client.close()
+
+
+async def test_failed_renewals_leave_no_errors_for_the_garbage_collector(two: list[Mds]) -> None:
+    def count_errors() -> int:
+        return sum(isinstance(each, aio.BaseError) for each in gc.get_objects())
+
+    for each in two:
+        each.error = NotLeader("a standby")
+    client = MdsClient([each.address for each in two])
+    session = VolumeSession(client, path="/a", volume_id=7, epoch=1, read_only=False)
+    gc.disable()
+    try:
+        before = count_errors()
+        for _ in range(20):
+            with suppress(NotLeader):
+                await session.renew_or_reopen(0, wait_for_ready=False)
+        assert count_errors() - before <= 4
+    finally:
+        gc.enable()
     await client.close()

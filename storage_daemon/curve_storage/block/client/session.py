@@ -174,7 +174,11 @@ class VolumeSession:
         # `close` cancels the attempt, which must not look as if the caller's own task had been cancelled.
         if attempt.cancelled():
             raise Cancelled("the volume is closed", where=self.where, todo="Open it again")
-        attempt.result()
+        try:
+            attempt.result()
+        finally:
+            # Avoid a reference cycle through the traceback of the task's exception.
+            del attempt
 
     async def close(self) -> None:
         """Stop renewing and release the session. If the MDS does not reply promptly, the session is left to expire."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from curve_storage.aio.pacing import batches
+from curve_storage.aio.sharded_dict import ShardedDict
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument
 from curve_storage.mds.api.base import Context, Leadership, Service
@@ -37,13 +37,6 @@ class _Backup:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
-async def _free(pairs: dict[str, bytes]) -> None:
-    """Empty a dictionary in steps, because freeing millions of objects at once would stall the event loop."""
-    async for batch in batches(range(len(pairs)), 5000):
-        for _ in batch:
-            pairs.popitem()
-
-
 class MetadataService(Service, rpc.MetadataServicer):
     """Implements the `Metadata` service of metadata.proto.
 
@@ -54,7 +47,7 @@ class MetadataService(Service, rpc.MetadataServicer):
         super().__init__(leadership)
         self._snapshot = snapshot
         self._backups: dict[int, _Backup] = {}
-        self._staged: dict[int, dict[str, bytes]] = {}
+        self._staged: dict[int, ShardedDict[str, bytes]] = {}
         self._expiries: dict[int, asyncio.TimerHandle] = {}
         self._cleanups = TaskSet()
         self._loading = asyncio.Lock()
@@ -70,7 +63,7 @@ class MetadataService(Service, rpc.MetadataServicer):
             self._expiries.pop(transfer).cancel()
         self._backups.pop(transfer, None)
         if transfer in self._staged:
-            self._cleanups.spawn(_free(self._staged.pop(transfer)))
+            self._cleanups.spawn(self._staged.pop(transfer).clear_in_steps())
 
     async def Backup(self, request: pb.BackupRequest, context: Context[Any, Any]) -> pb.BackupPiece:
         """Return the next piece of a metadata backup, which is an etcd snapshot.
@@ -109,7 +102,9 @@ class MetadataService(Service, rpc.MetadataServicer):
         if any(not pair.key.startswith(PREFIX) for pair in request.pairs):
             raise InvalidArgument(f"cannot restore a key that does not begin with {PREFIX}")
         self._keep(request.id)
-        self._staged.setdefault(request.id, {}).update((pair.key, pair.value) for pair in request.pairs)
+        self._staged.setdefault(request.id, load_backup.new_pairs()).update(
+            (pair.key, pair.value) for pair in request.pairs
+        )
         return pb.Empty()
 
     async def Restore(self, request: pb.RestoreRequest, context: Context[Any, Any]) -> pb.Empty:
@@ -123,7 +118,7 @@ class MetadataService(Service, rpc.MetadataServicer):
             if current_restore is not None and current_restore.id == request.id and not current_restore.loading:
                 # This is a retry of a request that has already succeeded.
                 return pb.Empty()
-            pairs = self._staged.get(request.id, {}) if request.pairs else None
+            pairs = self._staged.get(request.id, load_backup.new_pairs()) if request.pairs else None
             if mds_context.state.surrendered or (pairs is not None and len(pairs) != request.pairs):
                 raise Aborted("the MDS leader changed while the backup was being uploaded", todo="Retry the restore")
             if pairs is None and not mds_context.tables.pools:
@@ -139,13 +134,12 @@ class MetadataService(Service, rpc.MetadataServicer):
                     self._staged[request.id] = pairs
                     self._keep(request.id)
                 raise
-            self._cleanups.spawn(_free(pairs or {}))
+            if pairs is not None:
+                self._cleanups.spawn(pairs.clear_in_steps())
             return pb.Empty()
 
-    async def _load(self, term: LeaderTerm, pairs: dict[str, bytes] | None, request: pb.RestoreRequest) -> None:
-        cluster = (
-            term.context.tables.cluster if pairs is None else await asyncio.to_thread(load_backup.verify_backup, pairs)
-        )
+    async def _load(self, term: LeaderTerm, pairs: Mapping[str, bytes] | None, request: pb.RestoreRequest) -> None:
+        cluster = term.context.tables.cluster if pairs is None else await load_backup.verify_backup_in_steps(pairs)
         assert cluster is not None
         load_backup.check_restorable(
             term.context, cluster.cluster_id, await term.version_guard.clusters_of_disks(), force=request.force

@@ -6,7 +6,7 @@ from collections import Counter as Tally
 from collections.abc import Iterable
 from typing import cast
 
-from curve_storage.aio.pacing import batches
+from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import (
@@ -79,7 +79,7 @@ async def listing(context: MdsContext, sessions: Sessions, entries: list[EntryRe
     """Describe any number of volumes and directories. Other calls are served in between."""
     reply = pb.ListDirectoryReply()
     # The paths are determined first, because a directory may be renamed or removed in the meantime.
-    async for batch in batches([(entry, context.tables.path(entry)) for entry in entries], 100):
+    async for batch in batches([(entry, context.tables.path(entry)) for entry in entries], 50):
         reply.entries.extend(volume(context, sessions, entry, path) for entry, path in batch)
     return reply
 
@@ -179,7 +179,7 @@ def _pool(context: MdsContext, record: PoolRecord, unhealthy: int) -> pb.Pool:
 async def copysets(context: MdsContext, keys: list[CopysetKey], *, only_unhealthy: bool = False) -> pb.GetCopysetsReply:
     """Describe those of the copysets that exist. Other calls are served in between."""
     reply, records = pb.GetCopysetsReply(), context.tables.copysets
-    async for batch in batches(keys, 100):
+    async for batch in batches(keys, 50):
         described = (copyset(context, records[key]) for key in batch if key in records)
         reply.copysets.extend(each for each in described if not (only_unhealthy and each.healthy))
     return reply
@@ -331,14 +331,14 @@ def heartbeat_reply(result: HeartbeatResult, deleted: list[int]) -> pb.Heartbeat
     )
 
 
-def nodes(context: MdsContext, holders: dict[str, NodeHoldings], silent: float) -> pb.ListNodesReply:
+async def nodes(context: MdsContext, holders: dict[str, NodeHoldings], silent: float) -> pb.ListNodesReply:
     """Build the ListNodes reply: each node with the volumes attached to it and its file system mounts.
 
     A volume that its node has opened is listed only if the node has not contacted the MDS for at least `silent`
-    seconds.
+    seconds. Other calls are served in between.
     """
     reply = pb.ListNodesReply(cluster_id=context.tables.cluster.cluster_id if context.tables.cluster else "")
-    for name, holder in sorted(holders.items()):
+    async for name, holder in cooperatively(sorted(holders.items()), 20):
         node = reply.nodes.add(name=name, silent_ms=int(holder.silent * 1000))
         for entry in holder.volumes:
             shared = entry.shared.get(name)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable
 
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import find_suspect_copysets
@@ -15,7 +15,7 @@ from curve_storage.proto import mds_pb2 as pb
 async def describe_placement(context: MdsContext) -> pb.PlacementReply:
     """Build the GetPlacement reply. Other calls are served in between, because a large cluster takes a while."""
     reply = pb.PlacementReply()
-    positions = _add_replica_sets(context, reply)
+    positions = await _add_replica_sets(context, reply)
 
     def to_bitmap(copysets: Iterable[CopysetKey]) -> bytes:
         bitmap = bytearray((len(reply.replica_sets) + 7) // 8)
@@ -26,18 +26,18 @@ async def describe_placement(context: MdsContext) -> pb.PlacementReply:
 
     for filesystem in context.tables.filesystems.values():
         reply.filesystems[filesystem.id] = to_bitmap(filesystem.partitions)
-    for volume, segments in list(context.tables.segments.items()):
+    async for volume, segments in cooperatively(list(context.tables.segments.items()), 5):
         reply.volumes[volume] = to_bitmap(segments.copysets())
-        await asyncio.sleep(0)
     return reply
 
 
-def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> dict[CopysetKey, int]:
+async def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> dict[CopysetKey, int]:
     """Group the copysets into the reply's replica sets, and return the position of each copyset's set."""
     monitor, now = context.monitor, context.clock.monotonic()
     suspects = set(find_suspect_copysets(context.tables, monitor, now))
     groups: dict[tuple[int, tuple[int, ...], tuple[int, ...], bool], list[CopysetKey]] = {}
-    for key, record in context.tables.copysets.items():
+    zones = {pool.id: pool.zones for pool in context.tables.pools.values()}
+    async for key, record in cooperatively(list(context.tables.copysets.items()), 200):
         members = healthy = tuple(sorted(record.members))
         available = True
         if key in suspects:
@@ -45,9 +45,8 @@ def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> dict[Cop
             healthy = tuple(m for m in members if m not in impaired and monitor.online(m, now) is OnlineState.ONLINE)
             available = monitor.is_available(record, now, allow_handover=True)
         groups.setdefault((record.pool, members, healthy, available), []).append(key)
-    for (pool, members, healthy, available), keys in groups.items():
-        zones = context.tables.pools[pool].zones
+    async for (pool, members, healthy, available), keys in cooperatively(groups.items(), 200):
         reply.replica_sets.add(
-            pool_id=pool, members=members, healthy=healthy, available=available, copysets=len(keys), zones=zones
+            pool_id=pool, members=members, healthy=healthy, available=available, copysets=len(keys), zones=zones[pool]
         )
     return {key: position for position, keys in enumerate(groups.values()) for key in keys}

@@ -14,6 +14,7 @@ from operator import floordiv
 import msgspec
 
 from curve_storage.aio.pacing import Turnstile, batches
+from curve_storage.aio.sharded_dict import ShardedDict
 from curve_storage.errors import CurveError
 from curve_storage.mds.copyset_rpc import MAX_CONCURRENT_CALLS, CopysetCaller
 from curve_storage.mds.state.records import FreedSegmentRecord, SegmentRecord
@@ -28,6 +29,10 @@ _TIMEOUT = 5.0
 
 Writer = tuple[int, int]
 """A writer of a volume, identified by (epoch, generation)."""
+
+
+def _new_segment_set() -> ShardedDict[int, None]:
+    return ShardedDict(lambda number: number % 1021)
 
 
 @dataclass(slots=True)
@@ -86,7 +91,7 @@ class ClusterInventory:
     level: int = 0
     allocated: dict[tuple[CopysetKey, int], int] = field(default_factory=dict)
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
-    occupied: set[int] = field(default_factory=set)
+    occupied: ShardedDict[int, None] = field(default_factory=_new_segment_set)
     holders: defaultdict[int, list[CopysetKey]] = field(default_factory=lambda: defaultdict(list))
     owners: defaultdict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
 
@@ -112,18 +117,21 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
     """
     known = await _recorded_segments(tables)
     # Only the replies that are being processed are in memory. All replies for a PiB would take 1.5 GiB.
-    slots, turnstile = asyncio.Semaphore(MAX_CONCURRENT_CALLS), Turnstile()
+    remaining, turnstile = iter(keys), Turnstile()
 
-    async def limited(key: CopysetKey) -> None:
-        async with slots:
+    async def work() -> None:
+        for key in remaining:
             await one(key)
+
+    def unknown(numbers: set[int]) -> set[int]:
+        return {number for number in numbers if number not in known}
 
     async def one(key: CopysetKey) -> None:
         try:
             held = await _request_inventory(caller, key, [], turnstile)
             written = array("Q", held.chunks)
             occupied = _segments_of(written)
-            chunks = [written[at] for at in positions_in(written, occupied - known)]
+            chunks = [written[at] for at in positions_in(written, unknown(occupied))]
             owners: list[int] = []
             for start in range(0, len(chunks), _MAX_OWNER_LOOKUPS):
                 lookups = chunks[start : start + _MAX_OWNER_LOOKUPS]
@@ -131,11 +139,13 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
         except CurveError as error:
             inventory.unreached[key] = error.what
             return
+        # The allocated chunks take as long again as the written ones.
+        await turnstile.wait()
         inventory.unreached.pop(key, None)
-        inventory.occupied.update(occupied)
+        inventory.occupied.update(dict.fromkeys(occupied))
         inventory.level = max(inventory.level, held.level)
         allocated, volumes = array("Q", held.allocated_chunks), array("Q", held.allocated_volumes)
-        for at in positions_in(allocated, _segments_of(allocated) - known):
+        for at in positions_in(allocated, unknown(_segments_of(allocated))):
             inventory.allocated[key, allocated[at]] = volumes[at]
         for volume in {volume for volume, _ in groupby(volumes)}:
             inventory.holders[volume].append(key)
@@ -159,7 +169,8 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
                 traces.written = max(traces.written, (writer.epoch, writer.generation))
                 traces.newest = max(traces.newest, (writer.fence, 0), traces.written)
 
-    await asyncio.gather(*map(limited, keys))
+    await asyncio.gather(*(work() for _ in keys[:MAX_CONCURRENT_CALLS]))
+    await known.clear_in_steps()
     _find_owners(inventory)
     async for batch in batches(inventory.allocated.items(), 5000):
         for (key, chunk), volume in batch:
@@ -167,12 +178,14 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
                 inventory.volumes[volume].allocated[chunk] = key
 
 
-async def _recorded_segments(tables: Tables) -> set[int]:
+async def _recorded_segments(tables: Tables) -> ShardedDict[int, None]:
     """Return the numbers of all segments in the metadata. A segment's number is any of its chunk IDs divided by 64."""
-    known = _segments_of(each.first_chunk for each in tables.freed.values())
+    known = _new_segment_set()
+    known.update(dict.fromkeys(_segments_of(each.first_chunk for each in tables.freed.values())))
     async for volumes in batches(list({*tables.segments, *tables.held}), 10):
         for volume in volumes:
-            known |= _segments_of([*tables.segments_of(volume).first_chunks(), *tables.held.get(volume, ())])
+            chunks = [*tables.segments_of(volume).first_chunks(), *tables.held.get(volume, ())]
+            known.update(dict.fromkeys(_segments_of(chunks)))
     return known
 
 

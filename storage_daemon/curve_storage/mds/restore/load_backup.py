@@ -6,11 +6,14 @@ MDS that becomes leader in between serves nothing and reports that the restore m
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import islice
 
 from msgspec.structs import replace
 
 from curve_storage.aio.pacing import batches, split_pairs
+from curve_storage.aio.sharded_dict import ShardedDict
+from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument, NewerVersion, Unavailable
 from curve_storage.feature_level import LEVEL, OLDEST
 from curve_storage.mds.context import MdsContext
@@ -29,7 +32,13 @@ from curve_storage.units import MiB
 
 _MAX_TRANSACTION_BYTES = MiB
 """etcd rejects requests above 1.5 MiB by default."""
-_PAIRS_PER_STEP = 5000
+_PAIRS_PER_STEP = 2000
+_CONCURRENT_COMMITS = 4
+
+
+def new_pairs() -> ShardedDict[str, bytes]:
+    """Return an empty dictionary for the key-value pairs of a backup. The segments of each volume form one shard."""
+    return ShardedDict(lambda key: key.rpartition("/")[0])
 
 
 def interrupted_error() -> Unavailable:
@@ -48,8 +57,23 @@ def verify_backup(pairs: Mapping[str, bytes], where: str = "the backup") -> Clus
         NewerVersion: The backup needs a newer version.
         InvalidArgument: The backup has no cluster record, or was taken while another backup was being loaded.
     """
+    return _require_cluster(_verify_records(pairs.items(), where), where)
+
+
+async def verify_backup_in_steps(pairs: Mapping[str, bytes], where: str = "the backup") -> ClusterRecord:
+    """Do the same as `verify_backup`, and let other tasks run in between.
+
+    A thread would not do. The event loop releases the GIL several times for each call, and would have to wait for it.
+    """
     cluster = None
-    for key, value in pairs.items():
+    async for batch in batches(pairs.items()):
+        cluster = _verify_records(batch, where) or cluster
+    return _require_cluster(cluster, where)
+
+
+def _verify_records(pairs: Iterable[tuple[str, bytes]], where: str) -> ClusterRecord | None:
+    cluster = None
+    for key, value in pairs:
         try:
             record = decode(key, value)
         except Corruption as error:
@@ -66,6 +90,10 @@ def verify_backup(pairs: Mapping[str, bytes], where: str = "the backup") -> Clus
             raise InvalidArgument(
                 "the backup was taken in the middle of a restore", where=where, todo="Use another backup"
             )
+    return cluster
+
+
+def _require_cluster(cluster: ClusterRecord | None, where: str) -> ClusterRecord:
     if cluster is None:
         raise InvalidArgument(
             "the backup contains no cluster metadata", where=where, todo="Check the file, and `etcd.prefix` of the MDS"
@@ -115,7 +143,7 @@ async def load(
     store = await state.surrender(interrupted_error())
     try:
         if pairs is not None:
-            missing: dict[str, bytes] = {}
+            missing = new_pairs()
             async for batch in batches(pairs.items(), _PAIRS_PER_STEP):
                 missing.update(batch)
             missing.update({record.key: encode(record) for record in _records_to_keep(context, pairs, cluster)})
@@ -130,8 +158,10 @@ async def load(
                     surplus.append(key)
             for start in range(0, len(surplus), MAX_CHANGES):
                 await store.commit({}, surplus[start : start + MAX_CHANGES])
-            for puts in split_pairs(missing, _MAX_TRANSACTION_BYTES, MAX_CHANGES):
-                await store.commit(puts, ())
+            parts = split_pairs(missing, _MAX_TRANSACTION_BYTES, MAX_CHANGES)
+            while group := list(islice(parts, _CONCURRENT_COMMITS)):
+                await gather_all([store.commit(puts, ()) for puts in group])
+            await missing.clear_in_steps()
         await store.commit({marker.key: encode(marker)}, ())
     finally:
         state.abandon(Unavailable("a metadata backup was loaded into etcd"))

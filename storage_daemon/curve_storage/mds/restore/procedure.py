@@ -52,6 +52,7 @@ from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.rpc.overload import MAX_STRETCH
 from curve_storage.units import SEGMENT_SIZE
 
 _POLL_INTERVAL = 0.25
@@ -100,6 +101,8 @@ class RestoreProcedure:
         """The IDs of the volumes whose metadata is fully recovered, so that they can be served during the restore."""
         self._naming = asyncio.Lock()
         self._claim_deadline = 0.0
+        self._progress_at = 0.0
+        """When the wait for claims began, or when a further volume was last claimed."""
         self._pending_claims = 0
         self._turnstile = Turnstile()
 
@@ -110,6 +113,7 @@ class RestoreProcedure:
     def extend_deadlines(self, seconds: float) -> None:
         """Give clients `seconds` more to claim their open volumes, because this MDS rejected requests for that long."""
         self._claim_deadline += seconds
+        self._progress_at += seconds
 
     def allow_for_overload(self) -> None:
         """Keep accepting claims if a writer is missing, because its calls may not be getting through."""
@@ -152,6 +156,7 @@ class RestoreProcedure:
         self._inventory = await self._take_inventory()
         await self._raise_counters()
         await self._raise_level()
+        self._progress_at = self._context.clock.monotonic()
         self._inventory_ready.set()
         self._context.restore_status = "waiting for writers to claim their volumes"
 
@@ -276,9 +281,12 @@ class RestoreProcedure:
             raise Unavailable("the metadata is being restored, and many writers are waiting", todo="Retry the request")
 
     def _await_more_claims(self) -> None:
-        """Accept claims for at least another half session TTL, because thousands of them take longer than a TTL."""
-        context = self._context
-        self._claim_deadline = max(self._claim_deadline, context.clock.monotonic() + context.config.session_ttl / 2)
+        """Accept claims for another half session TTL, because thousands of them take longer than a TTL.
+
+        If no further volume is claimed, the wait ends after `MAX_STRETCH` TTLs.
+        """
+        now, ttl = self._context.clock.monotonic(), self._context.config.session_ttl
+        self._claim_deadline = max(self._claim_deadline, min(now + ttl / 2, self._progress_at + MAX_STRETCH * ttl))
 
     async def claim(self, claim: WriterClaim, timeout: float) -> None:
         """Recover a volume's metadata from a claim: the description sent by a client that has the volume open.
@@ -325,6 +333,7 @@ class RestoreProcedure:
             is_first = session.volume not in self._completed
             await self._apply_claim(entry, claim, traces)
         if is_first:
+            self._progress_at = context.clock.monotonic()
             self._await_more_claims()
         context.on_event("volume_claimed", {"volume": session.volume, "epoch": session.epoch})
 

@@ -22,6 +22,7 @@ restore (`mds.restore`) does the same after it has recovered the missing metadat
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -145,6 +146,7 @@ class MetadataVersionGuard:
         """Chunkservers that first registered in this term, and so cannot have seen newer metadata."""
         self._checked_at = float("-inf")
         self._confirmation = asyncio.Event()
+        self._waiting = asyncio.Lock()
 
     # ---- Incrementing the metadata version
 
@@ -383,26 +385,34 @@ class MetadataVersionGuard:
         Raises:
             Unavailable: That has not happened within `timeout` seconds, or the metadata was rejected as outdated.
         """
-        deadline = self._context.clock.monotonic() + timeout
-        while True:
-            self._context.state.check()
-            now = self._context.clock.monotonic()
-            # Concurrent waiters share one check per interval.
-            if now - self._checked_at >= _POLL_INTERVAL or timeout == 0:
-                self._check_confirmation()
-            if self._confirmation.is_set():
-                return
-            if now >= deadline:
-                if self._context.tables.restore is not None:
-                    raise self.restore_in_progress_error()
-                known = self._known()
-                raise Unavailable(
-                    "this MDS has just become leader and cannot confirm that its metadata is up to date: only "
-                    f"{len(self._witnesses & known)} of {len(known)} chunkservers have reported",
-                    todo="Start the chunkservers that are down",
-                )
+        context = self._context
+        context.state.check()
+        if timeout == 0:
+            self._check_confirmation()
+        elif not self._confirmation.is_set():
+            # Thousands of calls may wait here. Only the first in the queue polls, and they leave it one at a time, so
+            # that they do not stall the event loop.
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(_POLL_INTERVAL, deadline - now)):
+                async with asyncio.timeout(None if math.isinf(timeout) else timeout), self._waiting:
+                    await self._poll_confirmation()
+            context.state.check()
+        if self._confirmation.is_set():
+            return
+        if context.tables.restore is not None:
+            raise self.restore_in_progress_error()
+        known = self._known()
+        raise Unavailable(
+            "this MDS has just become leader and cannot confirm that its metadata is up to date: only "
+            f"{len(self._witnesses & known)} of {len(known)} chunkservers have reported",
+            todo="Start the chunkservers that are down",
+        )
+
+    async def _poll_confirmation(self) -> None:
+        while not self._confirmation.is_set() and self._context.state.refusal is None:
+            if self._context.clock.monotonic() - self._checked_at >= _POLL_INTERVAL:
+                self._check_confirmation()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_POLL_INTERVAL):
                     await self._confirmation.wait()
 
     async def request_reports(self) -> None:
