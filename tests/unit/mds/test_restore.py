@@ -26,7 +26,7 @@ from curve_storage.feature_level import LEVEL
 from curve_storage.mds import feature_level, health
 from curve_storage.mds.api import convert
 from curve_storage.mds.restore import filesystems, load_backup, procedure, writer_claims
-from curve_storage.mds.restore.inventory import ClusterInventory
+from curve_storage.mds.restore.inventory import ClusterInventory, collect
 from curve_storage.mds.state.records import (
     DELETING,
     CopysetRecord,
@@ -339,6 +339,26 @@ async def test_backup_is_verified_in_short_steps_on_the_event_loop(
     assert verifying.result() == scene.term.context.tables.cluster
     with pytest.raises(Corruption, match="c4999"):
         await load_backup.verify_backup_in_steps({**backup, counters[-1].key: b""})
+
+
+async def test_few_large_copysets_are_asked_for_their_inventory_at_a_time(scene: RestoreHarness) -> None:
+    tables, asked = scene.term.context.tables, list[int]()
+    for index in range(2000 * len(tables.copysets)):
+        tables.put(SegmentRecord(volume=9, index=index, pool=1, first_chunk=64 * index, copysets=bytes(4)))
+
+    class Caller:
+        in_flight = 0
+
+        async def request(self, *_: object) -> bytes:
+            self.in_flight += 1
+            asked.append(self.in_flight)
+            await asyncio.sleep(0)
+            self.in_flight -= 1
+            return msgspec.msgpack.encode(Inventory(b""))
+
+    caller: Any = Caller()
+    await collect(tables, caller, sorted(tables.copysets), ClusterInventory())
+    assert len(asked) == len(tables.copysets) > max(asked) == 2
 
 
 async def test_writer_with_unverifiable_token_is_fenced(scene: RestoreHarness) -> None:

@@ -26,6 +26,8 @@ from curve_storage.wire.messages import MessageType, group_id
 _MAX_OWNER_LOOKUPS = 64
 """The maximum number of chunks whose volume is looked up in one request. Each lookup may need a disk read."""
 _TIMEOUT = 5.0
+_SEGMENTS_IN_FLIGHT = 4000
+"""How many segments the replies to concurrent requests may list. More would queue up until their requests time out."""
 
 Writer = tuple[int, int]
 """A writer of a volume, identified by (epoch, generation)."""
@@ -169,7 +171,9 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
                 traces.written = max(traces.written, (writer.epoch, writer.generation))
                 traces.newest = max(traces.newest, (writer.fence, 0), traces.written)
 
-    await asyncio.gather(*(work() for _ in keys[:MAX_CONCURRENT_CALLS]))
+    segments_per_copyset = max(1, len(known) // max(1, len(tables.copysets)))
+    workers = min(len(keys), MAX_CONCURRENT_CALLS, max(2, _SEGMENTS_IN_FLIGHT // segments_per_copyset))
+    await asyncio.gather(*(work() for _ in range(workers)))
     await known.clear_in_steps()
     _find_owners(inventory)
     async for batch in batches(inventory.allocated.items(), 5000):
