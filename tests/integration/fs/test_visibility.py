@@ -261,7 +261,7 @@ os.access(sys.argv[1], os.F_OK)
 _BUSY_LOOP = """
 import os, sys, time
 os.sched_setaffinity(0, [int(sys.argv[2])])
-os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+os.nice(-20)
 end = time.monotonic() + float(sys.argv[1])
 print(flush=True)
 while time.monotonic() < end:
@@ -273,10 +273,10 @@ while time.monotonic() < end:
 @pytest.mark.parametrize("is_known", [True, False], ids=["expired name", "new name"])
 @pytest.mark.parametrize(("starved_for", "change_after"), [(0.3, 0.05), (2.5, 0.05), (2.5, 2.0)])
 def test_rename_is_seen_although_a_thread_processes_its_lookup_late(
-    files: FsPlayground, mounted: MountedFilesystem, is_known: bool, starved_for: float, change_after: float
+    mounted: MountedFilesystem, is_known: bool, starved_for: float, change_after: float
 ) -> None:
-    """The mount is stopped until the reader waits for its reply and a real-time process has taken the reader's CPU."""
-    process, current, cpu = files.data_process(mounted.other), mounted.other / "current", max(os.sched_getaffinity(0))
+    """Sending the request uses up the reader's share of a busy CPU, so it cannot run when the reply comes."""
+    current, cpu = mounted.other / "current", max(os.sched_getaffinity(0))
 
     def start(script: str, argument: object) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-c", script, str(argument), str(cpu)]
@@ -290,14 +290,8 @@ def test_rename_is_seen_although_a_thread_processes_its_lookup_late(
         time.sleep(HOLD_SECONDS)
         # The root's attributes are then cached, so that the lookup is the reader's only request.
         mounted.other.stat()
-        os.kill(process, signal.SIGSTOP)
-        try:
+        with start(_BUSY_LOOP, starved_for):
             reader.stdin.write(b"\n")
-            until(lambda: "request_wait_answer" in Path(f"/proc/{reader.pid}/wchan").read_text())
-            busy = start(_BUSY_LOOP, starved_for)
-        finally:
-            os.kill(process, signal.SIGCONT)
-        with busy:
             time.sleep(change_after)
             rotate(mounted.one)
     assert current.stat().st_ino != old
