@@ -244,7 +244,7 @@ def files() -> None:
 
 
 def visibility() -> None:
-    """A rename and a chmod are seen at once on the other mount, which has just used the old name and mode."""
+    """Check that a second mount sees a rename and a chmod at once, although it has cached the old name and mode."""
     for number in range(3):
         sh(f"mkdir {ONE}/current; echo old > {ONE}/current/model; stat {OTHER}/current/model")
         (ONE / "current/model").chmod(0o600)
@@ -270,7 +270,10 @@ def files_restart() -> None:
 
 
 STEPS = (attach, grow, upgrade, pressure, kill, crypt, lvm, nbd, files, visibility, files_restart)
-"""The steps in their order. Those from `grow` to `lvm` need `attach`, and the last two need `files`."""
+"""The storage checks, in the order in which they run.
+
+Those from `grow` to `lvm` need `attach` to have run. `visibility` and `files_restart` need `files`.
+"""
 
 
 def main() -> None:

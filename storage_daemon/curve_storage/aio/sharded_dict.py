@@ -17,7 +17,10 @@ _FREED_PER_STEP = 10_000
 
 
 class ShardedDict(MutableMapping[K, V]):
-    """Keeps its items in one small dictionary for each result of `shard_of`, and iterates over these in turn."""
+    """A mapping that is split into small dictionaries, so that resizing one does not stall the event loop.
+
+    `shard_of` returns the shard of a key. Iteration goes by shard, and not in the order of insertion.
+    """
 
     def __init__(self, shard_of: Callable[[K], Hashable]) -> None:
         self._shard_of = shard_of

@@ -234,7 +234,7 @@ class CoherenceRaceWorkload(CoherenceWorkload):
         self.world.fail("a mount that keeps reading a directory does not get a read lease")
 
     async def _acquire_write_lease(self, subject: Subject, reader: FileNode | None = None) -> None:
-        """Repeat changes on the mount `leaser` until it holds a write lease that covers `subject`.
+        """Make the mount `leaser` acquire a write lease on the file under test, by changing its directory repeatedly.
 
         If `reader` is given, that mount reads `subject` before and after each attempt.
         """

@@ -62,7 +62,12 @@ class _Change:
 
 @dataclass
 class _Invalidation:
-    """What a holder must invalidate for a command of the session `sender`. `deadline` is a monotonic time."""
+    """A request to one mount to drop the inodes that a command has changed from its kernel's cache.
+
+    Attributes:
+        sender: The session that sent the command.
+        deadline: The monotonic time after which the command's reply no longer waits for the mount.
+    """
 
     number: int
     change: _Change
@@ -85,7 +90,7 @@ class _Holder:
         self.quota_dirs: dict[int, float] = {}
         """The quota directories in which a lease has ended, each with the time until which all of it is held."""
         self.invalidated: set[int] = set()
-        """The inodes whose attributes are excepted from that, because they have had an invalidation since."""
+        """The inodes in `quota_dirs` that were invalidated after the lease ended, so their attributes are not held."""
         self.invalidations: dict[int, _Invalidation] = {}
         self.unacknowledged: dict[int, int] = {}
         """For each inode in `invalidations`, the number of its last invalidation."""

@@ -96,9 +96,9 @@ class KernelCache:
     # ---- Replies to the kernel
 
     def begin(self, request: Request) -> KernelReply:
-        """Start the reply to a request.
+        """Return a record for the reply to a FUSE request, to be passed to `cache_name` and `cache_attributes`.
 
-        It cannot be cached if the request was resent, because it may then be an old, stored reply. Nor can it if the
+        The reply is not cached if the request was resent, because it may then be an old, stored one. Nor is it if the
         thread is outside the mount's PID namespace, where its ID is 0 and its state is not visible.
         """
         self._pending.on_request(request.pid)

@@ -25,7 +25,11 @@ _log = logs.get("files")
 
 
 class MovedDirectories:
-    """The parent under which the kernel knows each directory. Without a `mount_point`, no directory counts as moved."""
+    """Detects directories that another mount has moved, and updates their location in the kernel.
+
+    `parents` maps the inode number of each directory to that of its parent in the kernel's cache. Detection is off if
+    `mount_point` is None.
+    """
 
     def __init__(self, filesystem: Filesystem, mount_point: str | None) -> None:
         self.parents: dict[int, int] = {}
