@@ -46,7 +46,7 @@ def volume_snapshot(name: str, volume_claim: str, **spec: str) -> dict[str, Any]
 
 
 def late_binding_class(name: str, parameters: dict[str, str] | None = None, **fields: Any) -> dict[str, Any]:
-    """Return a StorageClass with WaitForFirstConsumer binding whose deleted volumes skip the recycle bin."""
+    """Return a StorageClass with WaitForFirstConsumer binding whose deleted volumes skip the trash."""
     return {
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",

@@ -29,7 +29,7 @@ def two_tenants(suffix: str = "", time: float = 1000.0) -> model.ClusterState:
         ],
         replica_sets=[model.ReplicaSet(pool=1, disks=(1, 2, 3), healthy=(1, 2))],
         volumes=[model.Volume(path=f"/secret-without-claim{suffix}", id=8)],
-        recycle_bin=[model.Volume(path=f"/secret-deleted{suffix}", id=9)],
+        trash=[model.Volume(path=f"/secret-deleted{suffix}", id=9)],
         filesystems=[model.Filesystem(id=1, name=f"secret-fs{suffix}", mounts=[model.Mount(node="n", path=suffix)])],
         moves=[model.Move(copyset="1/1", scheduler="recover", step="secret step")],
         kubernetes=kubernetes,

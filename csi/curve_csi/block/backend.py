@@ -67,7 +67,7 @@ class BlockBackend:
 
         Raises:
             InvalidArgument: The ID is empty.
-            NotFound: The volume does not exist, is in the recycle bin, or belongs to another cluster.
+            NotFound: The volume does not exist, is in the trash, or belongs to another cluster.
         """
         parsed = volume_id.parse(csi_id)
         if parsed.cluster != await self.cluster_id():
@@ -80,9 +80,7 @@ class BlockBackend:
             mds.GetVolumeRequest(volume=mds.VolumeRef(id=parsed.number)), timeout=MDS_TIMEOUT
         )
         if reply.volume.deleted_ms:
-            raise NotFound(
-                "the volume is in the recycle bin", where=csi_id, todo="Restore it with `curve volume recover`"
-            )
+            raise NotFound("the volume is in the trash", where=csi_id, todo="Restore it with `curve volume recover`")
         return reply.volume
 
     async def get_by_path(self, path: str) -> mds.Volume:

@@ -35,7 +35,7 @@ class Parameters:
     """The validated parameters of a block StorageClass.
 
     Attributes:
-        on_delete: "recycle" keeps a deleted volume in the recycle bin; "purge" frees its space immediately.
+        on_delete: "trash" keeps a deleted volume in the trash; "purge" frees its space immediately.
         accessibility: "anywhere", or "zone" to restrict a volume to the zones of the PVC's topology requirement.
         write_ownership: How a pod becomes the writer of a ReadWriteMany volume, or "" for the default.
     """
@@ -44,7 +44,7 @@ class Parameters:
     owner: str = "csi"
     filesystem: str = ""
     mkfs_options: str = ""
-    on_delete: str = "recycle"
+    on_delete: str = "trash"
     accessibility: str = "anywhere"
     write_ownership: str = ""
     limits: IoLimits = field(default_factory=IoLimits)
@@ -105,7 +105,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
     split_mkfs_options(own.get("mkfsOptions", ""))
     for key, value, allowed in (
         ("fsType", filesystem, ("", *FILESYSTEMS)),
-        ("onDelete", own.get("onDelete", "recycle"), ("recycle", "purge")),
+        ("onDelete", own.get("onDelete", "trash"), ("trash", "purge")),
         ("accessibility", own.get("accessibility", "anywhere"), ("anywhere", "zone")),
     ):
         if value not in allowed:
@@ -119,7 +119,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         owner=own.get("owner", "csi"),
         filesystem=filesystem,
         mkfs_options=own.get("mkfsOptions", ""),
-        on_delete=own.get("onDelete", "recycle"),
+        on_delete=own.get("onDelete", "trash"),
         accessibility=own.get("accessibility", "anywhere"),
         write_ownership=write_ownership_of(own),
         limits=io_limits.parse(own, "StorageClass parameters"),

@@ -65,9 +65,9 @@ def create_form(kind: ActionKind, target: str, view: View) -> Form:
     if kind == ActionKind.BACK_UP:
         return Form(kind, "", "Back up the metadata", "A backup starts now. Volumes stay in use.")
     if kind == ActionKind.RECOVER:
-        volume = next((each for each in view.state.recycle_bin if str(each.id) == target), None)
+        volume = next((each for each in view.state.trash if str(each.id) == target), None)
         if volume is None:
-            raise NotFound("the volume is not in the recycle bin")
+            raise NotFound("the volume is not in the trash")
         return Form(kind, target, f"Recover {volume.name}", "The volume returns to its path. No claim is created.")
     disk = next((each for each in view.state.disks if str(each.id) == target), None)
     if disk is None:

@@ -58,7 +58,7 @@ class ActionKind(StrEnum):
     BACK_UP = "back-up"
     """Back up the cluster's metadata."""
     RECOVER = "recover"
-    """Recover a volume from the recycle bin."""
+    """Recover a volume from the trash."""
 
 
 @dataclass(frozen=True)

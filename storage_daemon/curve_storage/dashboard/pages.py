@@ -211,7 +211,7 @@ def _protection(view: View, query: Query) -> Data:
         "volume_snapshots": view.kubernetes.snapshots,
         "snapshots": state.snapshots,
         "backups": state.backups,
-        "recycle_bin": state.recycle_bin,
+        "trash": state.trash,
     }
     return {
         **{name: _paginate(sorted(rows, key=lambda row: -row.created), query, name) for name, rows in lists.items()},

@@ -238,7 +238,7 @@ CurvePoolFillingUp:
     the last six hours fills it within ${pool_nearly_full.forecast_days} days.
   impact: Writes will wait when it is full, and there may be no room for a rebuild.
   diagnosis: >-
-    `curve pool list` shows the use. Snapshots and the recycle bin also hold space.
+    `curve pool list` shows the use. Snapshots and the trash also hold space.
 
 CurveFileStoreFillingUp:
   expr: |-

@@ -13,7 +13,7 @@ from curve_storage.diagnosis.rates import directory_path
 from curve_storage.diagnosis.samples import Scrape
 
 _MDS_PARTS: Final = (
-    "status", "pools", "disks", "replica_sets", "volumes", "recycle_bin", "filesystems", "snapshots", "backups", "moves"
+    "status", "pools", "disks", "replica_sets", "volumes", "trash", "filesystems", "snapshots", "backups", "moves"
 )  # fmt: skip
 
 

@@ -80,7 +80,7 @@ volume_missing:
   severity: critical
   link: volume
   summary: The claim's volume does not exist.
-  remedy: If it was deleted, recover it from the recycle bin or restore a backup.
+  remedy: If it was deleted, recover it from the trash or restore a backup.
   runbook: how-to/recover-a-volume.md
 pod_unschedulable:
   <<: &starting
@@ -145,7 +145,7 @@ disk_full:
   summary: A disk of the pool is full, so writes that need space wait.
   remedy: >-
     Add disks, or [free space](../troubleshooting/volumes.md#a-disk-is-full) by deleting volumes or snapshots or purging
-    the recycle bin.
+    the trash.
   runbook: CurvePoolFull
 quota_exceeded:
   effect: stuck
@@ -327,7 +327,7 @@ blocks_unrepairable:
 pool_nearly_full:
   summary: A pool is nearly full.
   thresholds: *filling
-  remedy: Delete volumes or snapshots, purge the recycle bin, or [add disks](../how-to/add-nodes.md).
+  remedy: Delete volumes or snapshots, purge the trash, or [add disks](../how-to/add-nodes.md).
   runbook: CurvePoolFillingUp
 drain_stuck:
   summary: A disk cannot be drained.

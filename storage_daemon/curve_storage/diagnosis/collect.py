@@ -99,10 +99,10 @@ async def _read_topology(mds: MdsClient, state: ClusterState) -> None:
 
 
 async def _read_volumes(mds: MdsClient, state: ClusterState) -> None:
-    placement, listed, recycled, filesystems, snapshots = await asyncio.gather(
+    placement, listed, trashed, filesystems, snapshots = await asyncio.gather(
         _ask(state, "replica_sets", mds.topology.GetPlacement(pb.Empty()), pb.PlacementReply()),
         _ask(state, "volumes", _list_entries(mds), pb.ListDirectoryReply()),
-        _ask(state, "recycle_bin", mds.namespace.ListRecycleBin(pb.ListRecycleBinRequest()), pb.ListDirectoryReply()),
+        _ask(state, "trash", mds.namespace.ListTrash(pb.ListTrashRequest()), pb.ListDirectoryReply()),
         _ask(state, "filesystems", mds.filesystems.List(filesystems_pb2.ListRequest()), filesystems_pb2.ListReply()),
         _ask(state, "snapshots", mds.snapshots.List(snapshots_pb2.ListRequest()), snapshots_pb2.SnapshotList()),
     )
@@ -112,9 +112,7 @@ async def _read_volumes(mds: MdsClient, state: ClusterState) -> None:
         async for e in cooperatively(listed.entries)
         if not e.directory and not e.deleted_ms
     ]
-    state.recycle_bin = [
-        convert.volume(e, placement) for e in recycled.entries if e.status != pb.VOLUME_STATUS_DELETING
-    ]
+    state.trash = [convert.volume(e, placement) for e in trashed.entries if e.status != pb.VOLUME_STATUS_DELETING]
     state.filesystems = [convert.filesystem(each, placement) for each in filesystems.filesystems]
     state.snapshots = [convert.snapshot(each) async for each in cooperatively(snapshots.snapshots)]
 

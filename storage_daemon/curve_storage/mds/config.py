@@ -93,7 +93,7 @@ class MdsConfig(ConfigModel):
     )
     session_ttl: float = Field(default=30.0, gt=0)
     token_ttl: float = Field(default=3600.0, gt=0)
-    recycle_retention: float = Field(default=86400.0, ge=0)
+    trash_retention: float = Field(default=86400.0, ge=0)
     over_provisioning: float = Field(default=1.0, ge=1.0)
     min_volume_size: Size = Field(default=GiB, gt=0)
     max_volume_size: Size = Field(default=64 * 1024 * GiB, gt=0, le=MAX_SEGMENTS * SEGMENT_SIZE)

@@ -250,12 +250,12 @@ class MdsContext:
     def provisioned_bytes(self, poolset: str) -> int:
         """Return the bytes provisioned in a poolset.
 
-        This is the size of all live volumes, plus the space allocated to volumes in the recycle bin, plus pending
+        This is the size of all live volumes, plus the space allocated to volumes in the trash, plus pending
         reservations, plus the space of snapshots.
         """
-        recycled = sum(self.tables.allocated(e.id) for e in self.tables.recycled() if e.poolset == poolset)
+        trashed = sum(self.tables.allocated(e.id) for e in self.tables.trashed() if e.poolset == poolset)
         reserved = self.reserved_bytes.get(poolset, 0)
-        return self.tables.live_bytes[poolset] + recycled + reserved + self.snapshot_bytes(poolset)
+        return self.tables.live_bytes[poolset] + trashed + reserved + self.snapshot_bytes(poolset)
 
     def snapshot_bytes(self, poolset: str) -> int:
         """Return the bytes per replica in the layers that were written on top of snapshots, as last measured."""

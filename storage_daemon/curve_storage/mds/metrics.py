@@ -65,11 +65,11 @@ _DISK_SCATTER = scraped.gauge("curve_disk_scatter_width", "Other disks with whic
 _DISK_CAPACITY = scraped.gauge("curve_disk_capacity_bytes", "Capacity of the disk", _DISK)
 _DISK_USED = scraped.gauge("curve_disk_used_bytes", "Used space that the disk last reported", _DISK)
 
-_VOLUMES = scraped.gauge("curve_mds_volumes", "Number of volumes, excluding the recycle bin")
+_VOLUMES = scraped.gauge("curve_mds_volumes", "Number of volumes, excluding the trash")
 _PROVISIONED = scraped.gauge("curve_mds_volume_size_bytes", "Sum of the sizes of all volumes")
 _SESSIONS = scraped.gauge("curve_mds_sessions", "Sessions of open volumes")
 _SHARED = scraped.gauge("curve_mds_shared_volumes", "Block volumes that are attached for sharing")
-_RECYCLED = scraped.gauge("curve_mds_recycle_bin_volumes", "Volumes in the recycle bin")
+_TRASHED = scraped.gauge("curve_mds_trash_volumes", "Volumes in the trash")
 _REMOVALS = scraped.gauge(
     "curve_mds_removals_waiting", "Deleted volumes whose removal is blocked by unavailable chunkservers"
 )
@@ -169,7 +169,7 @@ def _sample_totals(term: LeaderTerm) -> Iterator[Sample]:
     context, tables = term.context, term.context.tables
     yield _PROVISIONED.sample(sum(tables.live_bytes.values()))
     yield _SESSIONS.sample(term.sessions.count())
-    yield _RECYCLED.sample(len(tables.recycled()))
+    yield _TRASHED.sample(len(tables.trashed()))
     yield _REMOVALS.sample(len(term.garbage_collector.blocked))
     yield _LEVEL.sample(tables.level)
     yield _MOVES_RUNNING.sample(len(context.operations.running))

@@ -275,7 +275,7 @@ class Volume(_message.Message):
     allocated: _builtins.int
     """The size of its allocated segments, without replication."""
     original_path: _builtins.str
-    """For a volume in the recycle bin, its path before the deletion."""
+    """For a volume in the trash, its path before the deletion."""
     deleted_ms: _builtins.int
     read_only_attach: _builtins.bool
     open_sessions: _builtins.int
@@ -623,7 +623,7 @@ class DeleteVolumeRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     KEEP_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
-    """Delete permanently, bypassing the recycle bin."""
+    """Delete permanently, bypassing the trash."""
     keep_snapshots: _builtins.bool
     """If the volume has snapshots or clones, keep them usable instead of failing."""
     @_builtins.property
@@ -765,7 +765,7 @@ class UpdateVolumeRequest(_message.Message):
 Global___UpdateVolumeRequest: _TypeAlias = UpdateVolumeRequest  # noqa: Y015
 
 @_typing.final
-class ListRecycleBinRequest(_message.Message):
+class ListTrashRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -777,15 +777,15 @@ class ListRecycleBinRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListRecycleBinRequest: _TypeAlias = ListRecycleBinRequest  # noqa: Y015
+Global___ListTrashRequest: _TypeAlias = ListTrashRequest  # noqa: Y015
 
 @_typing.final
-class PurgeRecycleBinRequest(_message.Message):
+class PurgeTrashRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OLDER_THAN_MS_FIELD_NUMBER: _builtins.int
     older_than_ms: _builtins.int
-    """The minimum time in the recycle bin. 0 purges all volumes."""
+    """The minimum time in the trash. 0 purges all volumes."""
     def __init__(
         self,
         *,
@@ -797,10 +797,10 @@ class PurgeRecycleBinRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PurgeRecycleBinRequest: _TypeAlias = PurgeRecycleBinRequest  # noqa: Y015
+Global___PurgeTrashRequest: _TypeAlias = PurgeTrashRequest  # noqa: Y015
 
 @_typing.final
-class PurgeRecycleBinReply(_message.Message):
+class PurgeTrashReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PURGED_FIELD_NUMBER: _builtins.int
@@ -816,7 +816,7 @@ class PurgeRecycleBinReply(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PurgeRecycleBinReply: _TypeAlias = PurgeRecycleBinReply  # noqa: Y015
+Global___PurgeTrashReply: _TypeAlias = PurgeTrashReply  # noqa: Y015
 
 @_typing.final
 class AttachVolumeRequest(_message.Message):

@@ -79,15 +79,15 @@ class NamespaceStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.UpdateVolumeRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.VolumeReply.FromString,
                 _registered_method=True)
-        self.ListRecycleBin = channel.unary_unary(
-                '/curve.mds.v1.Namespace/ListRecycleBin',
-                request_serializer=curve__storage_dot_proto_dot_mds__pb2.ListRecycleBinRequest.SerializeToString,
+        self.ListTrash = channel.unary_unary(
+                '/curve.mds.v1.Namespace/ListTrash',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.ListTrashRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.ListDirectoryReply.FromString,
                 _registered_method=True)
-        self.PurgeRecycleBin = channel.unary_unary(
-                '/curve.mds.v1.Namespace/PurgeRecycleBin',
-                request_serializer=curve__storage_dot_proto_dot_mds__pb2.PurgeRecycleBinRequest.SerializeToString,
-                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.PurgeRecycleBinReply.FromString,
+        self.PurgeTrash = channel.unary_unary(
+                '/curve.mds.v1.Namespace/PurgeTrash',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.PurgeTrashRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.PurgeTrashReply.FromString,
                 _registered_method=True)
         self.AttachVolume = channel.unary_unary(
                 '/curve.mds.v1.Namespace/AttachVolume',
@@ -188,13 +188,13 @@ class NamespaceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListRecycleBin(self, request, context):
+    def ListTrash(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def PurgeRecycleBin(self, request, context):
+    def PurgeTrash(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -296,15 +296,15 @@ def add_NamespaceServicer_to_server(servicer, server):
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.UpdateVolumeRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.VolumeReply.SerializeToString,
             ),
-            'ListRecycleBin': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListRecycleBin,
-                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.ListRecycleBinRequest.FromString,
+            'ListTrash': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTrash,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.ListTrashRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.ListDirectoryReply.SerializeToString,
             ),
-            'PurgeRecycleBin': grpc.unary_unary_rpc_method_handler(
-                    servicer.PurgeRecycleBin,
-                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.PurgeRecycleBinRequest.FromString,
-                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.PurgeRecycleBinReply.SerializeToString,
+            'PurgeTrash': grpc.unary_unary_rpc_method_handler(
+                    servicer.PurgeTrash,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.PurgeTrashRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.PurgeTrashReply.SerializeToString,
             ),
             'AttachVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.AttachVolume,
@@ -601,7 +601,7 @@ class Namespace:
             _registered_method=True)
 
     @staticmethod
-    def ListRecycleBin(request,
+    def ListTrash(request,
             target,
             options=(),
             channel_credentials=None,
@@ -614,8 +614,8 @@ class Namespace:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/curve.mds.v1.Namespace/ListRecycleBin',
-            curve__storage_dot_proto_dot_mds__pb2.ListRecycleBinRequest.SerializeToString,
+            '/curve.mds.v1.Namespace/ListTrash',
+            curve__storage_dot_proto_dot_mds__pb2.ListTrashRequest.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.ListDirectoryReply.FromString,
             options,
             channel_credentials,
@@ -628,7 +628,7 @@ class Namespace:
             _registered_method=True)
 
     @staticmethod
-    def PurgeRecycleBin(request,
+    def PurgeTrash(request,
             target,
             options=(),
             channel_credentials=None,
@@ -641,9 +641,9 @@ class Namespace:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/curve.mds.v1.Namespace/PurgeRecycleBin',
-            curve__storage_dot_proto_dot_mds__pb2.PurgeRecycleBinRequest.SerializeToString,
-            curve__storage_dot_proto_dot_mds__pb2.PurgeRecycleBinReply.FromString,
+            '/curve.mds.v1.Namespace/PurgeTrash',
+            curve__storage_dot_proto_dot_mds__pb2.PurgeTrashRequest.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.PurgeTrashReply.FromString,
             options,
             channel_credentials,
             insecure,

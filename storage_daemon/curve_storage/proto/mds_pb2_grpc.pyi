@@ -43,8 +43,8 @@ class NamespaceStub:
     RenameVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.RenameVolumeRequest, _mds_pb2.VolumeReply]
     ExtendVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ExtendVolumeRequest, _mds_pb2.VolumeReply]
     UpdateVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.UpdateVolumeRequest, _mds_pb2.VolumeReply]
-    ListRecycleBin: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ListRecycleBinRequest, _mds_pb2.ListDirectoryReply]
-    PurgeRecycleBin: _grpc.UnaryUnaryMultiCallable[_mds_pb2.PurgeRecycleBinRequest, _mds_pb2.PurgeRecycleBinReply]
+    ListTrash: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ListTrashRequest, _mds_pb2.ListDirectoryReply]
+    PurgeTrash: _grpc.UnaryUnaryMultiCallable[_mds_pb2.PurgeTrashRequest, _mds_pb2.PurgeTrashReply]
     AttachVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.AttachVolumeRequest, _mds_pb2.AttachVolumeReply]
     AcquireVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.AcquireVolumeRequest, _mds_pb2.VolumeReply]
     ReleaseVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ReleaseVolumeRequest, _mds_pb2.VolumeReply]
@@ -66,8 +66,8 @@ class NamespaceAsyncStub(NamespaceStub):
     RenameVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.RenameVolumeRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
     ExtendVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.ExtendVolumeRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
     UpdateVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.UpdateVolumeRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
-    ListRecycleBin: _aio.UnaryUnaryMultiCallable[_mds_pb2.ListRecycleBinRequest, _mds_pb2.ListDirectoryReply]  # type: ignore[assignment]
-    PurgeRecycleBin: _aio.UnaryUnaryMultiCallable[_mds_pb2.PurgeRecycleBinRequest, _mds_pb2.PurgeRecycleBinReply]  # type: ignore[assignment]
+    ListTrash: _aio.UnaryUnaryMultiCallable[_mds_pb2.ListTrashRequest, _mds_pb2.ListDirectoryReply]  # type: ignore[assignment]
+    PurgeTrash: _aio.UnaryUnaryMultiCallable[_mds_pb2.PurgeTrashRequest, _mds_pb2.PurgeTrashReply]  # type: ignore[assignment]
     AttachVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.AttachVolumeRequest, _mds_pb2.AttachVolumeReply]  # type: ignore[assignment]
     AcquireVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.AcquireVolumeRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
     ReleaseVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.ReleaseVolumeRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
@@ -142,18 +142,18 @@ class NamespaceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_mds_pb2.VolumeReply, _abc.Awaitable[_mds_pb2.VolumeReply]]: ...
 
     @_abc_1.abstractmethod
-    def ListRecycleBin(
+    def ListTrash(
         self,
-        request: _mds_pb2.ListRecycleBinRequest,
+        request: _mds_pb2.ListTrashRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.ListDirectoryReply, _abc.Awaitable[_mds_pb2.ListDirectoryReply]]: ...
 
     @_abc_1.abstractmethod
-    def PurgeRecycleBin(
+    def PurgeTrash(
         self,
-        request: _mds_pb2.PurgeRecycleBinRequest,
+        request: _mds_pb2.PurgeTrashRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_mds_pb2.PurgeRecycleBinReply, _abc.Awaitable[_mds_pb2.PurgeRecycleBinReply]]: ...
+    ) -> _typing.Union[_mds_pb2.PurgeTrashReply, _abc.Awaitable[_mds_pb2.PurgeTrashReply]]: ...
 
     @_abc_1.abstractmethod
     def AttachVolume(

@@ -183,7 +183,7 @@ class Manager:
         task = replace(task, id=str(uuid.uuid4()), target=replace(task.target, path=task.target.path.rstrip("/")))
         target = task.target
         # The MDS ignores repeated leading slashes, with which a path would evade this check and the lock below.
-        refused = ("//", f"{STAGING_DIRECTORY}/", "/RecycleBin/")
+        refused = ("//", f"{STAGING_DIRECTORY}/", "/Trash/")
         if not target.path.startswith("/") or f"{target.path}/".startswith(refused):
             raise InvalidArgument(f"cannot create a volume at {target.path[:80]!r}", todo="Use a path such as /team/db")
         if target.max_files is not None:

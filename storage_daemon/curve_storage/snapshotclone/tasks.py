@@ -39,7 +39,7 @@ class TaskError(msgspec.Struct, frozen=True):
 class TargetVolume(msgspec.Struct, frozen=True, kw_only=True):
     """The volume or quota directory that a task creates.
 
-    `replaces` is the ID of the volume that it displaces into the recycle bin.
+    `replaces` is the ID of the volume that it displaces into the trash.
     """
 
     path: str = ""

@@ -80,7 +80,7 @@ async def test_volume_is_created_attached_fenced_and_deleted(trio: Trio, client:
     await client.namespace.DeleteVolume(pb.DeleteVolumeRequest(volume=ref("/team/a"), force=True), timeout=20)
 
     async def removed() -> bool:
-        listed = await client.namespace.ListRecycleBin(pb.ListRecycleBinRequest(), timeout=20)
+        listed = await client.namespace.ListTrash(pb.ListTrashRequest(), timeout=20)
         return not listed.entries
 
     await eventually(removed)

@@ -115,7 +115,7 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         # Wait until the standby knows the leader.
         await asyncio.sleep(0.2)
     open_to = {
-        "viewer": "GetStatus GetLeader GetPlacement Locate List ListDirectory ListRecycleBin ListPools ListServers "
+        "viewer": "GetStatus GetLeader GetPlacement Locate List ListDirectory ListTrash ListPools ListServers "
         "ListChunkServers ListCopysets",
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets Admin/GetLeader "
         "AcquireVolume ClaimVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes",

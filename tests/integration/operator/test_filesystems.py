@@ -390,8 +390,8 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
     await site.delete(names.KIND, "files")
     # The object servers are killed, so the volume is still attached when it is deleted.
     await site.until(FILESYSTEM, "shared", gone)
-    (recycled,) = (await volumes.ListRecycleBin(mds_pb2.ListRecycleBinRequest())).entries
-    assert recycled.id == volume.id
+    (trashed,) = (await volumes.ListTrash(mds_pb2.ListTrashRequest())).entries
+    assert trashed.id == volume.id
     await site.until(names.KIND, "files", gone)
     for api, kind in (("v1", "Service"), ("apps/v1", "Deployment"), ("policy/v1", "PodDisruptionBudget")):
         assert await site.left(api, kind) == []
@@ -420,8 +420,8 @@ async def test_second_store_is_added_drained_and_deleted(
     await site.kube.patch(names.API, FILESYSTEM, "shared", site.namespace, {"spec": {"objectServer": {"stores": 1}}})
     await until_stores(1)
     assert "shared-objects-1" not in await site.left("apps/v1", "Deployment")
-    (recycled,) = (await cluster.mds.namespace.ListRecycleBin(mds_pb2.ListRecycleBinRequest())).entries
-    assert recycled.original_path == "/object-stores/shared.1"
+    (trashed,) = (await cluster.mds.namespace.ListTrash(mds_pb2.ListTrashRequest())).entries
+    assert trashed.original_path == "/object-stores/shared.1"
     async with lifecycle.admin_access(cluster, "shared") as (grant, _):
         assert await grant.stores(cluster).get(1, name, 0, 4) == b"data"
 
@@ -460,7 +460,7 @@ async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_
     assert status["message"].endswith("curve fs delete stuck --yes --leave-metadata --leave-objects"), status["message"]
     await lifecycle.delete(cluster, "stuck", leave_objects=True, leave_metadata=True)
     await site.until(FILESYSTEM, "stuck", gone)
-    assert len((await cluster.mds.namespace.ListRecycleBin(mds_pb2.ListRecycleBinRequest())).entries) == 2
+    assert len((await cluster.mds.namespace.ListTrash(mds_pb2.ListTrashRequest())).entries) == 2
 
 
 @pytest.mark.slow

@@ -234,7 +234,7 @@ class MdsMachine:
             keyring=KEYRING,
             heartbeat=model.HeartbeatConfig(unhealthy_after=2.5, offline_after=8.0, grace=3.0),
             session_ttl=6.0,
-            recycle_retention=5.0,
+            trash_retention=5.0,
             over_provisioning=1000.0,
             fence_timeout=8.0,
             copysets_per_segment=CHUNKS_PER_SEGMENT,

@@ -97,7 +97,7 @@ async def grows_while_the_pool_has_space(scenario: Scenario) -> None:
         patch.setattr(growth, "GROW_BELOW_FREE", 1.0)
         assert await sizes() == (2, 2)
         await mds.namespace.DeleteVolume(pb.DeleteVolumeRequest(volume=pb.VolumeRef(path="/other")))
-        await mds.namespace.PurgeRecycleBin(pb.PurgeRecycleBinRequest())
+        await mds.namespace.PurgeTrash(pb.PurgeTrashRequest())
         # From now on, the standby relays the requests.
         scenario.cut([attachment[0]], ["program"])
         assert await sizes() == (3, 3)

@@ -73,7 +73,7 @@ async def tell(cluster: Cluster, ahead_ms: int, disks: Any = None) -> None:
         await disk.beat()
 
 
-async def test_mds_clock_a_year_ahead_does_not_purge_recycle_bin(pooled: Cluster) -> None:
+async def test_mds_clock_a_year_ahead_does_not_purge_trash(pooled: Cluster) -> None:
     await tell(pooled, 0)
     volume = await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.term.namespace.delete("/a", 0, force=False)
@@ -88,7 +88,7 @@ async def test_mds_clock_a_year_ahead_does_not_purge_recycle_bin(pooled: Cluster
     assert volume.id in pooled.term.context.tables.entries
     (reason,) = health.evaluate(pooled.term.context)
     assert reason.code == "clock_wrong" and "leading MDS (m1) is 31536000 s ahead" in reason.message
-    pooled.clock.advance(pooled.config.recycle_retention + 1)
+    pooled.clock.advance(pooled.config.trash_retention + 1)
     await tell(pooled, -YEAR_MS)
     await pooled.term.garbage_collector.run_once()
     assert volume.id not in pooled.term.context.tables.entries, "its time is up by the others' clocks"
@@ -119,11 +119,11 @@ async def test_one_reporting_chunkserver_alone_does_not_set_cluster_time(pooled:
     await pooled.beats()
     await tell(pooled, YEAR_MS, pooled.disks[2:])
     await pooled.term.garbage_collector.run_once()
-    assert volume.id in pooled.term.context.tables.entries, "it is in the recycle bin for its time"
+    assert volume.id in pooled.term.context.tables.entries, "it is in the trash for its time"
     assert pooled.term.context.time.correction == 0
 
 
-async def test_recycle_bin_is_not_purged_while_clocks_disagree(pooled: Cluster) -> None:
+async def test_trash_is_not_purged_while_clocks_disagree(pooled: Cluster) -> None:
     await tell(pooled, 0)
     volume = await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.term.namespace.delete("/a", 0, force=False)

@@ -1,4 +1,4 @@
-"""Tests for volumes and directories: validation, idempotency, the recycle bin and capacity limits."""
+"""Tests for volumes and directories: validation, idempotency, the trash and capacity limits."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def test_invalid_volume_sizes_are_rejected(pooled: Cluster, size: int, wor
     assert caught.value.todo
 
 
-@pytest.mark.parametrize("path", ["", "a", "/a//b", "/a/../b", "/", "/RecycleBin/x", "/" + "x" * 256, "/a\x00b"])
+@pytest.mark.parametrize("path", ["", "a", "/a//b", "/a/../b", "/", "/Trash/x", "/" + "x" * 256, "/a\x00b"])
 async def test_invalid_paths_are_rejected(pooled: Cluster, path: str) -> None:
     with pytest.raises(InvalidArgument):
         await pooled.term.namespace.create_volume(path, GiB)
@@ -95,7 +95,7 @@ async def test_disks_that_two_pools_share_are_counted_once(pooled: Cluster, repl
         await pooled.term.namespace.create_volume("/over", GiB)
 
 
-async def test_deleted_volume_can_be_recovered_from_recycle_bin(pooled: Cluster) -> None:
+async def test_deleted_volume_can_be_recovered_from_trash(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await namespace.create_volume("/d/a", GiB, create_parents=True)
     await namespace.delete("/d/a", 0, force=False)
@@ -125,19 +125,19 @@ async def test_recover_restores_most_recently_deleted_volume(pooled: Cluster) ->
     assert (await namespace.recover("/a", 0, target_path="")).id == ids[-1]
 
 
-async def test_recycled_volume_is_purged_after_retention(pooled: Cluster) -> None:
+async def test_trashed_volume_is_purged_after_retention(pooled: Cluster) -> None:
     term = pooled.term
     made = await term.namespace.create_volume("/a", GiB)
     await term.namespace.delete("/a", 0, force=False)
     await term.garbage_collector.run_once()
     assert made.id in term.context.tables.entries
-    pooled.clock.advance(pooled.config.recycle_retention + 1)
+    pooled.clock.advance(pooled.config.trash_retention + 1)
     await term.garbage_collector.run_once()
     assert made.id not in term.context.tables.entries
     assert made.id in term.garbage_collector.removed
 
 
-async def test_force_delete_removes_volume_from_recycle_bin_permanently(pooled: Cluster) -> None:
+async def test_force_delete_removes_volume_from_trash_permanently(pooled: Cluster) -> None:
     term = pooled.term
     made = await term.namespace.create_volume("/a", GiB)
     await term.namespace.delete("/a", 0, force=False)
@@ -235,12 +235,12 @@ async def test_namespace_survives_mds_failover_and_old_leader_cannot_write(poole
     old = pooled.term
     await pooled.lead()
     assert pooled.term.namespace.find("/d/a", 0) == made
-    assert [e.original_path for e in pooled.term.context.tables.recycled()] == ["/gone"]
+    assert [e.original_path for e in pooled.term.context.tables.trashed()] == ["/gone"]
     with pytest.raises(NotLeader):
         await old.namespace.create_volume("/late", GiB)
     await pooled.beats(1)
     new = await pooled.term.namespace.create_volume("/new", GiB)
-    assert new.id not in {made.id} | {e.id for e in pooled.term.context.tables.recycled()}
+    assert new.id not in {made.id} | {e.id for e in pooled.term.context.tables.trashed()}
 
 
 async def test_commit_with_unknown_outcome_ends_leadership(pooled: Cluster) -> None:

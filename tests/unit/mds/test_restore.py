@@ -439,7 +439,7 @@ async def test_restore_does_not_lower_the_feature_level(
     assert scene.term.context.tables.level == LEVEL + 1
 
 
-async def test_restore_suspends_recycle_bin_purge_and_resumes_deletions(scene: RestoreHarness) -> None:
+async def test_restore_suspends_trash_purge_and_resumes_deletions(scene: RestoreHarness) -> None:
     namespace = scene.term.namespace
     kept, used, gone = [(await namespace.create_volume(path, GiB)).id for path in ("/kept", "/used", "/gone")]
     for volume in (kept, used):
@@ -448,7 +448,7 @@ async def test_restore_suspends_recycle_bin_purge_and_resumes_deletions(scene: R
     await namespace.recover("", used, target_path="")
     scene.writers[gone] = VolumeWriter(gone, DELETED, 0, 0)
     await scene.restore(backup, scene.claim(await scene.opened("/used")))
-    assert await scene.term.namespace.purge(0) == 0 and scene.found == [("volume_recycled", kept)]
+    assert await scene.term.namespace.purge(0) == 0 and scene.found == [("volume_trashed", kept)]
     assert scene.term.namespace.find_volume("/used", 0) and scene.term.context.tables.entries[gone].status == DELETING
 
 

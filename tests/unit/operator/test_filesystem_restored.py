@@ -88,7 +88,7 @@ class Mds:
 
     ListDirectory = GetVolume
 
-    async def ListRecycleBin(self, request: Any) -> Any:
+    async def ListTrash(self, request: Any) -> Any:
         return SimpleNamespace(entries=[])
 
     async def GetState(self, request: Any) -> Any:

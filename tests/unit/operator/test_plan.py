@@ -297,7 +297,7 @@ class TestRollout:
         for pod, node in zip([pod for pod in world.pods if pod["owner"] == "demo-mds"], world.nodes, strict=True):
             pod["spec"]["nodeName"] = node.name
         world.mds = NO_MDS
-        world.resource["spec"] = {**world.resource["spec"], "mds": {"config": {"recycle_retention": "99"}}}
+        world.resource["spec"] = {**world.resource["spec"], "mds": {"config": {"trash_retention": "99"}}}
         nodes = world.nodes
         world.nodes = [replace(node, ready=False) for node in nodes]
         assert applied(world.step()) == []

@@ -217,7 +217,7 @@ def test_older_volume_restored_at_store_path_is_not_served(made: FilesystemHarne
     ("answers", "words"),
     [
         (EMPTY, "is gone"),
-        (replace(EMPTY, stray=replace(VOLUME, recycled=True)), f"curve volume recover {PATH}"),
+        (replace(EMPTY, stray=replace(VOLUME, trashed=True)), f"curve volume recover {PATH}"),
         (replace(EMPTY, stray=replace(VOLUME, path="/x")), f"curve volume rename /x {PATH}"),
         (
             replace(EMPTY, stray=StoreVolume(7, "/lost+found/7", GiB), found_volumes=(7,)),
@@ -300,7 +300,7 @@ class TestDeletion:
         # The pod stays in Terminating past its grace period, as it does on a lost node.
         made.now += timedelta(minutes=1)
         assert calls(made) == [DeleteVolume] and not made.released()
-        made.answers = replace(NOTHING, stray=replace(VOLUME, recycled=True))
+        made.answers = replace(NOTHING, stray=replace(VOLUME, trashed=True))
         assert made.released()
 
     @pytest.mark.parametrize("lost", ["status", "mark"])

@@ -112,7 +112,7 @@ class LabelVolume:
 
 @dataclass(frozen=True)
 class DeleteVolume:
-    """Move the object store volume to the recycle bin, even if it is attached."""
+    """Move the object store volume to the trash, even if it is attached."""
 
     name: str
     id: int

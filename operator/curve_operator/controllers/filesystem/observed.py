@@ -57,7 +57,7 @@ class StoreVolume:
         store_of: The name of the file system whose object store it is. Empty if the label is missing.
         data: That file system's ID once it has been created, or DELETED. Empty if the label is missing.
         holder: The client to which it is attached.
-        recycled: Whether it is in the recycle bin.
+        trashed: Whether it is in the trash.
     """
 
     id: int
@@ -66,7 +66,7 @@ class StoreVolume:
     store_of: str = ""
     data: str = ""
     holder: str = ""
-    recycled: bool = False
+    trashed: bool = False
 
     @property
     def content(self) -> str:
@@ -203,7 +203,7 @@ class ObservedFilesystem(ObservedResource):
         if self.reported.error or self.is_from_other_cluster or (record and record.state != "creating"):
             return False
         stray = self.reported.stray
-        volume = self.volume or (stray if stray and not stray.recycled else None)
+        volume = self.volume or (stray if stray and not stray.trashed else None)
         return volume is not None and (volume.content or self.status.get("id") or DELETED) != DELETED
 
     def running_pods(self, now: datetime) -> list[str]:

@@ -66,7 +66,7 @@ def _space_condition(desired: FilesystemSettings, observed: ObservedFilesystem, 
     below_max_size = volume is not None and volume.size < desired.max_volume_size
     if below_max_size and report.capacity and report.limit == report.capacity:
         growth = "its volume cannot grow to objectServer.maxSize because the pool has no space"
-        reason, remedy = "PoolFull", f", and {growth}. Add disks, delete volumes or files, or empty the recycle bin"
+        reason, remedy = "PoolFull", f", and {growth}. Add disks, delete volumes or files, or empty the trash"
         if not report.nearly_full:
             return ConditionUpdate("SpaceAvailable", True, reason, f"the object store has free space, but {growth}")
     elif not report.nearly_full:

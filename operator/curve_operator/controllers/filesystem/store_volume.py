@@ -75,7 +75,7 @@ def recovery_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -
             f"curve metadata adopt ID {path}; otherwise delete this resource"
         )
     first = f"rename the other volume at {path}, then " if observed.reported.volume else ""
-    if stray.recycled:
+    if stray.trashed:
         which = stray.id if first else path
         return (
             f"volume {path} with the file system's data was deleted. Before it is purged: "

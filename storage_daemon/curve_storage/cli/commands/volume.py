@@ -26,7 +26,7 @@ COLUMNS = (
     Column("OWNER", lambda r: r["owner"]),
     Column("CREATED", lambda r: short_time(r["created"])),
 )
-BIN_COLUMNS = (
+TRASH_COLUMNS = (
     Column("ID", lambda r: str(r["id"]), right=True),
     Column("ORIGINAL PATH", lambda r: r["original_path"]),
     Column("SIZE", lambda r: size(r["size"]), right=True),
@@ -142,7 +142,7 @@ def mkdir(
 def list_(
     path: Annotated[str, typer.Argument(metavar="DIRECTORY", help="The directory to list.")] = "/",
     recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Also list subdirectories.")] = False,
-    deleted: Annotated[bool, typer.Option("--deleted", help="List the recycle bin instead.")] = False,
+    deleted: Annotated[bool, typer.Option("--deleted", help="List the trash instead.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -151,7 +151,7 @@ def list_(
     async def work() -> list[dict[str, Any]]:
         async with connect_mds(config) as client:
             if deleted:
-                reply = await client.namespace.ListRecycleBin(mds_pb2.ListRecycleBinRequest())
+                reply = await client.namespace.ListTrash(mds_pb2.ListTrashRequest())
                 return [message_to_dict(entry) for entry in reply.entries]
             entries: list[dict[str, Any]] = []
             after = ""
@@ -165,7 +165,7 @@ def list_(
 
     rows = run(work())
     if deleted:
-        show_rows(rows, BIN_COLUMNS, output, empty="The recycle bin is empty.")
+        show_rows(rows, TRASH_COLUMNS, output, empty="The trash is empty.")
     else:
         show_rows(
             rows, COLUMNS, output, empty=f"Nothing in {path}. To create a volume: curve volume create /NAME --size 1Gi"
@@ -182,13 +182,13 @@ def show_(volume: VolumeArgument, config: ConfigOption = None, output: OutputOpt
 @app.command()
 def delete(
     volume: VolumeArgument,
-    force: Annotated[bool, typer.Option("--force", help="Delete permanently, bypassing the recycle bin.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Delete permanently, bypassing the trash.")] = False,
     keep_snapshots: Annotated[
         bool, typer.Option("--keep-snapshots", help="If it has snapshots or clones, keep them instead of failing.")
     ] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Move a volume to the recycle bin, where it can be recovered for a limited time, or delete an empty directory."""
+    """Move a volume to the trash, where it can be recovered for a limited time, or delete an empty directory."""
     request = mds_pb2.DeleteVolumeRequest(volume=volume_ref(volume), force=force, keep_snapshots=keep_snapshots)
     call_mds(config, lambda mds: mds.namespace.DeleteVolume(request))
     print(f"{volume} deleted" + ("" if force else "; `curve volume recover` brings it back"))
@@ -201,7 +201,7 @@ def recover(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Recover a deleted volume from the recycle bin."""
+    """Recover a deleted volume from the trash."""
     request = mds_pb2.RecoverVolumeRequest(volume=volume_ref(volume), target_path=to)
     reply = call_mds(config, lambda mds: mds.namespace.RecoverVolume(request))
     show_volume(message_to_dict(reply.volume), output)
@@ -270,14 +270,14 @@ def release(
 @app.command()
 def purge(
     older_than: Annotated[
-        float, typer.Option("--older-than", min=0, help="Minimum hours in the bin. 0 purges all.")
+        float, typer.Option("--older-than", min=0, help="Minimum hours in the trash. 0 purges all.")
     ] = 0.0,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Permanently delete the volumes in the recycle bin."""
+    """Permanently delete the volumes in the trash."""
     if not yes:
-        typer.confirm("Permanently delete the volumes in the recycle bin?", abort=True)
-    request = mds_pb2.PurgeRecycleBinRequest(older_than_ms=int(older_than * 3_600_000))
-    reply = call_mds(config, lambda mds: mds.namespace.PurgeRecycleBin(request))
+        typer.confirm("Permanently delete the volumes in the trash?", abort=True)
+    request = mds_pb2.PurgeTrashRequest(older_than_ms=int(older_than * 3_600_000))
+    reply = call_mds(config, lambda mds: mds.namespace.PurgeTrash(request))
     print(f"{reply.purged} volumes purged")

@@ -37,8 +37,8 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("mds.v1.Namespace", _DAEMONS, "GetSegment ClaimVolume"),
     **_rules("mds.v1.Namespace", _NODES, "AcquireVolume"),
     **_rules("mds.v1.Namespace", _ADMIN_ONLY, "CreateVolume CreateDirectory DeleteVolume RecoverVolume"),
-    **_rules("mds.v1.Namespace", _ADMIN_ONLY, "RenameVolume UpdateVolume PurgeRecycleBin"),
-    **_rules("mds.v1.Namespace", _VIEWERS, "ListDirectory ListRecycleBin"),
+    **_rules("mds.v1.Namespace", _ADMIN_ONLY, "RenameVolume UpdateVolume PurgeTrash"),
+    **_rules("mds.v1.Namespace", _VIEWERS, "ListDirectory ListTrash"),
     **_rules("mds.v1.Namespace", _SERVERS, "AttachVolume ReleaseVolume"),
     # An object server extends its own volume, as far as the pools have space.
     **_rules("mds.v1.Namespace", _SERVERS, "ExtendVolume"),

@@ -214,7 +214,7 @@ class AdminService(Service, rpc.AdminServicer):
         )
         volumes = [e for e in mds_context.tables.entries.values() if not e.directory and not e.deleted_ms]
         # The operator refuses to delete a cluster that has volumes, and snapshots need the same protection.
-        kept_for_snapshots = sum(mds_context.tables.count_snapshots(e.id) > 0 for e in mds_context.tables.recycled())
+        kept_for_snapshots = sum(mds_context.tables.count_snapshots(e.id) > 0 for e in mds_context.tables.trashed())
         return pb.StatusReply(
             cluster_id=mds_context.tables.cluster.cluster_id if mds_context.tables.cluster else "",
             health=health.overall_health(reasons),

@@ -11,7 +11,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import (
     BLOCK,
-    RECYCLE_ID,
+    TRASH_ID,
     ChunkServerRecord,
     CopysetRecord,
     EntryRecord,
@@ -51,7 +51,7 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
         allocated=context.tables.allocated(entry.id),
         labels=entry.labels,
         throttle=pb.Throttle(iops=entry.iops, bytes_per_second=entry.bytes_per_second),
-        original_path=entry.original_path if entry.parent == RECYCLE_ID else "",
+        original_path=entry.original_path if entry.parent == TRASH_ID else "",
         deleted_ms=entry.deleted_ms,
         read_only_attach=entry.read_only_attach,
         open_sessions=len(sessions.live_sessions(entry.id)),

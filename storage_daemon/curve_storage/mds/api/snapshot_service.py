@@ -11,7 +11,7 @@ from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Service, calling_node, time_left
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.snapshots.clones import CloneTarget
-from curve_storage.mds.state.records import RECYCLE_ID, EntryRecord, SnapshotRecord
+from curve_storage.mds.state.records import TRASH_ID, EntryRecord, SnapshotRecord
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import snapshots_pb2 as pb
 from curve_storage.proto import snapshots_pb2_grpc as rpc
@@ -55,7 +55,7 @@ def _describe(term: LeaderTerm, snapshot: SnapshotRecord) -> pb.Snapshot:
         labels=snapshot.labels,
         hidden=snapshot.hidden,
         dependants=[tables.path(each) for each in tables.dependants_of(snapshot)],
-        volume_deleted=entry.parent == RECYCLE_ID,
+        volume_deleted=entry.parent == TRASH_ID,
         owner=entry.owner,
         written_after=sum(size for birth, size in layers.items() if snapshot.sn < birth <= following),
     )

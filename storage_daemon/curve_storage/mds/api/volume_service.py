@@ -120,20 +120,16 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             ),
         )
 
-    async def ListRecycleBin(
-        self, request: pb.ListRecycleBinRequest, context: Context[Any, Any]
-    ) -> pb.ListDirectoryReply:
+    async def ListTrash(self, request: pb.ListTrashRequest, context: Context[Any, Any]) -> pb.ListDirectoryReply:
         term = await self._confirmed_term(context)
         tables = term.context.tables
         # A purged volume that remains only for its snapshots or clones is shown by `Snapshots.List` instead.
-        shown = (entry for entry in tables.recycled() if entry.status != DELETING or tables.is_removable(entry))
+        shown = (entry for entry in tables.trashed() if entry.status != DELETING or tables.is_removable(entry))
         entries = sorted(shown, key=lambda entry: (entry.deleted_ms, entry.id))
         return await convert.listing(term.context, term.sessions, entries)
 
-    async def PurgeRecycleBin(
-        self, request: pb.PurgeRecycleBinRequest, context: Context[Any, Any]
-    ) -> pb.PurgeRecycleBinReply:
-        return pb.PurgeRecycleBinReply(
+    async def PurgeTrash(self, request: pb.PurgeTrashRequest, context: Context[Any, Any]) -> pb.PurgeTrashReply:
+        return pb.PurgeTrashReply(
             purged=await self._run(context, lambda term: term.namespace.purge(request.older_than_ms))
         )
 

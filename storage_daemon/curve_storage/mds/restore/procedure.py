@@ -36,7 +36,7 @@ from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
     BLOCK,
     DELETING,
-    RECYCLE_ID,
+    TRASH_ID,
     CounterRecord,
     EntryRecord,
     EtcdRecord,
@@ -370,13 +370,13 @@ class RestoreProcedure:
             await self._allocations.announce(volume, late.segments, context.config.fence_timeout)
             await context.state.commit_in_batches([*late.freed, *late.segments])
         # Claims of volumes that keep their place are committed concurrently.
-        async with self._naming if entry is None or entry.parent == RECYCLE_ID else nullcontext():
+        async with self._naming if entry is None or entry.parent == TRASH_ID else nullcontext():
             more: list[EtcdRecord] = []
             if entry is None:
                 entry, path = await self._assign_path(replace(claim.entry, hosts=(), attach_epoch=0), claim.path)
                 more.append(restore_findings.volume_found(volume, path, claimed=True))
-            # The volume was recovered from the recycle bin after the backup.
-            elif entry.parent == RECYCLE_ID:
+            # The volume was recovered from the trash after the backup.
+            elif entry.parent == TRASH_ID:
                 entry, _ = await self._assign_path(entry, claim.path)
             entry = volumes.apply_claim(entry, claim)
             await context.state.commit(entry, claim.session, *more)
@@ -500,8 +500,8 @@ class RestoreProcedure:
                 entry, path = await self._assign_path(blank, "/")
                 await context.state.commit(entry, restore_findings.volume_found(volume, path, claimed=False))
             elif traces.newest[0] > entry.epoch or (traces.newest[1] > entry.generation and not entry.attached_node):
-                # The volume was recovered from the recycle bin after the backup.
-                if entry.parent == RECYCLE_ID and traces.written > (entry.epoch, entry.generation):
+                # The volume was recovered from the trash after the backup.
+                if entry.parent == TRASH_ID and traces.written > (entry.epoch, entry.generation):
                     entry, _ = await self._assign_path(entry, entry.original_path)
                 # An object server attaches its volume again automatically, so the administrator need not be notified.
                 lost = [] if VOLUME_LABEL in entry.labels else [context.tables.path(entry)]
@@ -561,8 +561,8 @@ class RestoreProcedure:
         """
         context = self._context
         async with context.locks.hold(volume):
-            entry = context.tables.entries.get(volume) or EntryRecord(id=volume, parent=RECYCLE_ID, name=str(volume))
-            entry = replace(self._namespace.as_recycled(entry, context.tables.path(entry)), status=DELETING)
+            entry = context.tables.entries.get(volume) or EntryRecord(id=volume, parent=TRASH_ID, name=str(volume))
+            entry = replace(self._namespace.as_trashed(entry, context.tables.path(entry)), status=DELETING)
             await self._sessions.drop_all(volume, entry)
             await self._store_segments(entry, traces)
 
@@ -570,8 +570,8 @@ class RestoreProcedure:
         context, cluster_inventory = self._context, self._inventory
         tables = context.tables
         records: list[EtcdRecord] = [
-            restore_findings.volume_recycled(entry.id, entry.original_path)
-            for entry in tables.recycled()
+            restore_findings.volume_trashed(entry.id, entry.original_path)
+            for entry in tables.trashed()
             if entry.status != DELETING
         ]
         records += [

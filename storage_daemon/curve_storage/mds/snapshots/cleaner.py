@@ -12,7 +12,7 @@ from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.clones import SEGMENTS_PER_ROUND, Clones
 from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import DELETING, RECYCLE_ID, EntryRecord, HeldSegmentRecord
+from curve_storage.mds.state.records import DELETING, TRASH_ID, EntryRecord, HeldSegmentRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
 from curve_storage.mds.volumes.cuts import Cuts
@@ -89,7 +89,7 @@ class SnapshotCleaner:
         await self._free_held_segments(volume)
         if (entry := entries.get(volume)) and entry.flattening and not entry.pending_clone:
             await self._clones.continue_flattening(entry, _TIMEOUT_SECONDS)
-        if (entry := entries.get(volume)) and entry.final_path and not entry.flattening and entry.parent != RECYCLE_ID:
+        if (entry := entries.get(volume)) and entry.final_path and not entry.flattening and entry.parent != TRASH_ID:
             await self._clones.publish(entry)
 
     def _dependants_of_deleted_sources(self, volume: int) -> list[int]:
@@ -99,7 +99,7 @@ class SnapshotCleaner:
             for snapshot in tables.snapshots_of(volume)
             if snapshot.hidden and (not snapshot.implicit or tables.entries[volume].status == DELETING)
             for dependant in tables.dependants_of(snapshot)
-            if dependant.parent != RECYCLE_ID and not dependant.flattening
+            if dependant.parent != TRASH_ID and not dependant.flattening
         ]
 
     async def _free_held_segments(self, volume: int) -> None:

@@ -25,7 +25,7 @@ from curve_storage.mds.state.records import (
     CLONING,
     CREATED,
     DELETING,
-    RECYCLE_ID,
+    TRASH_ID,
     EntryRecord,
     EtcdRecord,
     HeldSegmentRecord,
@@ -297,7 +297,7 @@ class Clones:
             await self._namespace.rename("", entry.id, entry.final_path)
         async with self._context.locks.hold(entry.id):
             now = self._tables.entries.get(entry.id)
-            if now is not None and now.parent != RECYCLE_ID:
+            if now is not None and now.parent != TRASH_ID:
                 await self._context.state.commit(replace(now, status=CREATED, final_path=""))
                 self._context.on_event("clone_published", {"path": self._tables.path(now), "wanted": now.final_path})
 

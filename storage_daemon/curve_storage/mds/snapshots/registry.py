@@ -214,7 +214,7 @@ class Snapshots:
         """Delete one snapshot, or those of a group. One that volumes still use is hidden until they are flattened.
 
         Raises:
-            InUse: A snapshot has clones outside the recycle bin, and `defer` is not set.
+            InUse: A snapshot has clones outside the trash, and `defer` is not set.
         """
         context, tables = self._context, self._tables
         volumes = [each.volume for each in snapshots]

@@ -22,7 +22,7 @@ from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.feature_level import OLDEST
 
 ROOT_ID = 1
-RECYCLE_ID = 2
+TRASH_ID = 2
 FIRST_ENTRY_ID = 16
 PREFIX = "state/"
 

@@ -11,7 +11,7 @@ from curve_storage.units import format_size
 
 LOST_AND_FOUND = "/lost+found"
 """The directory for volumes whose path is unknown or taken."""
-VOLUME, RECYCLED, FILESYSTEM = "volume_found", "volume_recycled", "filesystem_found"
+VOLUME, TRASHED, FILESYSTEM = "volume_found", "volume_trashed", "filesystem_found"
 ROLLBACK = "rollback_found"
 
 
@@ -63,12 +63,12 @@ def attachment_lost(volume: int, path: str) -> FindingRecord:
     return FindingRecord(kind="attachment_lost", id=volume, message=text)
 
 
-def volume_recycled(volume: int, path: str) -> FindingRecord:
+def volume_trashed(volume: int, path: str) -> FindingRecord:
     text = (
-        f"{path} is in the recycle bin, but may have been recovered after the backup. It is kept until this finding "
+        f"{path} is in the trash, but may have been recovered after the backup. It is kept until this finding "
         f"is accepted. If it is needed, run: curve volume recover {volume}"
     )
-    return FindingRecord(kind=RECYCLED, id=volume, message=text)
+    return FindingRecord(kind=TRASHED, id=volume, message=text)
 
 
 def chunks_nameless(chunks: int) -> FindingRecord:

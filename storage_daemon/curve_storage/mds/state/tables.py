@@ -29,8 +29,8 @@ from curve_storage.mds.state.records import (
     DELETING,
     FIRST_ENTRY_ID,
     PREFIX,
-    RECYCLE_ID,
     ROOT_ID,
+    TRASH_ID,
     ChunkServerRecord,
     ClusterRecord,
     CopysetRecord,
@@ -112,7 +112,7 @@ class Tables:
     # Copysets that span fewer zones than their pool requires.
     zone_violations: set[CopysetKey] = field(default_factory=set)
     pool_segments: Tally[int] = field(default_factory=Tally)
-    # The total size of the volumes outside the recycle bin, by poolset.
+    # The total size of the volumes outside the trash, by poolset.
     live_bytes: Tally[str] = field(default_factory=Tally)
     # Increases whenever the address of a chunkserver changes.
     address_version: int = 0
@@ -173,7 +173,7 @@ class Tables:
             case EntryRecord():
                 self.entries[record.id] = record
                 self.children.setdefault(record.parent, {})[record.name] = record.id
-                if not record.directory and record.parent != RECYCLE_ID:
+                if not record.directory and record.parent != TRASH_ID:
                     self.live_bytes[record.poolset] += record.size
                 if record.sn:
                     self.layered.add(record.id)
@@ -220,7 +220,7 @@ class Tables:
                 del siblings[record.name]
                 if not siblings:
                     del self.children[record.parent]
-                if not record.directory and record.parent != RECYCLE_ID:
+                if not record.directory and record.parent != TRASH_ID:
                     self.live_bytes[record.poolset] -= record.size
                 self.layered.discard(record.id)
                 for source in record.sources:
@@ -339,8 +339,8 @@ class Tables:
         names = [entry.name]
         parent = entry.parent
         while parent != ROOT_ID:
-            if parent == RECYCLE_ID:
-                names.append("RecycleBin")
+            if parent == TRASH_ID:
+                names.append("Trash")
                 break
             above = self.entries[parent]
             names.append(above.name)
@@ -363,11 +363,11 @@ class Tables:
         """Return the bytes of all chunks that are allocated on a chunkserver, whether written or not."""
         return self.chunks_on[chunkserver] * CHUNK_SIZE
 
-    def recycled(self) -> list[EntryRecord]:
-        return [self.entries[i] for i in self.children.get(RECYCLE_ID, {}).values()]
+    def trashed(self) -> list[EntryRecord]:
+        return [self.entries[i] for i in self.children.get(TRASH_ID, {}).values()]
 
     def deleting(self) -> list[EntryRecord]:
-        return [entry for entry in self.recycled() if entry.status == DELETING]
+        return [entry for entry in self.trashed() if entry.status == DELETING]
 
     def is_removable(self, entry: EntryRecord) -> bool:
         """Return whether a volume was deleted permanently, and neither a snapshot nor another volume needs its data."""
@@ -393,8 +393,8 @@ class Tables:
         return list(self.dependants.get((snapshot.volume, snapshot.sn), {}).values())
 
     def live_clones(self, snapshot: SnapshotRecord) -> list[EntryRecord]:
-        """Return the other volumes outside the recycle bin that share a snapshot's data."""
-        return [e for e in self.dependants_of(snapshot) if e.id != snapshot.volume and e.parent != RECYCLE_ID]
+        """Return the other volumes outside the trash that share a snapshot's data."""
+        return [e for e in self.dependants_of(snapshot) if e.id != snapshot.volume and e.parent != TRASH_ID]
 
     def segments_at(self, volume: int, sn: int) -> VolumeSegments:
         """Return the segments of a snapshot by index."""

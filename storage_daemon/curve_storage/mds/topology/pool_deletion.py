@@ -70,7 +70,7 @@ def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
         raise InUse(
             "cannot delete the pool: volumes have, or have had, data in it",
             where=where,
-            todo="Delete those volumes first, and empty the recycle bin: curve volume purge",
+            todo="Delete those volumes first, and empty the trash: curve volume purge",
         )
     if names := [each.name for each in tables.filesystems.values() if any(p == pool.id for p, _ in each.partitions)]:
         raise InUse(

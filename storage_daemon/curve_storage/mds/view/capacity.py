@@ -121,7 +121,7 @@ def check_provisioning(
         f"{format_size(remaining)} is left"
         + (f" (over-provisioning {over_provisioning:g})" if over_provisioning != 1 else ""),
         where=f"poolset {poolset}",
-        todo="Add chunkservers, delete volumes, empty the recycle bin with `curve volume purge`, or raise "
+        todo="Add chunkservers, delete volumes, empty the trash with `curve volume purge`, or raise "
         "over_provisioning of the MDS",
     )
 

@@ -1,7 +1,7 @@
 """The cluster's wall-clock time: that of the MDS, unless a majority of the servers agree on a different time.
 
 A machine's clock can be wrong by hours or years, for example without NTP or with an empty clock battery. If the MDS
-trusted such a clock, it could purge the recycle bin prematurely, and token expiry times and epochs would jump at each
+trusted such a clock, it could purge the trash prematurely, and token expiry times and epochs would jump at each
 leader change.
 """
 

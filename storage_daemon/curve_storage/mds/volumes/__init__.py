@@ -1,6 +1,6 @@
 """Block volumes: their namespace, attachments, sessions, segments and removal.
 
-`namespace` and `paths` manage the directory tree and the recycle bin, and `gc` removes deleted volumes. A volume is
+`namespace` and `paths` manage the directory tree and the trash, and `gc` removes deleted volumes. A volume is
 thin-provisioned in segments of 1 GiB, each of which consists of chunks that are stored in copysets (`segments`,
 `allocation`, `chunk_ids`, `chunk_allocations`). `cuts` tells the copysets which snapshots a volume has.
 

@@ -1,6 +1,6 @@
 """Permanently remove deleted volumes: first their chunks on the chunkservers, then their metadata.
 
-Volumes are purged from the recycle bin after the retention time. A volume keeps its segment records until every copyset
+Volumes are purged from the trash after the retention time. A volume keeps its segment records until every copyset
 has confirmed that the chunks are gone, so space is never counted as free too early. Every step is idempotent.
 A volume is not removed while it has snapshots, or while another volume shares its data.
 """
@@ -30,7 +30,7 @@ MAX_RECENTLY_REMOVED = 1000
 
 
 class VolumeGarbageCollector:
-    """Purges the recycle bin and removes the volumes that are marked for removal."""
+    """Purges the trash and removes the volumes that are marked for removal."""
 
     def __init__(self, context: MdsContext, namespace: Namespace) -> None:
         self._context = context
@@ -44,7 +44,7 @@ class VolumeGarbageCollector:
     async def run_once(self) -> int:
         """Purge expired volumes, attempt all pending removals, and return the number of volumes removed."""
         if self._context.is_time_trusted() and not self._context.time.disputed:
-            await self._namespace.purge(int(self._context.config.recycle_retention * 1000))
+            await self._namespace.purge(int(self._context.config.trash_retention * 1000))
         done = 0
         for entry in self._context.tables.deleting():
             if self._context.tables.is_removable(entry):

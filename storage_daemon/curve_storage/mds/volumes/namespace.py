@@ -19,16 +19,16 @@ from curve_storage.errors import (
 )
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import CLONING, DELETING, RECYCLE_ID, ROOT_ID, EntryRecord
+from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID, EntryRecord
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
 
 ROOT = EntryRecord(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
-RECYCLE_BIN = EntryRecord(id=RECYCLE_ID, parent=ROOT_ID, name=paths.RECYCLE_NAME, directory=True)
+TRASH = EntryRecord(id=TRASH_ID, parent=ROOT_ID, name=paths.TRASH_NAME, directory=True)
 
 
 class Namespace:
-    """The tree of volumes and directories, including the recycle bin.
+    """The tree of volumes and directories, including the trash.
 
     Methods that take `path` and `entry_id` use the ID if it is not 0, and the path otherwise.
     """
@@ -43,8 +43,8 @@ class Namespace:
         """Return the entry at the given path components, or None."""
         entry = ROOT
         for depth, name in enumerate(names):
-            if depth == 0 and name == paths.RECYCLE_NAME:
-                entry = RECYCLE_BIN
+            if depth == 0 and name == paths.TRASH_NAME:
+                entry = TRASH
                 continue
             child = self._context.tables.children.get(entry.id, {}).get(name)
             if child is None:
@@ -53,7 +53,7 @@ class Namespace:
         return entry
 
     def find(self, path: str, entry_id: int) -> EntryRecord:
-        """Return a volume or directory, which may be in the recycle bin, or raise NotFound."""
+        """Return a volume or directory, which may be in the trash, or raise NotFound."""
         entry = self._context.tables.entries.get(entry_id) if entry_id else self.lookup(paths.split(path))
         if entry is None:
             raise NotFound(
@@ -69,7 +69,7 @@ class Namespace:
         where = path or self._context.tables.path(entry)
         if entry.directory:
             raise InvalidArgument("this is a directory, not a volume", where=where, todo="Give the path of a volume")
-        if entry.parent == RECYCLE_ID:
+        if entry.parent == TRASH_ID:
             raise NotFound(
                 "the volume was deleted" + (" and is being removed" if entry.status == DELETING else ""),
                 where=entry.original_path,
@@ -245,7 +245,7 @@ class Namespace:
     # ---- Deletion and recovery
 
     async def delete(self, path: str, entry_id: int, *, force: bool, keep_snapshots: bool = False) -> None:
-        """Move a volume to the recycle bin, or remove it permanently with `force`, or delete an empty directory.
+        """Move a volume to the trash, or remove it permanently with `force`, or delete an empty directory.
 
         A volume with snapshots or clones is deleted only with `keep_snapshots`. Its data stays until they are gone.
         """
@@ -254,15 +254,15 @@ class Namespace:
                 # Do not remove it by its former path: this may be a retry that referred to a later volume with the same
                 # path.
                 raise FailedPrecondition(
-                    "the volume that had this path is in the recycle bin",
+                    "the volume that had this path is in the trash",
                     where=path,
                     todo=f"To delete it permanently, use its ID: curve volume delete {deleted[-1].id} --force",
                 )
             # This is a retry of a deletion that has already succeeded.
             return
         entry = self.find(path, entry_id)
-        if entry.id in (ROOT_ID, RECYCLE_ID):
-            raise InvalidArgument("the root directory and the recycle bin cannot be deleted", where=path, todo="")
+        if entry.id in (ROOT_ID, TRASH_ID):
+            raise InvalidArgument("the root directory and the trash cannot be deleted", where=path, todo="")
         inside = (entry.parent, entry.id) if entry.directory else (entry.parent,)
         async with self._context.locks.hold(entry.id), self._context.directories.hold(*inside):
             entry = self._reload(entry)
@@ -275,14 +275,14 @@ class Namespace:
                     )
                 await self._context.state.commit(delete=[entry])
                 return
-            if entry.status == DELETING or (entry.parent == RECYCLE_ID and not force):
+            if entry.status == DELETING or (entry.parent == TRASH_ID and not force):
                 return
             where = self._context.tables.path(entry)
-            if entry.parent != RECYCLE_ID:
+            if entry.parent != TRASH_ID:
                 self.check_unused(entry, where)
                 if not keep_snapshots:
                     self._check_no_snapshots(entry, where)
-            changed = self.as_recycled(entry, where)
+            changed = self.as_trashed(entry, where)
             if force:
                 changed = msgspec.structs.replace(changed, status=DELETING)
             await self._sessions.drop_all(entry.id, changed)
@@ -318,28 +318,28 @@ class Namespace:
                 f"{self._context.config.session_ttl:g} seconds",
             )
 
-    def as_recycled(self, entry: EntryRecord, where: str) -> EntryRecord:
-        """Return the entry as it is stored in the recycle bin, with a unique name and its original path `where`."""
-        if entry.parent == RECYCLE_ID:
+    def as_trashed(self, entry: EntryRecord, where: str) -> EntryRecord:
+        """Return the entry as it is stored in the trash, with a unique name and its original path `where`."""
+        if entry.parent == TRASH_ID:
             return entry
         now = self._context.now_ms()
         suffix = f"-{entry.id}-{now // 1000}"
         name = entry.name.encode()[: paths.MAX_NAME - len(suffix)].decode(errors="ignore") + suffix
-        return msgspec.structs.replace(entry, parent=RECYCLE_ID, name=name, original_path=where, deleted_ms=now)
+        return msgspec.structs.replace(entry, parent=TRASH_ID, name=name, original_path=where, deleted_ms=now)
 
     def _deleted_from(self, path: str) -> list[EntryRecord]:
         canonical = "/" + "/".join(paths.split(path))
-        result = [e for e in self._context.tables.recycled() if e.original_path == canonical]
+        result = [e for e in self._context.tables.trashed() if e.original_path == canonical]
         return sorted(result, key=lambda e: e.deleted_ms)
 
     async def recover(self, path: str, entry_id: int, *, target_path: str) -> EntryRecord:
-        """Move a volume from the recycle bin to `target_path`, or to its original path if that is empty."""
+        """Move a volume from the trash to `target_path`, or to its original path if that is empty."""
         if entry_id:
             entry = self.find("", entry_id)
         else:
             names = paths.split(path)
-            in_bin = self.lookup(names) if names[:1] == [paths.RECYCLE_NAME] else None
-            candidates = [in_bin] if in_bin is not None else self._deleted_from(path)
+            in_trash = self.lookup(names) if names[:1] == [paths.TRASH_NAME] else None
+            candidates = [in_trash] if in_trash is not None else self._deleted_from(path)
             candidates.sort(key=lambda e: (e.status != DELETING, e.deleted_ms))
             if not candidates:
                 live = self.lookup(names)
@@ -353,7 +353,7 @@ class Namespace:
                 )
             entry = candidates[-1]
         target = target_path or entry.original_path
-        if entry.parent != RECYCLE_ID:
+        if entry.parent != TRASH_ID:
             if not target_path or self._context.tables.path(entry) == target_path:
                 # This is a retry of a recovery that has already succeeded.
                 return entry
@@ -367,7 +367,7 @@ class Namespace:
         async with self._context.locks.hold(entry.id), self._context.directories.hold(parent.id):
             self._check_directory_unchanged(parent, target)
             entry = self._reload(entry)
-            if entry.parent != RECYCLE_ID:
+            if entry.parent != TRASH_ID:
                 return entry
             if entry.status == DELETING:
                 raise FailedPrecondition(
@@ -387,13 +387,13 @@ class Namespace:
         """Mark for removal the volumes deleted at least `older_than_ms` ago, and return their number."""
         limit = self._context.now_ms() - older_than_ms
         purged = 0
-        for entry in self._context.tables.recycled():
-            held = (restore_findings.RECYCLED, entry.id) in self._context.tables.findings
+        for entry in self._context.tables.trashed():
+            held = (restore_findings.TRASHED, entry.id) in self._context.tables.findings
             if entry.status == DELETING or entry.deleted_ms > limit or held:
                 continue
             async with self._context.locks.hold(entry.id):
                 now = self._context.tables.entries.get(entry.id)
-                if now is None or now.parent != RECYCLE_ID or now.status == DELETING:
+                if now is None or now.parent != TRASH_ID or now.status == DELETING:
                     continue
                 await self._context.state.commit(msgspec.structs.replace(now, status=DELETING))
                 purged += 1
@@ -410,9 +410,9 @@ class Namespace:
                 # This is a retry of a rename that has already succeeded.
                 return moved
         entry = self.find(path, entry_id)
-        if entry.parent == RECYCLE_ID or entry.id in (ROOT_ID, RECYCLE_ID):
+        if entry.parent == TRASH_ID or entry.id in (ROOT_ID, TRASH_ID):
             raise FailedPrecondition(
-                "cannot rename the root directory, the recycle bin or a deleted volume",
+                "cannot rename the root directory, the trash or a deleted volume",
                 where=path,
                 todo="To restore a deleted volume under another name, run: curve volume recover VOLUME --to PATH",
             )

@@ -8,7 +8,7 @@ from curve_storage.units import format_quantity, format_size
 
 MAX_NAME = 255
 MAX_PATH = 4096
-RECYCLE_NAME = "RecycleBin"
+TRASH_NAME = "Trash"
 
 
 def split(path: str) -> list[str]:
@@ -37,15 +37,15 @@ def split(path: str) -> list[str]:
 
 
 def split_new(path: str) -> list[str]:
-    """Split the path of a new volume or directory, rejecting the root and the recycle bin."""
+    """Split the path of a new volume or directory, rejecting the root and the trash."""
     names = split(path)
     if not names:
         raise InvalidArgument(
             "cannot use / as a new path: the root directory always exists", where=path, todo="Give a name: /volume"
         )
-    if names[0] == RECYCLE_NAME:
+    if names[0] == TRASH_NAME:
         raise InvalidArgument(
-            f"/{RECYCLE_NAME} is reserved for deleted volumes", where=path, todo="Choose a path outside of it"
+            f"/{TRASH_NAME} is reserved for deleted volumes", where=path, todo="Choose a path outside of it"
         )
     return names
 
