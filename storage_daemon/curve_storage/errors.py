@@ -146,6 +146,12 @@ class PoolsetFull(NoSpace):
     code = "poolset_full"
 
 
+class SnapshotSpaceFull(ResourceExhausted):
+    """The snapshots of a volume or quota directory hold as much as they may, so that no further one can be taken."""
+
+    code = "snapshot_space_full"
+
+
 class Overloaded(ResourceExhausted):
     """The server has too much work queued. The caller should back off and retry."""
 

@@ -26,6 +26,7 @@ from curve_storage.errors import (
     OutOfRange,
     PoolsetFull,
     ResourceExhausted,
+    SnapshotSpaceFull,
     Unavailable,
     Unimplemented,
 )
@@ -58,6 +59,8 @@ def for_caller(method: str, error: CurveError) -> CurveError:
 
 def _must_be_retried(method: str, error: CurveError) -> bool:
     """Return whether the error's own status code would make the caller abandon an operation that it must retry."""
+    if isinstance(error, SnapshotSpaceFull):
+        return method not in ("CreateVolume", "CreateSnapshot", "CreateVolumeGroupSnapshot")
     # Unless a poolset is full, ResourceExhausted means that the MDS or its etcd is overloaded or full.
     if isinstance(error, ResourceExhausted):
         return not (isinstance(error, PoolsetFull) and method == "CreateVolume")

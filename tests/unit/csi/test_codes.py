@@ -65,6 +65,7 @@ TABLE: dict[type[errors.CurveError], tuple[str, ...]] = {
     errors.FailedPrecondition: (FAILED,    FAILED, ON,     FAILED, FAILED,  ON),
     OfflineResizeRequired:        (FAILED,    FAILED, UNUSED, FAILED, FAILED,  UNUSED),
     errors.PoolsetFull:        (ELSEWHERE, ON,     NEVER,  ON,     ON,      ON),
+    errors.SnapshotSpaceFull:  (ELSEWHERE, ON,     ON,     ON,     ON,      ON),
     errors.ResourceExhausted:  (ON,        ON,     ON,     ON,     ON,      ON),
     errors.Unavailable:        (ON,        ON,     ON,     ON,     ON,      ON),
     errors.Aborted:            (ON,        ON,     ON,     ON,     ON,      ON),
