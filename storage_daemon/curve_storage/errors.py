@@ -84,6 +84,12 @@ class InUse(FailedPrecondition):
     code = "in_use"
 
 
+class FullCopyRequired(FailedPrecondition):
+    """A clone cannot share the data of its source. Copy the data to other disks instead."""
+
+    code = "full_copy_required"
+
+
 class NewerVersion(FailedPrecondition):
     """The data was written by a newer version of Curve, and this version cannot interpret it.
 

@@ -88,7 +88,7 @@ _SNAPSHOT_BYTES = scraped.gauge(
     "curve_mds_snapshot_bytes", "Bytes per replica that were written on top of snapshots", ("poolset",)
 )
 _CLONES = scraped.gauge(
-    "curve_mds_dependent_volumes", "Volumes that share data with a snapshot, lazy or flattening", ("state",)
+    "curve_mds_dependent_volumes", "Volumes that depend on a snapshot, sharing or flattening", ("state",)
 )
 _CLEANUPS = scraped.gauge(
     "curve_mds_snapshot_cleanups_waiting", "Volumes whose background work on snapshots or clones is blocked"
@@ -235,7 +235,7 @@ def _sample_snapshots(term: LeaderTerm) -> Iterator[Sample]:
     yield _SNAPSHOTS.sample(ready, "ready")
     yield _SNAPSHOTS.sample(sum(map(len, tables.snapshots.values())) - ready, "hidden")
     dependent = [entry for volume in tables.layered if (entry := tables.entries[volume]).sources]
-    yield _CLONES.sample(sum(not entry.flattening for entry in dependent), "lazy")
+    yield _CLONES.sample(sum(not entry.flattening for entry in dependent), "sharing")
     yield _CLONES.sample(sum(entry.flattening for entry in dependent), "flattening")
     for poolset in {pool.poolset for pool in context.block_pools()}:
         yield _SNAPSHOT_BYTES.sample(context.snapshot_bytes(poolset), poolset)

@@ -625,7 +625,7 @@ class DeleteVolumeRequest(_message.Message):
     force: _builtins.bool
     """Delete permanently, bypassing the trash."""
     keep_snapshots: _builtins.bool
-    """If the volume has snapshots or clones, keep them usable instead of failing."""
+    """If the volume has snapshots, keep them usable instead of failing."""
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
     def __init__(

@@ -77,7 +77,7 @@ class Snapshot(_message.Message):
     flushed: _builtins.bool
     """The volume's node wrote its cached data back first, or the volume had no writer."""
     hidden: _builtins.bool
-    """Deleted, but kept until its dependants are flattened."""
+    """Deleted, but kept for as long as it has dependants."""
     volume_deleted: _builtins.bool
     owner: _builtins.str
     """The owner of the volume."""
@@ -259,11 +259,8 @@ class DeleteRequest(_message.Message):
 
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
-    DEFER_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """Delete all snapshots of this group instead."""
-    defer: _builtins.bool
-    """If clones depend on the snapshot, hide it and flatten them instead of failing."""
     @_builtins.property
     def snapshot(self) -> Global___SnapshotRef: ...
     def __init__(
@@ -271,11 +268,10 @@ class DeleteRequest(_message.Message):
         *,
         snapshot: Global___SnapshotRef | None = ...,
         group: _builtins.str = ...,
-        defer: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["defer", b"defer", "group", b"group", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -367,9 +363,6 @@ class CloneRequest(_message.Message):
 
     SOURCE_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
-    NON_LAZY_FIELD_NUMBER: _builtins.int
-    non_lazy: _builtins.bool
-    """Keep the volume under /clone, with the status CLONING, until it is independent of its source."""
     @_builtins.property
     def source(self) -> Global___SnapshotRef:
         """Without a number and a name, the volume's present contents."""
@@ -383,11 +376,10 @@ class CloneRequest(_message.Message):
         *,
         source: Global___SnapshotRef | None = ...,
         target: _mds_pb2.CreateVolumeRequest | None = ...,
-        non_lazy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["non_lazy", b"non_lazy", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

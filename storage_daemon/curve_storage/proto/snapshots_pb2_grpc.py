@@ -122,7 +122,8 @@ class SnapshotsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Clone(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Fails with the error `full_copy_required` if the new volume cannot share the data of its source.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')

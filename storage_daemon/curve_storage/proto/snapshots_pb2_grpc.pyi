@@ -41,6 +41,7 @@ class SnapshotsStub:
     Delete: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteRequest, _mds_pb2.Empty]
     Open: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.OpenRequest, _snapshots_pb2.OpenReply]
     Clone: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.CloneRequest, _mds_pb2.VolumeReply]
+    """Fails with the error `full_copy_required` if the new volume cannot share the data of its source."""
     Flatten: _grpc.UnaryUnaryMultiCallable[_mds_pb2.VolumeRef, _mds_pb2.VolumeReply]
     """Starts making a clone independent of its source. GetVolume reports the progress."""
     Rollback: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.RollbackRequest, _mds_pb2.VolumeReply]
@@ -59,6 +60,7 @@ class SnapshotsAsyncStub(SnapshotsStub):
     Delete: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteRequest, _mds_pb2.Empty]  # type: ignore[assignment]
     Open: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.OpenRequest, _snapshots_pb2.OpenReply]  # type: ignore[assignment]
     Clone: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.CloneRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
+    """Fails with the error `full_copy_required` if the new volume cannot share the data of its source."""
     Flatten: _aio.UnaryUnaryMultiCallable[_mds_pb2.VolumeRef, _mds_pb2.VolumeReply]  # type: ignore[assignment]
     """Starts making a clone independent of its source. GetVolume reports the progress."""
     Rollback: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.RollbackRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
@@ -109,7 +111,8 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _snapshots_pb2.CloneRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_mds_pb2.VolumeReply, _abc.Awaitable[_mds_pb2.VolumeReply]]: ...
+    ) -> _typing.Union[_mds_pb2.VolumeReply, _abc.Awaitable[_mds_pb2.VolumeReply]]:
+        """Fails with the error `full_copy_required` if the new volume cannot share the data of its source."""
 
     @_abc_1.abstractmethod
     def Flatten(

@@ -82,7 +82,7 @@ class TermContext:
     async def delete_snapshot(self, volume_id: int, name: str) -> None:
         reference = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=volume_id), name=name)
         with suppress(NotFound):
-            await self.mds.snapshots.Delete(snapshots_pb2.DeleteRequest(snapshot=reference, defer=True))
+            await self.mds.snapshots.Delete(snapshots_pb2.DeleteRequest(snapshot=reference))
 
 
 class TaskRun:

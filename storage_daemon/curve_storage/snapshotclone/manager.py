@@ -131,12 +131,11 @@ class Manager:
             Task(id="", kind="copy", source=source, target=target, temporary_snapshot=not sn, user=user)
         )
 
-    async def clone(self, volume: mds_pb2.VolumeRef, target: TargetVolume, *, lazy: bool, user: str) -> Task:
+    async def clone(self, volume: mds_pb2.VolumeRef, target: TargetVolume, *, user: str) -> Task:
+        """Clone a volume, and return once the clone is usable or the task has turned into a full copy."""
         source, _ = await self._describe_source(volume, 0)
-        task = await self._create_volume(
-            Task(id="", kind="clone", source=source, target=target, lazy=lazy, flatten=not lazy, user=user)
-        )
-        return await self._wait_until(task.id, lambda task: task.flatten or task.ended)
+        task = await self._create_volume(Task(id="", kind="clone", source=source, target=target, user=user))
+        return await self._wait_until(task.id, lambda task: task.kind == "copy" or task.flatten or task.ended)
 
     async def cancel(self, task_id: str) -> Task:
         task = self.runner.get(task_id)

@@ -154,14 +154,15 @@ class _Request:
         manager, user, lazy = self._manager, self._user, self._is_lazy()
         path, poolset = self._require("Destination"), self._parameters.get("Poolset", "")
         await self._check_directory_owner(path)
-        target = TargetVolume(path=path, owner=user, poolset=poolset)
         if not self._require("Source").startswith("/"):
+            target = TargetVolume(path=path, owner=user, poolset=poolset)
             return {"UUID": (await manager.restore((await self._get_backup("Source")).id, target, user=user)).id}
         volume = await self._get_volume("Source")
         source = mds_pb2.VolumeRef(id=volume.id)
-        if poolset not in ("", volume.poolset):
+        target = TargetVolume(path=path, owner=user, poolset=poolset or volume.poolset)
+        if not lazy or target.poolset != volume.poolset:
             return {"UUID": (await manager.copy(source, 0, target, user=user)).id}
-        return {"UUID": (await manager.clone(source, target, lazy=lazy, user=user)).id}
+        return {"UUID": (await manager.clone(source, target, user=user)).id}
 
     async def _recover(self) -> Reply:
         self._check_task_limit()
@@ -202,7 +203,7 @@ class _Request:
                 "File": task.target.path,
                 "Src": _source_of(task),
                 "FileType": int(task.kind == "restore"),
-                "IsLazy": task.lazy,
+                "IsLazy": task.kind == "clone",
                 "NextStep": _NEXT_STEP.get("flatten" if _status_of(task) == _META_INSTALLED else task.step, _END_STEP),
                 "Time": task.created_ms * 1000,
                 "TaskStatus": _status_of(task),
@@ -317,4 +318,4 @@ def _status_of(task: Task) -> int:
         return _RECOVERING if task.target.replaces else _CLONING
     if task.error:
         return _ERROR
-    return _META_INSTALLED if task.lazy and not task.flatten else _DONE
+    return _META_INSTALLED if task.kind == "clone" and not task.flatten else _DONE

@@ -79,7 +79,6 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     temporary_snapshot: bool = False
     snapshot: str = ""
     full: bool = False
-    lazy: bool = False
     flatten: bool = False
     volume_id: int = 0
     restored_ms: int = 0

@@ -15,9 +15,9 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.errors import (
     Aborted,
-    AlreadyExists,
     FailedPrecondition,
     Fenced,
+    FullCopyRequired,
     NotFound,
     PoolsetFull,
     ResourceExhausted,
@@ -175,14 +175,18 @@ async def clean_up(run: TaskRun) -> None:
 
 
 async def clone(run: TaskRun) -> None:
-    """Have the MDS clone a volume within its poolset."""
+    """Have the MDS clone a volume within its poolset, or turn the task into a full copy if the MDS asks for one."""
     task = run.task
     request = snapshots_pb2.CloneRequest(
         source=snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=task.source.volume_id)),
         target=mds_pb2.CreateVolumeRequest(path=task.target.path, owner=task.target.owner, create_parents=True),
-        non_lazy=not task.lazy,
     )
-    await run.save(volume_id=(await run.context.mds.snapshots.Clone(request)).volume.id)
+    try:
+        reply = await run.context.mds.snapshots.Clone(request)
+    except FullCopyRequired as error:
+        await run.save(kind="copy", step="snapshot", temporary_snapshot=True)
+        raise Aborted(f"the task continues as a full copy, because {error.what}") from error
+    await run.save(volume_id=reply.volume.id)
 
 
 async def flatten(run: TaskRun) -> None:
@@ -190,17 +194,8 @@ async def flatten(run: TaskRun) -> None:
     if not run.task.flatten:
         return
     reference = mds_pb2.VolumeRef(id=run.task.volume_id)
-    if run.task.lazy:
-        await run.context.mds.snapshots.Flatten(reference)
-    while (volume := await run.context.get_volume(reference)).dependent or (
-        volume.status == mds_pb2.VOLUME_STATUS_CLONING
-    ):
+    await run.context.mds.snapshots.Flatten(reference)
+    while (volume := await run.context.get_volume(reference)).dependent:
         if (done := volume.size * volume.flatten_percent // 100) != run.task.done_bytes:
             await run.save(done_bytes=done, total_bytes=volume.size)
         await asyncio.sleep(_POLL_SECONDS)
-    if volume.path.startswith(f"{STAGING_DIRECTORY}/"):
-        raise AlreadyExists(
-            f"cannot move the finished clone to {run.task.target.path}: that path is no longer available",
-            where=volume.path,
-            todo="Rename the clone, or delete it",
-        )

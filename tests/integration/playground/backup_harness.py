@@ -199,7 +199,7 @@ class Site:
         await etcd.close()
         for each in await self.snapshots():
             snapshot = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=each.volume_id), sn=each.sn)
-            await self.mds.snapshots.Delete(snapshots_pb2.DeleteRequest(snapshot=snapshot, defer=True))
+            await self.mds.snapshots.Delete(snapshots_pb2.DeleteRequest(snapshot=snapshot))
         for path in await self.volumes():
             await self.mds.namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=ref(path)))
             await self.remove(path)

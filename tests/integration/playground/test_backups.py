@@ -176,7 +176,7 @@ async def test_task_resumes_from_every_step_and_the_deposed_instance_does_no_har
             "verify": lambda: manager.verify("/db@a"),
             "restore": lambda: manager.restore("/db@a", target),
             "copy": lambda: manager.copy(ref("/db"), 0, target),
-            "clone": lambda: manager.clone(ref("/db"), target, lazy=False, user=""),
+            "clone": lambda: manager.clone(ref("/db"), target, user=""),
         }
         await instance.finish(await requests[kind]())
 

@@ -14,6 +14,7 @@ from curve_storage.cli.connect import snapshot_ref, volume_ref
 from curve_storage.client import metadata_backup
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import DeadlineExceeded, NotFound, Unavailable
+from curve_storage.mds.state.records import DELETING
 from curve_storage.proto import mds_pb2, metadata_pb2
 from curve_storage.proto import snapshots_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
@@ -122,9 +123,9 @@ class Administrator(ClientMachine):
         reply = await self.call(self.mds.snapshots.List, pb.ListRequest())
         return [f"{each.volume_path}@{each.name}" for each in reply.snapshots]
 
-    async def clone(self, source: str, path: str, *, non_lazy: bool = False) -> mds_pb2.Volume:
+    async def clone(self, source: str, path: str) -> mds_pb2.Volume:
         ref = snapshot_ref(source) if "@" in source else pb.SnapshotRef(volume=volume_ref(source))
-        request = pb.CloneRequest(source=ref, target=mds_pb2.CreateVolumeRequest(path=path), non_lazy=non_lazy)
+        request = pb.CloneRequest(source=ref, target=mds_pb2.CreateVolumeRequest(path=path))
         return (await self.call(self.mds.snapshots.Clone, request)).volume
 
     async def flatten(self, volume: str) -> None:
@@ -135,12 +136,14 @@ class Administrator(ClientMachine):
         request = pb.RollbackRequest(snapshot=snapshot_ref(name), request_id=str(self.world.scheduler.time))
         await self.call(self.mds.snapshots.Rollback, request)
 
-    async def delete(self, name: str, *, hide: bool = False) -> None:
+    async def delete(self, name: str, *, keep_snapshots: bool = False) -> None:
         with suppress(NotFound):
             if "@" in name:
-                await self.call(self.mds.snapshots.Delete, pb.DeleteRequest(snapshot=snapshot_ref(name), defer=hide))
+                await self.call(self.mds.snapshots.Delete, pb.DeleteRequest(snapshot=snapshot_ref(name)))
             else:
-                request = mds_pb2.DeleteVolumeRequest(volume=volume_ref(name), force=True, keep_snapshots=hide)
+                request = mds_pb2.DeleteVolumeRequest(
+                    volume=volume_ref(name), force=True, keep_snapshots=keep_snapshots
+                )
                 await self.call(self.mds.namespace.DeleteVolume, request)
 
     async def settle(self) -> None:
@@ -151,10 +154,13 @@ class Administrator(ClientMachine):
             return not any(
                 entry.pending_clone
                 or entry.flattening
-                or entry.final_path
+                or (entry.status == DELETING and not entry.retired)
                 or entry.cut_version != entry.sent_cut_version
                 or tables.is_removable(entry)
-                or any(each.hidden and (each.readable or not each.implicit) for each in tables.snapshots_of(entry.id))
+                or any(
+                    each.hidden and (each.readable or not tables.dependants_of(each))
+                    for each in tables.snapshots_of(entry.id)
+                )
                 or any(not each.retired for each in tables.held.get(entry.id, {}).values())
                 for entry in tables.entries.values()
             )
@@ -176,9 +182,9 @@ class Administrator(ClientMachine):
     async def delete_everything(self) -> None:
         """Delete all snapshots and volumes, and check that no record of them remains."""
         for name in await self.snapshots():
-            await self.delete(name, hide=True)
+            await self.delete(name)
         for entry in [each for each in self.tables.entries.values() if not each.directory]:
-            await self.delete(str(entry.id), hide=True)
+            await self.delete(str(entry.id), keep_snapshots=True)
         await self.until("all volumes are removed", lambda: all(e.directory for e in self.tables.entries.values()))
         tables = self.tables
         assert not (tables.snapshots or tables.held or tables.segments or tables.freed or tables.dependants)

@@ -161,7 +161,7 @@ class SnapshotClient(ClientMachine):
         image, found = self._snapshots.pop(key), await self._read_snapshot(key)
         assert found == image, f"snapshot {key} has changed from {image} to {found}"
         with suppress(NotFound):  # An earlier attempt may have succeeded.
-            await self._call(self._service.Delete, snapshots_pb2.DeleteRequest(snapshot=_ref(key), defer=True))
+            await self._call(self._service.Delete, snapshots_pb2.DeleteRequest(snapshot=_ref(key)))
         self._count("snapshots deleted", key)
 
     async def _clone(self, key: tuple[int, int]) -> None:

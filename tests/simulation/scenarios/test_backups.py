@@ -10,6 +10,7 @@ import pytest
 from curve_csi.block.volume_id import DIRECTORY as CSI_DIRECTORY
 from curve_operator.names import STORE_DIRECTORY
 from curve_storage.client.copyset_client import CopysetClient
+from curve_storage.mds.snapshots import admission
 from curve_storage.mds.state.restore_findings import LOST_AND_FOUND
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB
@@ -145,5 +146,21 @@ async def test_non_lazy_clone_whose_path_was_taken_is_not_reported_as_done(admin
     reply = await service.rest("root", "Clone", Source="/v", Destination="/c", Lazy="false")
     await admin.create("/c", "....")
     task = await service.finish(reply["UUID"], check=False)
-    assert task.error is not None
-    await admin.expect({task.error.where: "aaaa"})
+    assert task.error is not None and "already exists" in task.error.what
+    await admin.expect({"/c": "...."})
+
+
+def test_lazy_clone_that_cannot_share_its_source_becomes_a_full_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "MAX_CHAIN", 1)
+
+    async def scenario(admin: Administrator) -> None:
+        service = await BackupService.start(admin)
+        await admin.create("/v", "aaaa")
+        for source, path, status in (("/v", "/c", 7), ("/c", "/d", 0)):
+            task = (await service.rest("root", "Clone", Source=source, Destination=path, Lazy="true"))["UUID"]
+            await service.finish(task)
+            assert (await service.rest("root", "GetCloneTasks", UUID=task))["TaskInfos"][0]["TaskStatus"] == status
+            await admin.expect({path: "aaaa"})
+        assert not admin.world.term().namespace.lookup(["d"]).sources and await admin.snapshots() == []
+
+    run_scenario(scenario)

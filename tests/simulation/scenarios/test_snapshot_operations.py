@@ -18,6 +18,7 @@ from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.restore.procedure import RestoreProcedure
 from curve_storage.mds.restore.volumes import WriterClaim
 from curve_storage.mds.snapshots import cleaner
+from curve_storage.mds.snapshots.admission import LONG_CHAIN
 from curve_storage.mds.snapshots.clones import Clones
 from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.state.tables import ClusterState
@@ -48,9 +49,8 @@ async def test_clones_of_clones_outlive_their_flattened_sources(admin: Administr
     await admin.clone("/c", "/d")
     await admin.write("/c", "e...")
     await admin.expect({"/v@s": "aaa.", "/v": "baab", "/c": "ecac", "/d": "acac"})
-    for source in ("/v@s", "/v", "/c"):
-        with pytest.raises(InUse):
-            await admin.delete(source)
+    with pytest.raises(InUse, match="/v@s"):
+        await admin.delete("/v")
     await admin.flatten("/c")
     await admin.delete("/v@s")
     await admin.delete("/v")
@@ -64,28 +64,49 @@ async def test_clones_of_clones_outlive_their_flattened_sources(admin: Administr
 
 
 @simulated
-async def test_non_lazy_clone_appears_at_its_path_only_when_independent(admin: Administrator) -> None:
-    await admin.create("/v", "aaaa")
-    clone = await admin.clone("/v", "/c", non_lazy=True)
-    assert (clone.path, clone.status) == (f"/clone/{clone.id}", mds_pb2.VOLUME_STATUS_CLONING)
-    assert (await admin.clone("/v", "/c", non_lazy=True)).id == clone.id
-    await admin.until("it appears", lambda: admin.world.term().namespace.lookup(["c"]))
-    await admin.delete("/v")
-    await admin.settle()
-    await admin.expect({"/c": "aaaa"})
-
-
-@simulated
-async def test_hidden_sources_serve_clones_and_are_removed_after_flattening(admin: Administrator) -> None:
+async def test_deleted_sources_serve_clones_without_a_copy_and_go_with_the_last(admin: Administrator) -> None:
     await admin.create("/v", "aaaa")
     source = (await admin.snapshot("/v@s")).volume_id
-    await admin.delete("/v", hide=True)
+    await admin.write("/v", "bbbb")
+    assert admin.count_layers()
+    await admin.delete("/v", keep_snapshots=True)
+    await admin.until("what only the purged volume held is freed", lambda: not admin.count_layers())
+    files = admin.chunk_files()
+    for path in ("/c", "/d"):
+        await admin.clone("/v@s", path)
+    await admin.delete("/v@s")
+    await admin.delete("/c")
+    await admin.settle()
     await asyncio.sleep(10)
-    await admin.clone("/v@s", "/c")
-    await admin.delete("/v@s", hide=True)
-    assert await admin.snapshots() == []
+    await admin.expect({"/d": "aaaa"})
+    assert (await admin.snapshots(), admin.chunk_files()) == ([], files)
+    await admin.delete("/d")
     await admin.until("the source is removed", lambda: source not in admin.tables.entries)
-    await admin.expect({"/c": "aaaa"})
+    await admin.check_nothing_leaks()
+
+
+@pytest.mark.parametrize("operation", ["clone", "rollback"])
+def test_repeated_restores_keep_a_short_chain_and_free_the_rest(operation: str) -> None:
+    async def scenario(admin: Administrator) -> None:
+        await admin.create(path := "/v", "aaaa")
+        for number in range(2 * LONG_CHAIN + 2):
+            await admin.snapshot(name := f"{path}@s")
+            await admin.write(path, "x.x.")
+            if operation == "clone":
+                await admin.delete(path, keep_snapshots=True)
+                await admin.clone(name, path := f"/v{number}")
+            else:
+                await admin.rollback(name)
+            await admin.delete(name)
+            await admin.expect({path: f"{str(number - 1) if number else 'a'}aaa"})
+            await admin.write(path, f"{number}...")
+            await admin.settle()
+            assert sum(map(len, admin.tables.snapshots.values())) <= LONG_CHAIN
+        # Three chunks on three disks, and a layer of the first chunk for each link.
+        await admin.until("the rest is freed", lambda: len(admin.chunk_files()) <= 3 * (3 + LONG_CHAIN))
+        await admin.check_nothing_leaks()
+
+    run_scenario(scenario)
 
 
 @simulated
@@ -111,6 +132,9 @@ async def test_rollback_keeps_older_and_newer_snapshots_and_fences_readers(admin
     await admin.settle()
     await admin.expect({"/v": "abbb", "/v@last": "ca.."})
     await admin.delete("/v@last")
+    await admin.settle()
+    await admin.expect({"/v": "abbb"})
+    await admin.flatten("/v")
     await admin.until("the replaced segments are freed", lambda: not admin.tables.held)
     await admin.expect({"/v": "abbb"})
     await admin.check_nothing_leaks()
@@ -258,8 +282,10 @@ async def test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback(admin:
     await admin.expect({"/v": "acad", "/v@kept": "aaa.", newer: "baab", clone: "baab", "/v@next": "aca."})
     assert await admin.snapshots() == ["/v@kept", newer, "/v@next"]
     assert findings == {"rollback_found", "snapshots_found", "volume_found"}
-    with pytest.raises(InUse):
-        await admin.delete(newer)
+    await admin.delete(newer)
+    await admin.settle()
+    await admin.expect({clone: "baab"})
+    assert admin.tables.entries[int(clone)].sources
     await admin.check_nothing_leaks()
 
 
@@ -574,14 +600,19 @@ class Steps:
         return was_called
 
 
+async def delete_and_flatten(admin: Administrator) -> None:
+    await admin.delete("/v@s")
+    await admin.flatten("/c")
+
+
 BEFORE = {"/v": "baab", "/v@s": "aaa.", "/c": "aca."}
 OPERATIONS: dict[str, tuple[Callable[[Administrator], Awaitable[object]], dict[str, str]]] = {
     "snapshot": (lambda admin: admin.snapshot("/v@t"), BEFORE | {"/v@t": "baab"}),
     "group": (lambda admin: admin.snapshot("/v@t", "/c@t"), BEFORE | {"/v@t": "baab", "/c@t": "aca."}),
     "clone": (lambda admin: admin.clone("/v@s", "/d"), BEFORE | {"/d": "aaa."}),
-    "non-lazy": (lambda admin: admin.clone("/v", "/d", non_lazy=True), BEFORE | {"/d": "baab"}),
+    "clone-of-volume": (lambda admin: admin.clone("/v", "/d"), BEFORE | {"/d": "baab"}),
     "rollback": (lambda admin: admin.rollback("/v@s"), BEFORE | {"/v": "aaa."}),
-    "delete-and-flatten": (lambda admin: admin.delete("/v@s", hide=True), {"/v": "baab", "/c": "aca."}),
+    "delete-and-flatten": (delete_and_flatten, {"/v": "baab", "/c": "aca."}),
 }
 
 

@@ -96,7 +96,7 @@ class LocalSnapshots:
                 todo="Delete it with `curve snapshot delete`",
             )
         single = None if snapshot.group else reference_to(snapshot)
-        request = pb.DeleteRequest(snapshot=single, group=snapshot.group, defer=True)
+        request = pb.DeleteRequest(snapshot=single, group=snapshot.group)
         with suppress(NotFound):
             await self._rpc.Delete(request, timeout=MDS_TIMEOUT)
 

@@ -1,7 +1,8 @@
 """Create a volume from a snapshot, a backup or another volume.
 
-Within a poolset, the new volume is a clone that is usable at once. Otherwise the snapshotclone service copies the data,
-and CreateVolume reports the progress in a retryable error until the copy is complete.
+Within a poolset, the new volume is a clone that is usable at once, provided that its source's disks can hold it.
+Otherwise the snapshotclone service copies the data, and CreateVolume reports the progress in a retryable error until
+the copy is complete.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from curve_csi.snapshots import handles, sources
 from curve_csi.snapshots.jobs import Jobs
 from curve_csi.spec import other_driver
 from curve_csi.spec.labels import SOURCE_LABEL
-from curve_storage.errors import NotFound
+from curve_storage.errors import FullCopyRequired, NotFound, Unavailable
 from curve_storage.proto import backups_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as mds
 
@@ -69,8 +70,12 @@ class VolumeSources:
             sources.check_fits(source_id, source.size, sizes.limit_bytes)
             target.size = max(target.size, source.size)
             if source.poolset == (target.poolset or DEFAULT_POOLSET):
-                return await self._clone(source, target)
-            task = await self._start_copy(source, target)
+                try:
+                    return await self._clone(source, target)
+                except FullCopyRequired as refusal:
+                    task = await self._copy_instead(source, target, refusal)
+            else:
+                task = await self._start_copy(source, target)
             self._copies.start(target.path, partial(sources.follow_copy, self._backend.backups, task.id))
         await self._copies.wait(target.path)
         return await self._backend.get_by_path(target.path)
@@ -90,6 +95,16 @@ class VolumeSources:
         reference = snapshots_pb2.SnapshotRef(volume=mds.VolumeRef(id=source.volume), sn=source.sn)
         request = snapshots_pb2.CloneRequest(source=reference, target=target)
         return (await self._backend.client.snapshots.Clone(request, timeout=MDS_TIMEOUT)).volume
+
+    async def _copy_instead(
+        self, source: _Source, target: mds.CreateVolumeRequest, refusal: FullCopyRequired
+    ) -> backups_pb2.Task:
+        try:
+            return await self._start_copy(source, target)
+        except Unavailable as error:
+            raise Unavailable(
+                f"{refusal.what}. A full copy cannot start: {error.what}", where=target.path, todo=error.todo
+            ) from error
 
     async def _start_copy(self, source: _Source, volume: mds.CreateVolumeRequest) -> backups_pb2.Task:
         target = backups_pb2.Target(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -15,7 +16,7 @@ from curve_storage.cli.commands.volume import PathArgument, VolumeArgument, pars
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, snapshot_ref, volume_ref
 from curve_storage.cli.output import Format, message_to_dict
 from curve_storage.cli.progress import progress_bar
-from curve_storage.errors import InvalidArgument
+from curve_storage.errors import FullCopyRequired
 from curve_storage.proto import backups_pb2, mds_pb2, snapshots_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import parse_size
@@ -49,9 +50,11 @@ async def _copy(
     volume, sn = source.volume, 0
     if source.name:
         snapshot = await client.snapshots.Get(source)
-        volume, sn = mds_pb2.VolumeRef(id=snapshot.volume_id), snapshot.sn
+        volume, sn, poolset = mds_pb2.VolumeRef(id=snapshot.volume_id), snapshot.sn, snapshot.poolset
+    else:
+        poolset = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume))).volume.poolset
     target = backups_pb2.Target(
-        path=wanted.path, size=wanted.size, poolset=wanted.poolset, owner=wanted.owner, labels=wanted.labels
+        path=wanted.path, size=wanted.size, poolset=wanted.poolset or poolset, owner=wanted.owner, labels=wanted.labels
     )
     task = await copy_volume(config, volume, sn, target)
     request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(id=task.volume_id))
@@ -63,25 +66,19 @@ def clone(
     source: Annotated[str, typer.Argument(metavar="SOURCE", help="A snapshot (/db@monday) or a volume (/db).")],
     path: PathArgument,
     size: Annotated[str, typer.Option("--size", "-s", help="Size in whole GiB. Default: that of the source.")] = "",
-    non_lazy: Annotated[
-        bool, typer.Option("--non-lazy", help="Copy all data first. The volume appears at PATH when it is complete.")
-    ] = False,
     poolset: Annotated[
         str, typer.Option(help="Make a full copy in this poolset instead. Needs the snapshotclone service.")
     ] = "",
-    no_wait: NoWaitOption = False,
     owner: Annotated[str, typer.Option(help="Owner of the volume, as free text.")] = "",
     label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
     parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parent directories.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Create a volume from a snapshot or from another volume. It is usable at once, and shares the source's data."""
-    if poolset and no_wait:
-        raise InvalidArgument(
-            "--no-wait cannot be combined with --poolset",
-            todo="Omit it. The copy continues if you interrupt the command",
-        )
+    """Create a volume from a snapshot or from another volume. It is usable at once, and shares the source's data.
+
+    If the source's disks cannot hold the clone, it becomes a full copy, which needs the snapshotclone service.
+    """
     target = mds_pb2.CreateVolumeRequest(
         path=path,
         size=parse_size(size) if size else 0,
@@ -94,11 +91,16 @@ def clone(
 
     async def work() -> mds_pb2.Volume:
         async with connect_mds(config, _TIMEOUT_SECONDS) as client:
-            if poolset:
-                return await _copy(config, client, ref, target)
-            request = snapshots_pb2.CloneRequest(source=ref, target=target, non_lazy=non_lazy)
-            volume: mds_pb2.Volume = (await client.snapshots.Clone(request)).volume
-            return volume if no_wait else await _wait_until_independent(client, volume)
+            if not poolset:
+                try:
+                    reply: mds_pb2.VolumeReply = await client.snapshots.Clone(
+                        snapshots_pb2.CloneRequest(source=ref, target=target)
+                    )
+                except FullCopyRequired as error:
+                    print(f"Making a full copy, because {error.what}.", file=sys.stderr)
+                else:
+                    return reply.volume
+            return await _copy(config, client, ref, target)
 
     show_volume(message_to_dict(run(work())), output)
 
@@ -109,7 +111,7 @@ def flatten(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Copy the data that a clone shares with its source, so that the source can be deleted.
+    """Copy the data that a clone shares with its source, so that a deleted source can be freed.
 
     The clone stays usable. The copying continues if this command is interrupted.
     """

@@ -117,13 +117,10 @@ def show_(snapshot: SnapshotArgument, config: ConfigOption = None, output: Outpu
 def delete(
     snapshot: SnapshotArgument,
     group: Annotated[bool, typer.Option("--group", help="Also delete the other snapshots of its group.")] = False,
-    flatten: Annotated[
-        bool, typer.Option("--flatten", help="If it has clones, flatten them in the background instead of failing.")
-    ] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Permanently delete a snapshot. Its space is freed in the background."""
-    request = pb.DeleteRequest(snapshot=snapshot_ref(snapshot), defer=flatten)
+    """Permanently delete a snapshot. The data that no clone shares is freed in the background."""
+    request = pb.DeleteRequest(snapshot=snapshot_ref(snapshot))
 
     async def work() -> None:
         async with connect_mds(config) as client:

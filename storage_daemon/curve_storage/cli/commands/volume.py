@@ -184,7 +184,7 @@ def delete(
     volume: VolumeArgument,
     force: Annotated[bool, typer.Option("--force", help="Delete permanently, bypassing the trash.")] = False,
     keep_snapshots: Annotated[
-        bool, typer.Option("--keep-snapshots", help="If it has snapshots or clones, keep them instead of failing.")
+        bool, typer.Option("--keep-snapshots", help="If it has snapshots, keep them instead of failing.")
     ] = False,
     config: ConfigOption = None,
 ) -> None:

@@ -106,7 +106,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         found = term.snapshots.select(group=request.group) if request.group else [_find(term, request.snapshot)]
         if not found:
             raise NotFound("no such snapshot group", where=request.group, todo="List the groups: curve snapshot list")
-        await term.run(term.snapshots.delete(found, defer=request.defer))
+        await term.run(term.snapshots.delete(found))
         return mds_pb2.Empty()
 
     async def Open(self, request: pb.OpenRequest, context: Context[Any, Any]) -> pb.OpenReply:
@@ -136,7 +136,6 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
             iops=wanted.throttle.iops,
             bytes_per_second=wanted.throttle.bytes_per_second,
             create_parents=wanted.create_parents,
-            non_lazy=request.non_lazy,
         )
         volume, sn = _source(term, request.source)
         return _volume_reply(term, await term.run(term.clones.clone(volume, sn, target, time_left(context))))

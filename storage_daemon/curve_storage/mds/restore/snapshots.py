@@ -267,7 +267,7 @@ def reconcile(
     found = [
         SnapshotRecord(
             volume=entry.id, sn=sn, name=f"found-{sn}", size=entry.size, created_ms=min(sn * 1000, now_ms),
-            hidden=sn not in live, readable=sn in live, implicit=sn not in live,
+            hidden=sn not in live, readable=sn in live,
         )
         for sn in sorted((live | traces.cloned_snapshots) - known.keys())
     ]  # fmt: skip

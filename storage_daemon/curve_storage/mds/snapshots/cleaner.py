@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from curve_storage.aio.pacing import batches
@@ -12,7 +14,7 @@ from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.clones import SEGMENTS_PER_ROUND, Clones
 from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import DELETING, TRASH_ID, EntryRecord, HeldSegmentRecord
+from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
 from curve_storage.mds.volumes.cuts import Cuts
@@ -46,24 +48,23 @@ class SnapshotCleaner:
         # A cut with a backup's list of snapshots would delete the newer ones.
         if self._tables.restore is not None:
             return
-        volumes = [volume for volume in sorted(self._tables.layered) if self._has_work(self._tables.entries[volume])]
-        self.blocked = {volume: self.blocked[volume] for volume in volumes if volume in self.blocked}
-        for start in range(0, len(volumes), _CONCURRENT_VOLUMES):
-            await gather_all([self._attempt(volume) for volume in volumes[start : start + _CONCURRENT_VOLUMES]])
+        # Hidden snapshots can last for years, so a volume is examined only after a change, or while it has work left.
+        async for volumes in batches(sorted({*self._tables.changed_layered, *self.blocked}), _CONCURRENT_VOLUMES):
+            await gather_all([self._attempt(volume) for volume in volumes])
 
-    def _has_work(self, entry: EntryRecord) -> bool:
-        return not self._tables.is_removable(entry) and bool(
-            entry.pending_clone
-            or entry.flattening
-            or entry.final_path
-            or entry.sent_cut_version != entry.cut_version
-            or entry.id in self._tables.held
-            or any(each.hidden for each in self._tables.snapshots.get(entry.id, {}).values())
-        )
+    def _is_unfinished(self, entry: EntryRecord | None) -> bool:
+        if entry is None or self._tables.is_removable(entry):
+            return False
+        is_paused = (restore_findings.ROLLBACK, entry.id) in self._tables.findings
+        return bool(is_paused or entry.pending_clone or entry.flattening or entry.sent_cut_version != entry.cut_version)
 
     async def _attempt(self, volume: int) -> None:
+        tables, is_done = self._tables, False
+        tables.changed_layered.discard(volume)
         try:
-            await self._clean(volume)
+            if volume in tables.entries and not tables.is_removable(tables.entries[volume]):
+                await self._clean(volume)
+            is_done = not self._is_unfinished(tables.entries.get(volume))
         except NotLeader:
             raise
         except CurveError as error:
@@ -72,6 +73,9 @@ class SnapshotCleaner:
             self.blocked[volume] = str(error)
         else:
             self.blocked.pop(volume, None)
+        finally:
+            if not is_done:
+                tables.changed_layered.add(volume)
 
     async def _clean(self, volume: int) -> None:
         entries = self._tables.entries
@@ -83,24 +87,22 @@ class SnapshotCleaner:
             if volume not in entries or self._tables.is_removable(entries[volume]):
                 return
             await self._snapshots.release_hidden(volume)
-        for dependant in self._dependants_of_deleted_sources(volume):
-            await self._clones.start_flattening(dependant)
         await self._cuts.synchronize(volume, _TIMEOUT_SECONDS)
         await self._free_held_segments(volume)
+        await self._retire_if_purged(volume)
         if (entry := entries.get(volume)) and entry.flattening and not entry.pending_clone:
             await self._clones.continue_flattening(entry, _TIMEOUT_SECONDS)
-        if (entry := entries.get(volume)) and entry.final_path and not entry.flattening and entry.parent != TRASH_ID:
-            await self._clones.publish(entry)
 
-    def _dependants_of_deleted_sources(self, volume: int) -> list[int]:
-        tables = self._tables
-        return [
-            dependant.id
-            for snapshot in tables.snapshots_of(volume)
-            if snapshot.hidden and (not snapshot.implicit or tables.entries[volume].status == DELETING)
-            for dependant in tables.dependants_of(snapshot)
-            if dependant.parent != TRASH_ID and not dependant.flattening
-        ]
+    async def _retire_if_purged(self, volume: int) -> None:
+        """Discard the present contents of a purged volume, which remains only for its snapshots and clones."""
+        context, tables = self._context, self._tables
+        entry = tables.entries.get(volume)
+        if entry is None or entry.status != DELETING or entry.retired or entry.pending_clone:
+            return
+        await self._retire(volume, tables.segments_of(volume).copy().values())
+        async with context.locks.hold(volume):
+            if (entry := tables.entries.get(volume)) is not None:
+                await context.state.commit(replace(entry, retired=True))
 
     async def _free_held_segments(self, volume: int) -> None:
         """Discard the present contents of replaced segments, and forget the segments that no snapshot uses."""
@@ -109,7 +111,7 @@ class SnapshotCleaner:
         if entry is None or entry.pending_clone or volume not in tables.held:
             return
         new = [each for each in tables.held[volume].values() if not each.retired]
-        await self._retire(volume, new)
+        await self._retire(volume, (each.segment for each in new))
         async with context.locks.hold(volume):
             entry = tables.entries.get(volume)
             if entry is None or tables.is_removable(entry):
@@ -123,8 +125,8 @@ class SnapshotCleaner:
                     unused = [held for held in batch if held.retired and not any(map(held.belongs_to, snapshots))]
                     await context.state.commit(*(held.segment.as_freed() for held in unused), delete=unused)
 
-    async def _retire(self, volume: int, held: list[HeldSegmentRecord]) -> None:
-        async for batch in batches(held, SEGMENTS_PER_ROUND):
-            chunks = await chunks_by_copyset(each.segment for each in batch)
+    async def _retire(self, volume: int, segments: Iterable[SegmentRecord]) -> None:
+        async for batch in batches(segments, SEGMENTS_PER_ROUND):
+            chunks = await chunks_by_copyset(batch)
             requests = {key: RetireRequest(group_id(*key), volume, ids.tolist()) for key, ids in chunks.items()}
             await self._caller.request_all(MessageType.RETIRE, requests, _TIMEOUT_SECONDS)

@@ -7,25 +7,23 @@ committed. The volume cannot be used until `Clones.complete` has carried it out,
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby
 
 from msgspec.structs import replace
 
 from curve_storage.aio.pacing import batches
-from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfRange
+from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfRange
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.snapshots import admission
 from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.snapshots.usage import query_layers
 from curve_storage.mds.state.records import (
     CLONING,
-    CREATED,
     DELETING,
-    TRASH_ID,
     EntryRecord,
     EtcdRecord,
     HeldSegmentRecord,
@@ -46,8 +44,6 @@ from curve_storage.units import format_quantity, format_size
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import CloneRequest
 
-STAGING_DIRECTORY = "clone"
-"""The top-level directory that contains non-lazy clones until they are independent."""
 SEGMENTS_PER_ROUND = 256
 """How many segments are cloned or retired at a time. This bounds the work of one command on a chunkserver."""
 
@@ -64,7 +60,6 @@ class CloneTarget:
     iops: int = 0
     bytes_per_second: int = 0
     create_parents: bool = False
-    non_lazy: bool = False
 
 
 class Clones:
@@ -90,6 +85,8 @@ class Clones:
         self._allocations = allocations
         self._cuts = cuts
         self._snapshots = snapshots
+        # The bytes on each disk of the clones that have been admitted but have no segments yet, by path.
+        self._admitted: dict[str, Counter[int]] = {}
 
     # ---- Cloning and rollback
 
@@ -98,24 +95,25 @@ class Clones:
 
         Raises:
             AlreadyExists: The path belongs to something other than this clone.
+            FullCopyRequired: The source's disks cannot hold the clone, or its chain is too long.
             OutOfRange: The size is smaller than that of the source.
             Unavailable: A copyset did not answer in time. The clone may be completed in the background.
         """
-        entry = self._find_existing(volume, sn, target)
-        if entry is None:
-            flushed = not sn and await self._snapshots.flush(volume)
+        if (entry := self._find_existing(volume, sn, target)) is not None:
+            await self.complete(entry.id, timeout)
+            return self._namespace.find_volume("", entry.id)
+        flushed = not sn and await self._snapshots.flush(volume)
+        try:
             # The source's lock keeps the snapshot from being deleted until the clone's record refers to it.
             async with self._context.locks.hold(volume):
                 entry = self._find_existing(volume, sn, target) or await self._add(volume, sn, target, flushed, timeout)
-        await self.complete(entry.id, timeout)
+            await self.complete(entry.id, timeout)
+        finally:
+            self._admitted.pop(target.path, None)
         return self._namespace.find_volume("", entry.id)
 
     def _find_existing(self, volume: int, sn: int, target: CloneTarget) -> EntryRecord | None:
-        names = paths.split_new(target.path)
-        entry = self._namespace.lookup(names)
-        if entry is None and (staging := self._namespace.lookup([STAGING_DIRECTORY])) is not None:
-            staged = (self._tables.entries[each] for each in self._tables.children.get(staging.id, {}).values())
-            entry = next((each for each in staged if each.final_path and paths.split(each.final_path) == names), None)
+        entry = self._namespace.lookup(paths.split_new(target.path))
         if entry is None or (
             entry.origin is not None
             and (entry.origin.volume, entry.origin.sn, entry.owner) == (volume, sn, target.owner)
@@ -137,26 +135,34 @@ class Clones:
         size = self._check_target(target, source.poolset, (snapshot or source).size)
         names = paths.split_new(target.path)
         with context.reserve_space(source.poolset, size):
+            self._admit(source, sn, target.path)
             parent = await self._namespace.resolve_parent(names, target.create_parents, target.owner)
             entry_id = await context.state.reserve("entry")
-            if target.non_lazy:
-                names = [STAGING_DIRECTORY, str(entry_id)]
-                parent = await self._namespace.resolve_parent(names, True, "")
             if snapshot is None:
-                draft = SnapshotRecord(
-                    volume=volume, name=f"clone-{entry_id}", flushed=flushed, hidden=True, implicit=True
-                )
+                draft = SnapshotRecord(volume=volume, name=f"clone-{entry_id}", flushed=flushed, hidden=True)
                 (snapshot,) = await self._snapshots.take([draft], timeout)
             entry = EntryRecord(
                 id=entry_id, parent=parent.id, name=names[-1], owner=target.owner, created_ms=context.now_ms(),
                 size=size, poolset=source.poolset, labels=target.labels, iops=target.iops,
                 bytes_per_second=target.bytes_per_second, status=CLONING, origin=origin,
-                flattening=target.non_lazy, final_path=target.path if target.non_lazy else "",
             )  # fmt: skip
             entry = await self._with_pending_clone(entry, snapshot)
             await self._namespace.insert(entry, parent, target.path)
         context.on_event("volume_cloned", {"volume": entry.id, "path": target.path, "origin": origin.name})
+        # Flattening the source instead of the clone serves all of its clones, and frees the deleted volumes before it.
+        if admission.needs_flattening(tables, source := tables.entries[volume]):
+            await context.state.commit(replace(source, flattening=True))
         return entry
+
+    def _admit(self, source: EntryRecord, sn: int, path: str) -> None:
+        """Reserve the space of a clone on its source's disks, or raise FullCopyRequired."""
+        tables = self._tables
+        admission.check_chain(tables, source, path)
+        needed = admission.bytes_by_disk(
+            tables, tables.segments_at(source.id, sn) if sn else tables.segments_of(source.id)
+        )
+        admission.check_disks(self._context, source, needed, self._admitted.values(), path)
+        self._admitted[path] = needed
 
     def _check_target(self, target: CloneTarget, poolset: str, source_size: int) -> int:
         """Return the size of the clone, or raise an error if the target does not suit the source."""
@@ -201,6 +207,7 @@ class Clones:
                 entry = replace(
                     entry, epoch=context.next_epoch(entry.epoch), generation=0, hosts=(), attach_epoch=0,
                     status=CLONING, rollback_id=request_id,
+                    flattening=entry.flattening or admission.needs_flattening(self._tables, entry),
                 )  # fmt: skip
                 await self._sessions.commit_epoch(await self._with_pending_clone(entry, snapshot))
                 context.on_event("volume_rolled_back", {"snapshot": self._tables.snapshot_name(snapshot)})
@@ -229,6 +236,7 @@ class Clones:
             sources = tables.segments_at(pending.volume, pending.sn)
             async for indices in batches(sorted({*tables.segments_of(volume), *sources})):
                 await context.state.commit_in_batches(self._new_segments(volume, pending, sources, indices))
+            self._admitted.pop(tables.path(entry), None)
             segments, copysets = tables.segments_of(volume).copy(), tables.copysets_with_layers(volume)
             if entry.epoch > 1:
                 await self._caller.fence(volume, entry.epoch, copysets, timeout)
@@ -290,16 +298,6 @@ class Clones:
             await context.state.commit(replace(now, sources=(), flattening=False))
         context.flatten_progress.pop(entry.id, None)
         context.on_event("volume_flattened", {"volume": entry.id})
-
-    async def publish(self, entry: EntryRecord) -> None:
-        """Move a flattened non-lazy clone to its path. If that has been taken, it becomes usable where it is."""
-        with suppress(AlreadyExists, NotFound, InvalidArgument):
-            await self._namespace.rename("", entry.id, entry.final_path)
-        async with self._context.locks.hold(entry.id):
-            now = self._tables.entries.get(entry.id)
-            if now is not None and now.parent != TRASH_ID:
-                await self._context.state.commit(replace(now, status=CREATED, final_path=""))
-                self._context.on_event("clone_published", {"path": self._tables.path(now), "wanted": now.final_path})
 
 
 def _clone_requests(

@@ -21,7 +21,6 @@ from curve_storage.errors import (
     AlreadyExists,
     CurveError,
     FailedPrecondition,
-    InUse,
     InvalidArgument,
     NotFound,
     Unavailable,
@@ -210,23 +209,12 @@ class Snapshots:
 
     # ---- Deletion
 
-    async def delete(self, snapshots: Sequence[SnapshotRecord], *, defer: bool) -> None:
-        """Delete one snapshot, or those of a group. One that volumes still use is hidden until they are flattened.
-
-        Raises:
-            InUse: A snapshot has clones outside the trash, and `defer` is not set.
-        """
+    async def delete(self, snapshots: Sequence[SnapshotRecord]) -> None:
+        """Delete one snapshot, or those of a group. One whose data a volume shares remains as a hidden snapshot."""
         context, tables = self._context, self._tables
         volumes = [each.volume for each in snapshots]
         async with context.locks.hold(*volumes):
             present = [each for each in snapshots if tables.find(each) == each]
-            for snapshot in () if defer else present:
-                if clones := [tables.path(each) for each in tables.live_clones(snapshot)]:
-                    raise InUse(
-                        f"cannot delete the snapshot: its data is used by {join_truncated(clones)}",
-                        where=tables.snapshot_name(snapshot),
-                        todo=f"Delete each clone first, or make it independent: curve volume flatten {clones[0]}",
-                    )
             await context.state.commit(*(replace(each, hidden=True) for each in present))
             for snapshot in present:
                 context.on_event("snapshot_deleted", {"snapshot": tables.snapshot_name(snapshot)})

@@ -108,7 +108,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         sent_cut_version: The version whose contents all copysets of the volume are known to have.
         sources: The (volume ID, number) of each snapshot whose data the volume shares.
         pending_clone: The clone or rollback that must be completed before the volume can be used.
-        final_path: Where a non-lazy clone is moved when it has been flattened.
+        retired: The volume was purged, and the copysets have discarded the data that none of its snapshots includes.
         rollback_id: The ID of the last rollback request, which is used to recognize a retry.
     """
 
@@ -142,7 +142,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     sources: tuple[tuple[int, int], ...] = ()
     pending_clone: PendingClone | None = None
     flattening: bool = False
-    final_path: str = ""
+    retired: bool = False
     rollback_id: str = ""
 
     @property
@@ -156,8 +156,8 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
 
     def without_pending_clone(self) -> EntryRecord:
         """Return the volume as it is after its clone or rollback has reached all copysets."""
-        is_usable = self.status == CLONING and not self.final_path
-        return msgspec.structs.replace(self, pending_clone=None, status=CREATED if is_usable else self.status)
+        status = CREATED if self.status == CLONING else self.status
+        return msgspec.structs.replace(self, pending_clone=None, status=status)
 
     @property
     def key(self) -> str:
@@ -226,7 +226,6 @@ class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
         group: The name of its group, or "".
         flushed: No write from before the snapshot can have remained in a node's cache.
         hidden: It exists only for the volumes that share its data.
-        implicit: It was taken to clone the volume, and its clones are flattened only if that volume is removed.
         readable: It is part of the volume's cut. Otherwise the copysets keep only what its clones need.
     """
 
@@ -239,7 +238,6 @@ class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
     flushed: bool = False
     labels: dict[str, str] = {}
     hidden: bool = False
-    implicit: bool = False
     readable: bool = True
 
     @property

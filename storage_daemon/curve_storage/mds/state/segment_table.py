@@ -122,6 +122,14 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
         """Return the ID of the first chunk of each segment."""
         return [_IDENTITY.unpack_from(packed)[0] for packed in self._packed.values()]
 
+    def count_chunks(self) -> Counter[CopysetKey]:
+        """Return the number of chunks in each copyset."""
+        counts = Counter[CopysetKey]()
+        for placement, segments in Counter(packed[_IDENTITY.size :] for packed in self._packed.values()).items():
+            for key, chunks in count_chunks(*_unpack_placement(placement)):
+                counts[key] += segments * chunks
+        return counts
+
     def copysets(self) -> tuple[CopysetKey, ...]:
         """Return the copysets that hold a chunk of any segment, in no particular order."""
         # Every allocation calls this, so only the segments that were added since the last call are examined.

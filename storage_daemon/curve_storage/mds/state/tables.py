@@ -67,6 +67,10 @@ def _remove_nested(table: dict[K, dict[int, V]], outer: K, inner: int) -> None:
         del table[outer]
 
 
+def _is_deleted(record: EtcdRecord | None) -> bool:
+    return isinstance(record, EntryRecord) and record.parent == TRASH_ID
+
+
 @dataclass(slots=True)
 class Tables:
     """All records by ID, with secondary indices that `put` and `remove` keep up to date."""
@@ -83,6 +87,8 @@ class Tables:
     dependants: dict[tuple[int, int], dict[int, EntryRecord]] = field(default_factory=dict)
     # The volumes that are clones or have had a snapshot.
     layered: set[int] = field(default_factory=set)
+    # Those of them whose records, or whose clones, have changed. The snapshot cleaner removes what it has dealt with.
+    changed_layered: set[int] = field(default_factory=set, compare=False)
     sessions: dict[int, dict[str, SessionRecord]] = field(default_factory=dict)
     chunkservers: dict[int, ChunkServerRecord] = field(default_factory=dict)
     by_uuid: dict[str, int] = field(default_factory=dict)
@@ -102,6 +108,9 @@ class Tables:
     chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
     # The number of allocated chunks on each chunkserver.
     chunks_on: Tally[int] = field(default_factory=Tally)
+    # The parts of `chunks_in` and `chunks_on` that belong to deleted volumes, and so will not be written.
+    deleted_chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
+    deleted_chunks_on: Tally[int] = field(default_factory=Tally)
     # For each pool, the number of its copysets on each chunkserver.
     members_in: dict[int, Tally[int]] = field(default_factory=dict)
     pool_copysets: dict[int, dict[CopysetKey, None]] = field(default_factory=dict)
@@ -168,22 +177,27 @@ class Tables:
             return
         old = self.find(record)
         if old is not None:
-            self.remove(old)
+            self._unindex(old)
         match record:
             case EntryRecord():
+                if (change := _is_deleted(record) - _is_deleted(old)) and record.id in self.segments:
+                    self._count_deleted(self.segments[record.id].count_chunks().items(), change)
                 self.entries[record.id] = record
                 self.children.setdefault(record.parent, {})[record.name] = record.id
                 if not record.directory and record.parent != TRASH_ID:
                     self.live_bytes[record.poolset] += record.size
                 if record.sn:
                     self.layered.add(record.id)
+                    self.changed_layered.add(record.id)
                 for source in record.sources:
                     self.dependants.setdefault(source, {})[record.id] = record
             case HeldSegmentRecord():
                 self.held.setdefault(record.segment.volume, {})[record.segment.first_chunk] = record
                 self.pool_segments[record.segment.pool] += 1
+                self.changed_layered.add(record.segment.volume)
             case SnapshotRecord():
                 self.snapshots.setdefault(record.volume, {})[record.sn] = record
+                self.changed_layered.add(record.volume)
             case FreedSegmentRecord():
                 self.freed[record.volume, record.first_chunk] = record
             case SessionRecord():
@@ -213,6 +227,11 @@ class Tables:
                 self.findings[record.kind, record.id] = record
 
     def remove(self, record: EtcdRecord) -> None:
+        if isinstance(record, EntryRecord) and _is_deleted(record):
+            self._count_deleted(self.segments_of(record.id).count_chunks().items(), -1)
+        self._unindex(record)
+
+    def _unindex(self, record: EtcdRecord) -> None:
         match record:
             case EntryRecord():
                 del self.entries[record.id]
@@ -223,8 +242,11 @@ class Tables:
                 if not record.directory and record.parent != TRASH_ID:
                     self.live_bytes[record.poolset] -= record.size
                 self.layered.discard(record.id)
+                self.changed_layered.discard(record.id)
                 for source in record.sources:
                     _remove_nested(self.dependants, source, record.id)
+                    if source[0] in self.layered:
+                        self.changed_layered.add(source[0])
             case HeldSegmentRecord():
                 _remove_nested(self.held, record.segment.volume, record.segment.first_chunk)
                 self.pool_segments[record.segment.pool] -= 1
@@ -305,6 +327,7 @@ class Tables:
             if member not in after:
                 self.copysets_of[member].discard(key)
                 self.chunks_on[member] -= chunks
+                self.deleted_chunks_on[member] -= self.deleted_chunks_in[key]
                 pool[member] -= 1
                 if not pool[member]:
                     del pool[member]
@@ -313,6 +336,7 @@ class Tables:
             if member not in before:
                 self.copysets_of.setdefault(member, set()).add(key)
                 self.chunks_on[member] += chunks
+                self.deleted_chunks_on[member] += self.deleted_chunks_in[key]
                 pool[member] += 1
                 self.versions[member] += 1
 
@@ -326,6 +350,15 @@ class Tables:
             record = self.copysets.get(key)
             for member in record.members if record is not None else ():
                 self.chunks_on[member] += change
+        if _is_deleted(self.entries.get(segment.volume)):
+            self._count_deleted(count_chunks(segment.pool, segment.copysets), delta)
+
+    def _count_deleted(self, chunks: Iterable[tuple[CopysetKey, int]], delta: int) -> None:
+        for key, count in chunks:
+            self.deleted_chunks_in[key] += delta * count
+            record = self.copysets.get(key)
+            for member in record.members if record is not None else ():
+                self.deleted_chunks_on[member] += delta * count
 
     def _check_members(self, key: CopysetKey, pool: PoolRecord) -> None:
         members = self.copysets[key].members
@@ -360,8 +393,8 @@ class Tables:
         return self.pool_segments[pool] * SEGMENT_SIZE
 
     def allocated_on(self, chunkserver: int) -> int:
-        """Return the bytes of all chunks that are allocated on a chunkserver, whether written or not."""
-        return self.chunks_on[chunkserver] * CHUNK_SIZE
+        """Return the bytes of the chunks that volumes outside the trash have on a chunkserver, written or not."""
+        return (self.chunks_on[chunkserver] - self.deleted_chunks_on[chunkserver]) * CHUNK_SIZE
 
     def trashed(self) -> list[EntryRecord]:
         return [self.entries[i] for i in self.children.get(TRASH_ID, {}).values()]
@@ -372,8 +405,8 @@ class Tables:
     def is_removable(self, entry: EntryRecord) -> bool:
         """Return whether a volume was deleted permanently, and neither a snapshot nor another volume needs its data."""
         return entry.status == DELETING and all(
-            snapshot.hidden and all(each.id == entry.id for each in self.dependants_of(snapshot))
-            for snapshot in self.snapshots_of(entry.id)
+            snapshot.hidden and all(each == entry.id for each in self.dependants.get((entry.id, sn), ()))
+            for sn, snapshot in self.snapshots.get(entry.id, {}).items()
         )
 
     def snapshots_of(self, volume: int) -> list[SnapshotRecord]:
@@ -392,9 +425,13 @@ class Tables:
         """Return the volumes that share a snapshot's data. After a rollback they include its own volume."""
         return list(self.dependants.get((snapshot.volume, snapshot.sn), {}).values())
 
-    def live_clones(self, snapshot: SnapshotRecord) -> list[EntryRecord]:
-        """Return the other volumes outside the trash that share a snapshot's data."""
-        return [e for e in self.dependants_of(snapshot) if e.id != snapshot.volume and e.parent != TRASH_ID]
+    def has_live_clones(self, volume: int) -> bool:
+        """Return whether another volume outside the trash shares the data of one of a volume's snapshots."""
+        return any(
+            each.id != volume and each.parent != TRASH_ID
+            for sn in self.snapshots.get(volume, ())
+            for each in self.dependants.get((volume, sn), {}).values()
+        )
 
     def segments_at(self, volume: int, sn: int) -> VolumeSegments:
         """Return the segments of a snapshot by index."""

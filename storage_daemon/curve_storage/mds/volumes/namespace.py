@@ -247,7 +247,7 @@ class Namespace:
     async def delete(self, path: str, entry_id: int, *, force: bool, keep_snapshots: bool = False) -> None:
         """Move a volume to the trash, or remove it permanently with `force`, or delete an empty directory.
 
-        A volume with snapshots or clones is deleted only with `keep_snapshots`. Its data stays until they are gone.
+        A volume with snapshots is deleted only with `keep_snapshots`. Snapshots and clones keep the data that they use.
         """
         if not entry_id and self.lookup(paths.split(path)) is None and (deleted := self._deleted_from(path)):
             if force and deleted[-1].status != DELETING:
@@ -291,14 +291,11 @@ class Namespace:
     def _check_no_snapshots(self, entry: EntryRecord, where: str) -> None:
         tables = self._context.tables
         for snapshot in tables.snapshots_of(entry.id):
-            clones = tables.live_clones(snapshot)
-            if clones or not snapshot.hidden:
-                user = f"clone {tables.path(clones[0])}" if clones else f"snapshot {tables.snapshot_name(snapshot)}"
+            if not snapshot.hidden:
                 raise InUse(
-                    f"cannot delete the volume: its data is used by the {user}",
+                    f"cannot delete the volume: it has the snapshot {tables.snapshot_name(snapshot)}",
                     where=where,
-                    todo="Flatten its clones and delete its snapshots first, or keep them: "
-                    f"curve volume delete {where} --keep-snapshots",
+                    todo=f"Delete its snapshots first, or keep them: curve volume delete {where} --keep-snapshots",
                 )
 
     def check_unused(self, entry: EntryRecord, where: str) -> None:

@@ -91,11 +91,14 @@ class Port:
     async def status(self, volume: int = VOLUME, kind: MessageType = MessageType.LAYER_STATUS) -> LayerStatus:
         return msgspec.msgpack.decode(await self.send(kind, volume), type=LayerStatus)
 
-    async def compact(self) -> None:
+    def compactor(self) -> Compactor:
         node = self.node
-        compactor = Compactor(
+        return Compactor(
             node.host, node.copysets.by_group, node.repairer, node.service.space.check_move, SystemClock(), 1 << 50
         )
+
+    async def compact(self) -> None:
+        compactor = self.compactor()
         while await compactor.compact_once():
             pass
 
@@ -248,6 +251,33 @@ async def test_clone_of_a_clone_outlives_its_sources_once_it_is_flattened(port: 
     await port.send(MessageType.DELETE_VOLUME, 6, chunks=[100, 101])
     await port.send(MessageType.DELETE_VOLUME, chunks=[1, 2])
     assert (await port.read(200, volume=7), len(port.files("chunk")), port.files()) == ([4, 2, 3], 1, [])
+
+
+async def test_flattening_leaves_a_tenth_of_the_pool_to_clients(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
+    await port.clone(6, 100, 10)
+    await port.status(6, MessageType.FLATTEN)
+    pool = port.node.disk.pool
+    for free_files, flattened in ((10, False), (11, True)):
+        monkeypatch.setattr(type(pool), "size", 100)
+        monkeypatch.setattr(type(pool), "available", free_files)
+        await port.compact()
+        assert (await port.status(6)).dependent_chunks == (0 if flattened else 1)
+        assert await port.read(100, volume=6) == [1, 2, 0]
+
+
+async def test_flattening_frees_each_chunk_of_a_purged_source_before_it_copies_the_next(port: Port) -> None:
+    await port.write(2, 0, 7)
+    await port.cut(10, 20)
+    await port.clone(6, 100, 20)
+    await port.cut()
+    await port.send(MessageType.RETIRE, chunks=[1, 2])
+    await port.compact()
+    await port.status(6, MessageType.FLATTEN)
+    compactor, counts = port.compactor(), []
+    while await compactor.compact_once():
+        counts.append(len(port.files("chunk")))
+    assert counts == [3, 2, 3, 2]
+    assert (await port.read(100, volume=6), await port.read(101, volume=6)) == ([1, 2, 0], [7, 0, 0])
 
 
 async def test_tokens_reach_only_their_own_volume_or_snapshot(port: Port) -> None:

@@ -102,6 +102,11 @@ class LayerTable:
             for stack in self.stacks.values()
         )
 
+    def is_flattening(self, chunk: int) -> bool:
+        """Return whether a chunk is to be filled with the blocks that it still reads from its origin."""
+        stack = self.stacks.get(chunk)
+        return stack is not None and stack.origin is not None and stack.origin.flatten
+
     def locate(self, chunk: int, volume: int, view: int, blocks: int) -> list[tuple[int, int]]:
         """Return the (file, mask) pairs from which a view of a chunk reads `blocks`. All other blocks are zeros."""
         found = []

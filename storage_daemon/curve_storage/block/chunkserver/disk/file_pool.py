@@ -146,6 +146,11 @@ class ChunkPool:
         return size // FILE_SIZE
 
     @property
+    def size(self) -> int:
+        """The number of chunk files that the pool may have, including the share of the layers."""
+        return self._size
+
+    @property
     def _target(self) -> int:
         return self._size - self.layer_share
 

@@ -106,7 +106,8 @@ class Compactor:
     async def _compact_copyset(self, copyset: Copyset) -> bool:
         term = copyset.term
         await self._host.read_barrier(copyset.group)
-        for chunk in list(copyset.layers.candidates):
+        # Merging comes first. It frees what the last flattened chunk has left behind before the next one takes space.
+        for chunk in sorted(copyset.layers.candidates, key=copyset.layers.is_flattening):
             try:
                 if (copyset.group, chunk) not in self._retry_at and await self._compact_chunk(copyset, chunk, term):
                     return True

@@ -33,6 +33,8 @@ _FORMATTING: Final = 1 << 14
 _FILE_COUNT_MASK: Final = _FORMATTING - 1
 PLENTY: Final = 1 << 12
 """With at least this many free chunk files, a chunkserver no longer reports the exact count to its peers."""
+_FLATTENING_SPARES_ONE_IN: Final = 10
+"""Flattening waits while no more than one in this many chunk files of a pool is free."""
 _MAX_DEFERRED_BYTES: Final = 4 * MiB
 """If more bytes of committed writes than this wait for disk space, a chunkserver asks leaders to stop writing."""
 
@@ -135,10 +137,14 @@ class SpaceNotices:
         """Raise StoreReadOnly or NoSpace if any replica is too full for blocks to be merged or flattened into `file`.
 
         Merging into a layer is allowed when the pool is used up, because it frees at least as much as it takes.
+        Flattening leaves a part of each disk to the writes of clients.
         """
         self.check(copyset, (file,))
-        is_new_chunk = not (is_layer(file) or copyset.chunks.exists(file))
-        if is_new_chunk and not (self._pool.accepts_new_chunk() and self.peer_capacity(copyset)):
+        if is_layer(file) or copyset.chunks.exists(file):
+            return
+        spare = self._pool.size // _FLATTENING_SPARES_ONE_IN if copyset.layers.is_flattening(file) else 0
+        # The size of a peer's pool is unknown, and its free space is known only below PLENTY.
+        if not self._pool.accepts_new_chunk(1 + spare) or self.peer_capacity(copyset) <= min(spare, PLENTY // 4):
             raise NoSpace("a chunkserver of the copyset has no free chunk", where=copyset.path.name)
 
     def peer_full_error(self, copyset: Copyset) -> NoSpace:

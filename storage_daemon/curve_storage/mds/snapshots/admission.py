@@ -1,0 +1,95 @@
+"""Decide whether a clone may share its source's data, or must be a full copy. This module performs no I/O.
+
+A clone writes to the disks of its source, so the space of the poolset says little about whether it fits. It also keeps
+every snapshot in its chain alive, and reads through all of them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+
+from curve_storage.errors import FullCopyRequired
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.records import TRASH_ID, EntryRecord
+from curve_storage.mds.state.segment_table import VolumeSegments
+from curve_storage.mds.state.tables import Tables
+from curve_storage.units import CHUNK_SIZE, format_size
+
+LONG_CHAIN = 4
+"""A volume that reads through this many snapshots is flattened when it is cloned or rolled back."""
+MAX_CHAIN = 32
+"""The most snapshots that a clone reads through. Chains get this long only if flattening lacks space or time."""
+
+
+def _links(tables: Tables, entry: EntryRecord | None) -> Iterator[EntryRecord]:
+    """Yield a volume once for each snapshot that it reads through, and then do the same for its source.
+
+    A rollback counts only once its snapshot is deleted, so that switching between snapshots makes no chain.
+    """
+    while entry is not None:
+        own, source = tables.snapshots.get(entry.id, {}), None
+        for volume, sn in entry.sources:
+            if volume != entry.id:
+                source = tables.entries.get(volume)
+            if volume != entry.id or (sn in own and own[sn].hidden):
+                yield entry
+        entry = source
+
+
+def needs_flattening(tables: Tables, entry: EntryRecord) -> bool:
+    """Return whether a volume's chain is long, and will stay so when the flattening that is under way has ended."""
+    for length, reader in enumerate(_links(tables, entry), start=1):
+        if reader.flattening or length == LONG_CHAIN:
+            return not reader.flattening
+    return False
+
+
+def check_chain(tables: Tables, source: EntryRecord, where: str) -> None:
+    """Raise FullCopyRequired if a clone of `source` would read through too many snapshots."""
+    if any(length == MAX_CHAIN for length, _ in enumerate(_links(tables, source), start=1)):
+        raise _refusal(f"its source is at the end of a chain of {MAX_CHAIN} clones", source, where)
+
+
+def bytes_by_disk(tables: Tables, segments: VolumeSegments) -> Counter[int]:
+    """Return the bytes that these segments take on each chunkserver when they are completely written."""
+    sizes = Counter[int]()
+    for key, chunks in segments.count_chunks().items():
+        for member in tables.copysets[key].members if key in tables.copysets else ():
+            sizes[member] += chunks * CHUNK_SIZE
+    return sizes
+
+
+def check_disks(
+    context: MdsContext, source: EntryRecord, needed: Counter[int], admitted: Collection[Counter[int]], where: str
+) -> None:
+    """Raise FullCopyRequired if one of the source's disks cannot hold its part of a clone.
+
+    Args:
+        needed: The result of `bytes_by_disk` for the segments that the clone shares.
+        admitted: The same for other clones that have been admitted, but have no segments yet.
+    """
+    tables, factor = context.tables, context.config.over_provisioning
+    pools = [pool.id for pool in context.pools_of(source.poolset)]
+    # The first clone of a deleted volume takes the place of that volume, whose data is on the disks already.
+    is_successor = source.parent == TRASH_ID and not tables.has_live_clones(source.id)
+    for disk, size in sorted(needed.items()):
+        # A full copy could not avoid a disk that is in every copyset.
+        if all(tables.members_in[pool][disk] == len(tables.pool_copysets[pool]) for pool in pools):
+            continue
+        capacity, used = context.disk_usage(disk)
+        room = int(capacity * factor) - tables.allocated_on(disk)
+        if not is_successor:
+            room = min(room, int((capacity - used) * factor))
+        room = max(0, room - sum(each[disk] for each in admitted))
+        if size > room:
+            reason = f"it needs {format_size(size)} on chunkserver {disk}, which has room for {format_size(room)}"
+            raise _refusal(reason, source, where)
+
+
+def _refusal(reason: str, source: EntryRecord, where: str) -> FullCopyRequired:
+    return FullCopyRequired(
+        f"the clone cannot share the data of its source: {reason}",
+        where=where,
+        todo=f"Make a full copy instead: curve volume clone SOURCE PATH --poolset {source.poolset}",
+    )
