@@ -124,6 +124,7 @@ class SimulatedChunkserver:
             handle(MessageType[kind], lambda request: request.reply())
         for kind in ("LAYER_STATUS", "FLATTEN"):
             handle(MessageType[kind], lambda request: request.reply(b"", msgspec.msgpack.encode(LayerStatus())))
+        handle(MessageType.USAGE, lambda request: request.reply(b"", msgspec.msgpack.encode({})))
         handle(MessageType.INVENTORY, self._send_inventory)
         handle(MessageType.REPORT, self._report_now)
 

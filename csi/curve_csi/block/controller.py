@@ -62,6 +62,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         size = sizes.choose_size(request.capacity_range)
         validation.refuse_other_cluster(request.parameters, await self._backend.cluster_id())
         labels = {parameters.PURGE_LABEL: class_parameters.on_delete, **claim_labels(request.parameters)}
+        labels.update(class_parameters.labels)
         if class_parameters.filesystem:
             labels[FILESYSTEM_LABEL] = class_parameters.filesystem
         wanted = self._backend.describe_new(

@@ -10,11 +10,22 @@ from curve_csi.block import io_limits
 from curve_csi.block.capabilities import FILESYSTEMS
 from curve_csi.block.io_limits import IoLimits
 from curve_csi.spec.validation import RESERVED_PREFIX
+from curve_storage import snapshot_space
 from curve_storage.errors import InvalidArgument
 
 WRITE_OWNERSHIP = "writeOwnership"
 AUTOMATIC, EXPLICIT = "automatic", "explicit"
-_IMMUTABLE = ("poolset", "owner", "fsType", "mkfsOptions", "onDelete", "accessibility", "clusterID", WRITE_OWNERSHIP)
+_IMMUTABLE = (
+    "poolset",
+    "owner",
+    "fsType",
+    "mkfsOptions",
+    "onDelete",
+    "accessibility",
+    "clusterID",
+    WRITE_OWNERSHIP,
+    snapshot_space.PARAMETER,
+)
 KNOWN = (*_IMMUTABLE, *io_limits.KEYS)
 COPIED = "copied"
 """The volume attribute of a volume that was created from a snapshot, a backup or another volume.
@@ -38,6 +49,7 @@ class Parameters:
         on_delete: "trash" keeps a deleted volume in the trash; "purge" frees its space immediately.
         accessibility: "anywhere", or "zone" to restrict a volume to the zones of the PVC's topology requirement.
         write_ownership: How a pod becomes the writer of a ReadWriteMany volume, or "" for the default.
+        labels: The settings that the MDS reads from the labels of the volume.
     """
 
     poolset: str = ""
@@ -48,6 +60,7 @@ class Parameters:
     accessibility: str = "anywhere"
     write_ownership: str = ""
     limits: IoLimits = field(default_factory=IoLimits)
+    labels: dict[str, str] = field(default_factory=dict)
 
     def context(self) -> dict[str, str]:
         """Return the parameters that attaching and mounting need, for the volume context."""
@@ -123,4 +136,5 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         accessibility=own.get("accessibility", "anywhere"),
         write_ownership=write_ownership_of(own),
         limits=io_limits.parse(own, "StorageClass parameters"),
+        labels=snapshot_space.select_label(own),
     )

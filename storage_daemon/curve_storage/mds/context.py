@@ -16,9 +16,10 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.state.locks import KeyedLocks
 from curve_storage.mds.state.records import BLOCK, PoolRecord
 from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
-from curve_storage.mds.view import capacity
+from curve_storage.mds.view import capacity, trash
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.cluster_time import ClusterClock
+from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.mds.view.operations import Operations
 from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts, OnlineState
 from curve_storage.wire.token import TokenClaims
@@ -86,8 +87,9 @@ class MdsContext:
     restore_status: str = ""
     # When a disk that belongs to another cluster last contacted this MDS, by the ID of that cluster.
     foreign_clusters: dict[str, float] = field(default_factory=dict)
-    # The bytes per replica in the layers of each volume with snapshots, by the snapshot number of their creation.
-    layer_bytes: dict[int, dict[int, int]] = field(default_factory=dict)
+    ledger: SpaceLedger = field(init=False)
+    # The volumes in the trash that have given their space to a request, and that the garbage collector must purge.
+    displaced: set[int] = field(default_factory=set)
     # The (finished, total) chunks of each volume that is being flattened.
     flatten_progress: dict[int, tuple[int, int]] = field(default_factory=dict)
     # For each copyset that was just added to a pool, the monotonic time by which it should have elected a leader.
@@ -103,6 +105,7 @@ class MdsContext:
         self.monitor = ClusterMonitor(limits, self.clock.monotonic())
         schedulers = self.config.schedulers
         self.operations = Operations(schedulers.transfer_timeout, schedulers.change_timeout)
+        self.ledger = SpaceLedger(self.tables)
 
     @property
     def tables(self) -> Tables:
@@ -248,59 +251,64 @@ class MdsContext:
         return width
 
     def provisioned_bytes(self, poolset: str) -> int:
-        """Return the bytes provisioned in a poolset.
-
-        This is the size of all live volumes, plus the space allocated to volumes in the trash, plus pending
-        reservations, plus the space of snapshots.
-        """
-        trashed = sum(self.tables.allocated(e.id) for e in self.tables.trashed() if e.poolset == poolset)
-        reserved = self.reserved_bytes.get(poolset, 0)
-        return self.tables.live_bytes[poolset] + trashed + reserved + self.snapshot_bytes(poolset)
-
-    def snapshot_bytes(self, poolset: str) -> int:
-        """Return the bytes per replica in the layers that were written on top of snapshots, as last measured."""
-        total = 0
-        for volume, snapshots in self.tables.snapshots.items():
-            if self.tables.entries[volume].poolset == poolset:
-                oldest = min(snapshots)
-                total += sum(size for birth, size in self.layer_bytes.get(volume, {}).items() if birth > oldest)
-        return total
+        """Return the bytes that are charged to the volumes of a poolset or reserved for requests in progress."""
+        return self.ledger.totals(poolset).charged + self.reserved_bytes.get(poolset, 0)
 
     def unprovisioned_bytes(self, poolset: str) -> int:
-        """Return the bytes that can still be provisioned. Raise FailedPrecondition if the poolset has no pool."""
+        """Return the bytes that can still be provisioned if the trash gives way.
+
+        Raises:
+            FailedPrecondition: The poolset has no pool.
+        """
         return capacity.unprovisioned_bytes(
-            capacity=self._capacity(poolset),
-            provisioned=self.provisioned_bytes(poolset),
+            capacity=self.poolset_capacity(poolset),
+            provisioned=self.provisioned_bytes(poolset) - self.ledger.totals(poolset).reclaimable,
             over_provisioning=self.config.over_provisioning,
         )
 
-    def _capacity(self, poolset: str) -> int:
+    def poolset_capacity(self, poolset: str) -> int:
+        """Return the usable bytes of a poolset, or raise FailedPrecondition if it has no pool."""
         return self.space_of(self.require_pools(poolset))[0]
 
-    def check_space(self, poolset: str, requested: int) -> None:
-        """Raise PoolsetFull if the requested bytes do not fit, or FailedPrecondition if the poolset has no pool."""
+    @contextmanager
+    def reserve_space(
+        self, poolset: str, size: int, tenant: str = "", *, inherited: int = 0, recovered: int = 0
+    ) -> Iterator[None]:
+        """Reserve `size` bytes while a volume is being created or extended, so that they cannot be provisioned twice.
+
+        The trash gives way if necessary. It is purged only if the block ends without an error.
+
+        Args:
+            tenant: Who needs the space; see `ledger.tenant_of`.
+            inherited: The part of `size` that is charged to deleted volumes now, and that the new volume takes over.
+            recovered: The ID of a volume that must not be purged, because the space is for its recovery.
+
+        Raises:
+            PoolsetFull: The bytes do not fit.
+            FailedPrecondition: The poolset has no pool.
+        """
+        usable, factor = self.poolset_capacity(poolset), self.config.over_provisioning
+        provisioned, freed = self.provisioned_bytes(poolset) - inherited, 0
+        displaced: list[int] = []
+        if size and (missing := provisioned + size - int(usable * factor)) > 0:
+            displaced, freed = trash.choose_to_purge(
+                self.ledger, poolset, usable, missing, tenant=tenant, may_purge=lambda volumes: recovered not in volumes
+            )
         capacity.check_provisioning(
-            poolset=poolset,
-            capacity=self._capacity(poolset),
-            provisioned=self.provisioned_bytes(poolset),
-            requested=requested,
-            over_provisioning=self.config.over_provisioning,
+            poolset=poolset, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor
         )
+        self.ledger.count_as_purged(displaced)
+        self.reserved_bytes[poolset] = self.reserved_bytes.get(poolset, 0) + size - inherited
+        try:
+            yield
+        except BaseException:
+            self.ledger.cancel_purge(displaced)
+            raise
+        finally:
+            self.reserved_bytes[poolset] -= size - inherited
+        self.displaced.update(displaced)
 
-    def reserve_space(self, poolset: str, size: int) -> SpaceReservation:
-        """Check that `size` bytes fit into the poolset, and return a context manager that reserves them."""
-        self.check_space(poolset, size)
-        return SpaceReservation(self, poolset, size)
-
-
-class SpaceReservation:
-    """Reserves space while a volume is being created or extended, so that it cannot be provisioned twice."""
-
-    def __init__(self, context: MdsContext, poolset: str, size: int) -> None:
-        self._context, self._poolset, self._size = context, poolset, size
-
-    def __enter__(self) -> None:
-        self._context.reserved_bytes[self._poolset] = self._context.reserved_bytes.get(self._poolset, 0) + self._size
-
-    def __exit__(self, *_: object) -> None:
-        self._context.reserved_bytes[self._poolset] -= self._size
+    def displace(self, volumes: list[int]) -> None:
+        """Have these volumes in the trash purged, and count their space as free from now on."""
+        self.ledger.count_as_purged(volumes)
+        self.displaced.update(volumes)

@@ -36,7 +36,7 @@ from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.broken_volumes import BrokenVolumes
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
-from curve_storage.mds.volumes.gc import VolumeGarbageCollector
+from curve_storage.mds.volumes.gc import FULL_DISK_INTERVAL, VolumeGarbageCollector
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.node_liveness import NodeLiveness
 from curve_storage.mds.volumes.segments import Segments
@@ -102,7 +102,8 @@ class LeaderTerm:
         cuts = Cuts(self.context, caller)
         self.segments = Segments(self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts)
         self.flushes = Flushes(self.context.rng)
-        self.snapshots = Snapshots(self.context, self.namespace, self.sessions, cuts, self.flushes)
+        self.meter = usage.SpaceMeter(self.context, caller)
+        self.snapshots = Snapshots(self.context, self.namespace, self.sessions, cuts, self.flushes, self.meter)
         self.clones = Clones(
             self.context,
             caller,
@@ -114,7 +115,6 @@ class LeaderTerm:
             self.snapshots,
         )
         self.snapshot_cleaner = cleaner.SnapshotCleaner(self.context, caller, cuts, self.snapshots, self.clones)
-        self.snapshot_usage = usage.SnapshotUsage(self.context, caller)
         self.topology = TopologyRegistry(self.context, self.version_guard)
         self.heartbeats = HeartbeatHandler(self.context, self.topology, self.version_guard)
         self.scheduler_loop = SchedulerLoop(self.context)
@@ -138,6 +138,7 @@ class LeaderTerm:
             CurveError: The records are corrupt or too new, etcd is unavailable, or leadership was lost.
         """
         count = await self.context.state.load()
+        self.context.ledger.refresh()
         self.feature_levels.check_supported()
         await self._check_cluster_record()
         await self.version_guard.begin()
@@ -161,7 +162,8 @@ class LeaderTerm:
             self._spawn(self._loop("sessions", EXPIRY_INTERVAL, self.sessions.expire))
             self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.garbage_collector.run_once))
             self._spawn(self._loop("snapshots", cleaner.INTERVAL_SECONDS, self.snapshot_cleaner.run_once))
-            self._spawn(self._loop("snapshot usage", usage.INTERVAL_SECONDS, self.snapshot_usage.measure_all))
+            self._spawn(self._loop("usage", usage.INTERVAL_SECONDS, self.meter.run_once))
+            self._spawn(self._loop("full disks", FULL_DISK_INTERVAL, self.garbage_collector.relieve_full_disks))
             self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
             self._spawn(
                 self._loop(

@@ -84,9 +84,11 @@ _VOLUME_BANDWIDTH = scraped.gauge(
 )
 
 _SNAPSHOTS = scraped.gauge("curve_mds_snapshots", "Snapshots of volumes, ready or hidden", ("state",))
-_SNAPSHOT_BYTES = scraped.gauge(
-    "curve_mds_snapshot_bytes", "Bytes per replica that were written on top of snapshots", ("poolset",)
+_SNAPSHOT_BYTES = scraped.gauge("curve_mds_snapshot_bytes", "Bytes per replica that only snapshots hold", ("poolset",))
+_CHARGED = scraped.gauge(
+    "curve_mds_charged_bytes", "Bytes per replica that are charged to volumes, including deleted ones", ("poolset",)
 )
+_RECLAIMABLE = scraped.gauge("curve_mds_trash_bytes", "Bytes per replica that purging the trash frees", ("poolset",))
 _CLONES = scraped.gauge(
     "curve_mds_dependent_volumes", "Volumes that depend on a snapshot, sharing or flattening", ("state",)
 )
@@ -238,5 +240,7 @@ def _sample_snapshots(term: LeaderTerm) -> Iterator[Sample]:
     yield _CLONES.sample(sum(not entry.flattening for entry in dependent), "sharing")
     yield _CLONES.sample(sum(entry.flattening for entry in dependent), "flattening")
     for poolset in {pool.poolset for pool in context.block_pools()}:
-        yield _SNAPSHOT_BYTES.sample(context.snapshot_bytes(poolset), poolset)
+        yield _SNAPSHOT_BYTES.sample(context.ledger.totals(poolset).held, poolset)
+        yield _CHARGED.sample(context.ledger.totals(poolset).charged, poolset)
+        yield _RECLAIMABLE.sample(context.ledger.totals(poolset).reclaimable, poolset)
     yield _CLEANUPS.sample(len(term.snapshot_cleaner.blocked))

@@ -256,6 +256,7 @@ class Volume(_message.Message):
     FLATTENING_FIELD_NUMBER: _builtins.int
     FLATTEN_PERCENT_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
+    SPACE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     path: _builtins.str
     owner: _builtins.str
@@ -298,6 +299,10 @@ class Volume(_message.Message):
     def shared(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedAttachment]:
         """Empty unless the volume is shared between nodes."""
 
+    @_builtins.property
+    def space(self) -> Global___VolumeSpace:
+        """Not set for a directory, or until the volume has been measured."""
+
     def __init__(
         self,
         *,
@@ -328,14 +333,49 @@ class Volume(_message.Message):
         flattening: _builtins.bool = ...,
         flatten_percent: _builtins.int = ...,
         shared: _abc.Iterable[Global___SharedAttachment] | None = ...,
+        space: Global___VolumeSpace | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "throttle", b"throttle"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "space", b"space", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "poolset", b"poolset", "read_only_attach", b"read_only_attach", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "poolset", b"poolset", "read_only_attach", b"read_only_attach", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Volume: _TypeAlias = Volume  # noqa: Y015
+
+@_typing.final
+class VolumeSpace(_message.Message):
+    """The space of a volume as it was last measured, without replication. See docs/concepts/space.md."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOCATED_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    HELD_LIMIT_FIELD_NUMBER: _builtins.int
+    CHARGED_FIELD_NUMBER: _builtins.int
+    allocated: _builtins.int
+    """What is stored for its present contents."""
+    held: _builtins.int
+    """What is stored only for its snapshots."""
+    held_limit: _builtins.int
+    """The value of `held` from which no further snapshot can be taken."""
+    charged: _builtins.int
+    """What it takes from the capacity of its poolset."""
+    def __init__(
+        self,
+        *,
+        allocated: _builtins.int = ...,
+        held: _builtins.int = ...,
+        held_limit: _builtins.int = ...,
+        charged: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "charged", b"charged", "held", b"held", "held_limit", b"held_limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeSpace: _TypeAlias = VolumeSpace  # noqa: Y015
 
 @_typing.final
 class SharedAttachment(_message.Message):

@@ -82,7 +82,7 @@ class Snapshot(_message.Message):
     owner: _builtins.str
     """The owner of the volume."""
     written_after: _builtins.int
-    """The bytes per replica that were written between this snapshot and the next."""
+    """Set by Get only: the bytes per replica written between it and the next snapshot."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property

@@ -66,6 +66,7 @@ class MessageType(IntEnum):
     FLATTEN = 43
     RETIRE = 44
     LAYER_STATUS = 45
+    USAGE = 46
     # One-way; see `consensus.host.codec`. This and the snapshot requests need a cluster token.
     RAFT_BATCH = 48
     SNAPSHOT_BEGIN = 49
@@ -96,6 +97,7 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.CHANGED_BLOCKS: MiB,
     MessageType.FLATTEN: MiB,
     MessageType.LAYER_STATUS: MiB,
+    MessageType.USAGE: MiB,
 }
 """The maximum payload in bytes for requests and replies of each type. Types not listed have no payload."""
 

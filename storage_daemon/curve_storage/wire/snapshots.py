@@ -62,7 +62,7 @@ class CloneRequest(msgspec.Struct):
 
 
 class RetireRequest(msgspec.Struct):
-    """Discards the present contents of chunks that a rollback has replaced. Snapshots and clones keep theirs."""
+    """Discards the present contents of chunks after a rollback or a purge. Snapshots and clones keep theirs."""
 
     group: int
     volume: int
@@ -70,7 +70,11 @@ class RetireRequest(msgspec.Struct):
 
 
 class VolumeRequest(msgspec.Struct):
-    """The header of a FLATTEN or LAYER_STATUS request. The reply to both is a `LayerStatus`."""
+    """The header of a FLATTEN, LAYER_STATUS or USAGE request.
+
+    The reply to the first two is a `LayerStatus`. USAGE returns a `VolumeUsage` by volume ID, for all volumes of the
+    copyset if `volume` is 0.
+    """
 
     group: int
     volume: int
@@ -86,6 +90,38 @@ class LayerStatus(msgspec.Struct):
 
     dependent_chunks: int = 0
     layer_bytes: dict[int, int] = {}
+
+
+class VolumeUsage(msgspec.Struct, array_like=True):
+    """The space of one volume, in bytes per replica. A chunk file counts in full, however little of it is written.
+
+    Attributes:
+        stored: The size of its own chunk and layer files.
+        allocated: The part of `stored` that its present contents would take without its snapshots.
+        unshared: The part of `stored` that no snapshot or clone includes.
+        shared: What its present contents read from the files of other volumes, by their IDs.
+        unannounced_sn: A sequence number that a writer has used and that no cut has confirmed, or 0.
+    """
+
+    stored: int = 0
+    allocated: int = 0
+    unshared: int = 0
+    shared: dict[int, int] = {}
+    unannounced_sn: int = 0
+
+    @property
+    def held(self) -> int:
+        """The bytes that only snapshots keep, including deleted ones that clones read or that are being merged."""
+        return max(0, self.stored - self.allocated)
+
+    def add(self, other: VolumeUsage) -> None:
+        """Add the usage of the same volume in another copyset."""
+        self.stored += other.stored
+        self.allocated += other.allocated
+        self.unshared += other.unshared
+        for source, size in other.shared.items():
+            self.shared[source] = self.shared.get(source, 0) + size
+        self.unannounced_sn = max(self.unannounced_sn, other.unannounced_sn)
 
 
 class ChangedBlocksRequest(msgspec.Struct):

@@ -46,9 +46,11 @@ class SnapshotState(State):
     Attributes:
         changed: The sequence number at which each chunk's contents last changed.
         touched: The sequence number of the last command for each chunk, even if it changed nothing.
+        announced: The highest sequence number of each volume that came from a cut.
     """
 
     sn: dict[int, int] = field(default_factory=lambda: {5: 0, 6: 0})
+    announced: dict[int, int] = field(default_factory=lambda: {5: 0, 6: 0})
     snapshots: dict[tuple[int, int], SnapshotState] = field(default_factory=dict)
     changed: dict[int, int] = field(default_factory=dict)
     touched: dict[int, int] = field(default_factory=dict)
@@ -67,7 +69,7 @@ class SnapshotState(State):
         volume = self.volumes.get(meta.volume, Volume())
         if meta.epoch < volume.fence or (meta.epoch, meta.generation) < volume.writer:
             return self, "fenced"
-        if meta.sn < self.sn[meta.volume]:
+        if meta.sn < self.sn[meta.volume] or meta.sn > self.sn[meta.volume] > self.announced[meta.volume]:
             return self, "stale"
         state, verdict = State.after(self._at(meta.volume, meta.sn), command)
         return self._noting(state, meta.chunk, meta.sn), verdict
@@ -90,7 +92,7 @@ class SnapshotState(State):
             case CutRequest(volume=volume, live=live):
                 state = self._at(volume, request.sn)
                 kept = {key: each for key, each in state.snapshots.items() if key[0] != volume or key[1] in live}
-                return replace(state, snapshots=kept)
+                return replace(state, snapshots=kept, announced={**self.announced, volume: request.sn})
             case CloneRequest(ranges=[(chunk, 1, source)]):
                 numbers = self.snapshots[request.source_volume, request.snapshot].chunk(source)
                 return self._with_chunk(request.volume, chunk, numbers)

@@ -247,13 +247,14 @@ async def test_deleting_100_snapshots_in_random_order_under_load_frees_all_layer
     for number in range(100):
         taken[str(number)] = await writer.take_snapshot(str(number))
         await asyncio.sleep(0.2)
-    await admin.until("the layers count as provisioned", lambda: admin.world.term().context.snapshot_bytes("default"))
+    await admin.until("the layers are charged", lambda: admin.world.term().context.ledger.totals("default").held)
     assert admin.count_layers() > 300
     for name in rng.sample(sorted(taken), len(taken)):
         assert await writer.last_write_in(name) == taken[name]
         await admin.delete(f"/v@{name}")
         await asyncio.sleep(0.2)
     await admin.until("no layer is left", lambda: not admin.count_layers())
+    await admin.world.term().meter.measure_all()
     assert admin.world.term().context.provisioned_bytes("default") == 2 * GiB
     await writer.take_snapshot("last")
     await writer.stop()
@@ -582,7 +583,7 @@ class Steps:
             await commit(state, *puts, **options)
 
         async def counted_call(caller: CopysetCaller, key: Any, kind: int, *more: Any) -> bytes:
-            if kind != MessageType.LAYER_STATUS:
+            if kind not in (MessageType.LAYER_STATUS, MessageType.USAGE):
                 await self.step()
             return await call(caller, key, kind, *more)
 

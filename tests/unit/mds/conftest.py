@@ -25,6 +25,7 @@ from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.reports import ReplicaReport, ServerReport
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
 from curve_storage.wire.messages import MessageType, split_group
+from curve_storage.wire.snapshots import VolumeUsage
 from tests.support.memory_store import MemoryStore
 
 
@@ -137,6 +138,8 @@ class MiniCluster:
         self.frames: list[tuple[int, tuple[int, int], dict[str, object]]] = []
         self.events: list[tuple[str, dict[str, object]]] = []
         self.before_frame: Callable[[int, tuple[int, int]], None] = lambda kind, key: None
+        # What each volume stores. Its first copyset reports all of it.
+        self.usage: dict[int, VolumeUsage] = {}
         self.term_number = 0
 
     async def lead(self, *, background: bool = False, settled: Callable[[], Any] | None = None) -> LeaderTerm:
@@ -159,8 +162,8 @@ class MiniCluster:
         await self.term.start(background=background)
         return self.term
 
-    async def call(self, address: str, type: int, meta: bytes, timeout: float) -> None:
-        """Deliver a FENCE or DELETE_VOLUME request to a fake chunkserver."""
+    async def call(self, address: str, type: int, meta: bytes, timeout: float) -> bytes:
+        """Deliver a request to a fake chunkserver."""
         disk = next((d for d in self.disks if d.address == address and d.up), None)
         if disk is None:
             # Advance the clock, because nothing else does while the caller retries.
@@ -175,8 +178,12 @@ class MiniCluster:
         if len(online & set(members)) <= len(members) // 2:
             self.clock.advance(timeout)
             raise Unavailable("no quorum", where=address)
+        if type == MessageType.USAGE:
+            copysets = self.term.context.tables.copysets_with_layers
+            return msgspec.msgpack.encode({v: usage for v, usage in self.usage.items() if copysets(v)[:1] == [key]})
         self.before_frame(type, key)
         self.frames.append((MessageType(type), key, body))
+        return b""
 
     def sync(self) -> None:
         """Recompute each chunkserver's replica reports from the Raft groups."""

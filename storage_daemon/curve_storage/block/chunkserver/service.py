@@ -21,7 +21,11 @@ from curve_storage.block.chunkserver.copyset.holds import HeldResult
 from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER, PRESENT, is_layer
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, fenced_error, not_allocated_error
-from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts, old_sequence_error
+from curve_storage.block.chunkserver.copyset.volume_cuts import (
+    VolumeCuts,
+    old_sequence_error,
+    unannounced_sequence_error,
+)
 from curve_storage.block.chunkserver.copyset.writer_table import MAX_WINDOW
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of
 from curve_storage.block.chunkserver.disk.chunk_file import read_buffer
@@ -83,8 +87,6 @@ from curve_storage.wire.token import VOLUME
 _MAX_READ_LENGTH: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
 _MASK: Final = BLOCK_SIZE - 1
 _TABLE_ENTRIES: Final = CHUNK_SIZE // BLOCK_SIZE
-_MAX_PROVISIONAL_SNAPSHOTS: Final = 16
-"""How often a writer may raise its volume's sequence number before the MDS must confirm it."""
 
 log: Final = logs.get("service")
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -237,16 +239,12 @@ class ChunkService:
             refusal = old_sequence_error(meta.volume, cuts.sn)
             self._reply_to_mutation(request, copyset.holds.wrap(meta.volume, refusal), None)
             return False
-        if meta.sn > cuts.sn and not (
-            len(cuts.live) - len(cuts.confirmed()) < _MAX_PROVISIONAL_SNAPSHOTS
+        if meta.sn > cuts.sn and (
+            cuts.is_unannounced
             # The MDS derives snapshot numbers from the time. A forged, higher number would block the next snapshot.
-            and meta.sn <= max(cuts.confirmed_sn, int(self._cluster_clock.wall())) + 1
+            or meta.sn > max(cuts.confirmed_sn, int(self._cluster_clock.wall())) + 1
         ):
-            raise Aborted(
-                f"cannot write with the snapshot sequence number {meta.sn}: the MDS has not announced it yet",
-                where=f"volume {meta.volume}",
-                todo="Retry",
-            )
+            raise unannounced_sequence_error(meta.volume, meta.sn)
         return True
 
     async def _after_election(self, request: Request, copyset: Copyset, handler: Callable[[Request], None]) -> None:

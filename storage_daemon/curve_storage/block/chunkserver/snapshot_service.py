@@ -16,6 +16,7 @@ from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bit
 from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, locate, prefetch_bases
 from curve_storage.block.chunkserver.messages import decode
 from curve_storage.block.chunkserver.service import ChunkService
+from curve_storage.block.chunkserver.space import usage
 from curve_storage.consensus.api import ConsensusHost
 from curve_storage.errors import InvalidArgument
 from curve_storage.wire.messages import MessageType
@@ -29,6 +30,7 @@ from curve_storage.wire.snapshots import (
     ReleaseRequest,
     RetireRequest,
     VolumeRequest,
+    VolumeUsage,
 )
 from curve_storage.wire.token import CLUSTER_SCOPE, SNAPSHOT
 
@@ -53,6 +55,7 @@ class SnapshotService:
             (MessageType.RETIRE, self._handler(RetireRequest, self._propose)),
             (MessageType.FLATTEN, self._handler(VolumeRequest, self._flatten)),
             (MessageType.LAYER_STATUS, self._handler(VolumeRequest, self._status)),
+            (MessageType.USAGE, self._handler(VolumeRequest, self._usage)),
         ):
             server.handle(kind, handler, scope=CLUSTER_SCOPE)
         server.handle(MessageType.CHANGED_BLOCKS, self._handler(ChangedBlocksRequest, self._changes), scope=SNAPSHOT)
@@ -107,6 +110,12 @@ class SnapshotService:
             for layer in stack.layers:
                 sizes[layer.birth] += layer.size
         return LayerStatus(sum(stack.origin is not None for stack in stacks), dict(+sizes))
+
+    async def _usage(self, copyset: Copyset, meta: VolumeRequest) -> dict[int, VolumeUsage]:
+        # The periodic request for all volumes takes no barrier, because that would wake every idle copyset.
+        if meta.volume or copyset.applied_term != copyset.term:
+            await self._host.read_barrier(meta.group)
+        return await usage.measure(copyset, meta.volume)
 
     async def _changes(self, copyset: Copyset, meta: ChangedBlocksRequest) -> list[ChunkChanges]:
         if meta.base is not None and meta.base > meta.snapshot:

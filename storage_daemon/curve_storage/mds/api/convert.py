@@ -6,6 +6,7 @@ from collections import Counter as Tally
 from collections.abc import Iterable
 from typing import cast
 
+from curve_storage import snapshot_space
 from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
@@ -49,6 +50,7 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
         chunk_size=0 if entry.directory else CHUNK_SIZE,
         poolset=entry.poolset,
         allocated=context.tables.allocated(entry.id),
+        space=_volume_space(context, entry),
         labels=entry.labels,
         throttle=pb.Throttle(iops=entry.iops, bytes_per_second=entry.bytes_per_second),
         original_path=entry.original_path if entry.parent == TRASH_ID else "",
@@ -72,6 +74,18 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
             )
             for node, each in sorted(entry.shared.items())
         ],
+    )
+
+
+def _volume_space(context: MdsContext, entry: EntryRecord) -> pb.VolumeSpace | None:
+    usage, account = context.ledger.usage(entry.id), context.ledger.account(entry.id)
+    if account is None or (usage is None and context.tables.allocated(entry.id)):
+        return None
+    return pb.VolumeSpace(
+        allocated=usage.allocated if usage else 0,
+        held=account.held,
+        held_limit=snapshot_space.limit_of(entry.size, entry.labels),
+        charged=account.charged,
     )
 
 

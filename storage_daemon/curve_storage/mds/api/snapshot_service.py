@@ -37,11 +37,10 @@ def _source(term: LeaderTerm, ref: pb.SnapshotRef) -> tuple[int, int]:
     return ref.volume.id or term.namespace.find_volume(ref.volume.path, 0).id, ref.sn
 
 
-def _describe(term: LeaderTerm, snapshot: SnapshotRecord) -> pb.Snapshot:
+def _describe(term: LeaderTerm, snapshot: SnapshotRecord, layers: dict[int, int] | None = None) -> pb.Snapshot:
     tables = term.context.tables
     entry = tables.entries[snapshot.volume]
     following = min((sn for sn in tables.snapshots.get(entry.id, ()) if sn > snapshot.sn), default=math.inf)
-    layers = term.context.layer_bytes.get(entry.id, {})
     return pb.Snapshot(
         volume_id=entry.id,
         sn=snapshot.sn,
@@ -57,7 +56,7 @@ def _describe(term: LeaderTerm, snapshot: SnapshotRecord) -> pb.Snapshot:
         dependants=[tables.path(each) for each in tables.dependants_of(snapshot)],
         volume_deleted=entry.parent == TRASH_ID,
         owner=entry.owner,
-        written_after=sum(size for birth, size in layers.items() if snapshot.sn < birth <= following),
+        written_after=sum(size for birth, size in (layers or {}).items() if snapshot.sn < birth <= following),
     )
 
 
@@ -85,8 +84,8 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
 
     async def Get(self, request: pb.SnapshotRef, context: Context[Any, Any]) -> pb.Snapshot:
         term = await self._term_for_client(context)
-        await term.snapshot_usage.measure(_find(term, request).volume)
-        return _describe(term, _find(term, request))
+        layers = await term.meter.measure_layers(_find(term, request).volume)
+        return _describe(term, _find(term, request), layers)
 
     async def List(self, request: pb.ListRequest, context: Context[Any, Any]) -> pb.SnapshotList:
         term, ref = await self._confirmed_term(context), request.volume

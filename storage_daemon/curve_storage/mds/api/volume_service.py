@@ -82,12 +82,14 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         return reply
 
     async def DeleteVolume(self, request: pb.DeleteVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
-        await self._run(
-            context,
-            lambda term: term.namespace.delete(
-                request.volume.path, request.volume.id, force=request.force, keep_snapshots=request.keep_snapshots
-            ),
-        )
+        async def delete(term: LeaderTerm) -> None:
+            path, volume = request.volume.path, request.volume.id
+            await term.namespace.delete(path, volume, force=request.force, keep_snapshots=request.keep_snapshots)
+            # The volume is charged for all its segments until it has been measured.
+            with suppress(NotFound):
+                await term.meter.measure(volume or term.namespace.find_with_deleted(path, 0)[0])
+
+        await self._run(context, delete)
         return pb.Empty()
 
     async def RecoverVolume(self, request: pb.RecoverVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:

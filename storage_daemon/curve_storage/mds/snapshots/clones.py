@@ -33,6 +33,7 @@ from curve_storage.mds.state.records import (
     SnapshotRecord,
 )
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import chunk_ids, paths
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
@@ -102,7 +103,7 @@ class Clones:
         if (entry := self._find_existing(volume, sn, target)) is not None:
             await self.complete(entry.id, timeout)
             return self._namespace.find_volume("", entry.id)
-        flushed = not sn and await self._snapshots.flush(volume)
+        flushed = not sn and await self._snapshots.prepare(volume)
         try:
             # The source's lock keeps the snapshot from being deleted until the clone's record refers to it.
             async with self._context.locks.hold(volume):
@@ -134,7 +135,8 @@ class Clones:
         origin = Origin(volume, sn, tables.snapshot_name(snapshot) if snapshot else tables.path(source))
         size = self._check_target(target, source.poolset, (snapshot or source).size)
         names = paths.split_new(target.path)
-        with context.reserve_space(source.poolset, size):
+        inherited = context.ledger.inheritance(volume, (snapshot or source).size)
+        with context.reserve_space(source.poolset, size, tenant_of(target.owner, target.labels), inherited=inherited):
             self._admit(source, sn, target.path)
             parent = await self._namespace.resolve_parent(names, target.create_parents, target.owner)
             entry_id = await context.state.reserve("entry")

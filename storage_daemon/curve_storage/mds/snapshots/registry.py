@@ -11,8 +11,8 @@ If the third step is never reached, the cleaner sends the pending cut, which rem
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
 
@@ -28,6 +28,7 @@ from curve_storage.errors import (
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.health import join_truncated
 from curve_storage.mds.snapshots.flushes import Flushes
+from curve_storage.mds.snapshots.usage import SpaceMeter
 from curve_storage.mds.state.records import EntryRecord, SnapshotRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.volumes import paths
@@ -49,7 +50,13 @@ class Snapshots:
     """The snapshots of all volumes."""
 
     def __init__(
-        self, context: MdsContext, namespace: Namespace, sessions: Sessions, cuts: Cuts, flushes: Flushes
+        self,
+        context: MdsContext,
+        namespace: Namespace,
+        sessions: Sessions,
+        cuts: Cuts,
+        flushes: Flushes,
+        meter: SpaceMeter,
     ) -> None:
         self._context = context
         self._tables = context.tables
@@ -57,6 +64,7 @@ class Snapshots:
         self._sessions = sessions
         self._cuts = cuts
         self._flushes = flushes
+        self._meter = meter
         self._names_being_taken: set[str] = set()
 
     # ---- Lookup
@@ -98,6 +106,7 @@ class Snapshots:
 
         Raises:
             AlreadyExists: The name must be unique, and other snapshots have it.
+            SnapshotSpaceFull: The snapshots of a volume hold as much space as they may.
             Unavailable: A copyset did not answer in time. No snapshot remains.
         """
         paths.check_snapshot_name(name)
@@ -111,7 +120,7 @@ class Snapshots:
         unique_name = unique_name or bool(group_name)
         if existing := self._find_existing(volumes, name, group_name, unique_name):
             return existing
-        flushed = await gather_all([self.flush(volume, skip=skip_flush) for volume in volumes])
+        flushed = await gather_all([self.prepare(volume, skip_flush=skip_flush) for volume in volumes])
         drafts = [
             SnapshotRecord(volume=volume, name=name, group=group_name, flushed=done, labels=labels or {})
             for volume, done in zip(volumes, flushed, strict=True)
@@ -141,12 +150,16 @@ class Snapshots:
             )
         return sorted(found, key=lambda each: volumes.index(each.volume))
 
-    async def flush(self, volume: int, *, skip: bool = False) -> bool:
-        """Have the volume's cache written back, and return whether no earlier write can still be in a cache."""
+    async def prepare(self, volume: int, *, skip_flush: bool = False) -> bool:
+        """Check that the volume may have another snapshot, and have its cache written back.
+
+        Return whether no earlier write can still be in a cache.
+        """
+        await self._meter.check_limit(self._check_ready(volume))
         entry = self._check_ready(volume)
         if not self._sessions.live_writers(volume) and (entry.read_only_attach or not entry.attached_node):
             return True
-        return not skip and await self._flushes.flush(entry)
+        return not skip_flush and await self._flushes.flush(entry)
 
     def _check_ready(self, volume: int) -> EntryRecord:
         """Return the volume, or raise the reason why no snapshot of it can be taken."""
@@ -171,23 +184,36 @@ class Snapshots:
             snapshots.append(replace(draft, sn=sn, size=entry.size, created_ms=context.now_ms()))
             cuts.append(Cut(entry.id, version, sn + 1, [*self._cuts.current(entry).live, sn]))
         names = join_truncated([self._tables.snapshot_name(each) for each in snapshots])
+        limit = min(timeout, context.config.fence_timeout)
+        with self._reporting_failure(names):
+            await gather_all([self._send_pending_cut(entry.id, limit) for entry in entries])
         await context.state.commit(*entries)
-        try:
+        with self._reporting_failure(names):
             if len(cuts) > 1:
                 await self._cut_with_hold(cuts)
             else:
-                copysets = self._tables.copysets_with_layers(cuts[0].volume)
-                await self._cuts.send(cuts[0], copysets, min(timeout, context.config.fence_timeout))
+                await self._cuts.send(cuts[0], self._tables.copysets_with_layers(cuts[0].volume), limit)
+        await context.state.commit(*snapshots, *(replace(each, sent_cut_version=each.cut_version) for each in entries))
+        context.on_event("snapshot_created", {"snapshots": names})
+        return snapshots
+
+    @contextmanager
+    def _reporting_failure(self, names: str) -> Iterator[None]:
+        try:
+            yield
         except CurveError as error:
-            context.on_event("snapshot_failed", {"snapshots": names, "why": str(error)})
+            self._context.on_event("snapshot_failed", {"snapshots": names, "why": str(error)})
             raise Unavailable(
                 f"cannot take the snapshot: {error}",
                 where=names,
                 todo="Retry. If `curve status` reports chunkservers as down, start them first",
             ) from error
-        await context.state.commit(*snapshots, *(replace(each, sent_cut_version=each.cut_version) for each in entries))
-        context.on_event("snapshot_created", {"snapshots": names})
-        return snapshots
+
+    async def _send_pending_cut(self, volume: int, timeout: float) -> None:
+        """Announce the volume's present number, because a copyset accepts only one further number from a writer."""
+        entry = self._tables.entries[volume]
+        if entry.sent_cut_version != entry.cut_version:
+            await self._cuts.send(self._cuts.current(entry), self._tables.copysets_with_layers(volume), timeout)
 
     async def _cut_with_hold(self, cuts: Sequence[Cut]) -> None:
         """Cut several volumes so that no write is acknowledged after one cut and before another."""

@@ -1,20 +1,31 @@
-"""Measure the space that snapshots take, so that it is not provisioned to volumes as well."""
+"""Measure the space of volumes and their snapshots for the ledger, and enforce the limit on it."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
+from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
+from curve_storage import snapshot_space
+from curve_storage.aio.pacing import batches
+from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.state.records import EntryRecord
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.view.ledger import Need
+from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.wire.messages import MessageType, group_id
-from curve_storage.wire.snapshots import LayerStatus, VolumeRequest
+from curve_storage.wire.snapshots import LayerStatus, VolumeRequest, VolumeUsage
 
-INTERVAL_SECONDS = 30.0
-_TIMEOUT_SECONDS = 1.0
+INTERVAL_SECONDS = 3.0
+_MEASURE_EVERY_SECONDS = 30.0
+_TIMEOUT_SECONDS = 2.0
+_CONCURRENT_COPYSETS = 8
+_decode_usage = msgspec.msgpack.Decoder(dict[int, VolumeUsage]).decode
 
 
 async def query_layers(
@@ -26,28 +37,130 @@ async def query_layers(
     return [msgspec.msgpack.decode(reply, type=LayerStatus) for reply in replies]
 
 
-class SnapshotUsage:
-    """Keeps `MdsContext.layer_bytes` up to date."""
+class SpaceMeter:
+    """Asks the copysets what each volume stores. The previous figures are kept if a copyset does not answer."""
 
     def __init__(self, context: MdsContext, caller: CopysetCaller) -> None:
         self._context = context
+        self._tables = context.tables
         self._caller = caller
+        # The volumes that the running `measure_all` has yet to record, as they were when it began.
+        self._unrecorded: dict[int, EntryRecord] = {}
+        self._next_measurement = 0.0
+
+    async def run_once(self) -> None:
+        """Measure all volumes if that is due. A new leader tries again at once while the copysets are reporting in."""
+        context = self._context
+        now = context.clock.monotonic()
+        if now >= self._next_measurement:
+            is_complete = await self.measure_all()
+            if is_complete or now - context.monitor.started >= _MEASURE_EVERY_SECONDS:
+                self._next_measurement = now + _MEASURE_EVERY_SECONDS
 
     async def measure(self, volume: int) -> None:
-        """Measure the layers of one volume. The previous figures are kept if a copyset does not answer."""
-        tables = self._context.tables
+        """Measure one volume now."""
+        entry = self._tables.entries.get(volume)
+        if entry is None or entry.directory or self._tables.is_removable(entry):
+            return
+        requests = {key: VolumeRequest(group_id(*key), volume) for key in self._tables.copysets_with_layers(volume)}
         try:
-            replies = await query_layers(tables, self._caller, volume, MessageType.LAYER_STATUS, _TIMEOUT_SECONDS)
+            replies = await self._caller.request_all(MessageType.USAGE, requests, _TIMEOUT_SECONDS)
         except CurveError:
             return
-        total: Counter[int] = Counter()
-        for reply in replies:
-            total.update(reply.layer_bytes)
-        self._context.layer_bytes[volume] = total
+        total = VolumeUsage()
+        async for batch in batches(replies):
+            for reply in batch:
+                total.add(_decode_usage(reply).get(volume, VolumeUsage()))
+        self._unrecorded.pop(volume, None)
+        self._context.ledger.record(entry, total)
 
-    async def measure_all(self) -> None:
+    async def measure_all(self) -> bool:
+        """Measure all volumes, with one request to each copyset that has chunks. Return whether all have answered."""
+        tables, ledger = self._tables, self._context.ledger
+        self._unrecorded = dict(tables.entries)
+        totals: defaultdict[int, VolumeUsage] = defaultdict(VolumeUsage)
+        silent: set[CopysetKey] = set()
+        async for keys in batches(list(tables.chunks_in), _CONCURRENT_COPYSETS):
+            replies = await gather_all([self._ask(key) for key in keys])
+            for key, reply in zip(keys, replies, strict=True):
+                if reply is None:
+                    silent.add(key)
+                else:
+                    for volume, usage in _decode_usage(reply).items():
+                        totals[volume].add(usage)
+        async for volumes in batches(list(self._unrecorded), 50):
+            for volume in volumes:
+                entry = self._unrecorded.pop(volume, None)
+                if entry is not None and not (silent and silent.intersection(tables.segments_of(volume).copysets())):
+                    ledger.record(entry, totals[volume])
+            ledger.refresh()
+        for volume in [volume for volume, usage in totals.items() if usage.unannounced_sn]:
+            await self._remove_forged_snapshot(volume, totals[volume])
+        return not silent
+
+    async def _ask(self, key: CopysetKey) -> bytes | None:
+        record, context = self._tables.copysets.get(key), self._context
+        if record is not None and context.monitor.is_available(record, context.clock.monotonic()):
+            meta = msgspec.msgpack.encode(VolumeRequest(group_id(*key), 0))
+            with suppress(CurveError):
+                return await self._caller.request(key, MessageType.USAGE, meta, _TIMEOUT_SECONDS)
+        return None
+
+    async def _remove_forged_snapshot(self, volume: int, usage: VolumeUsage) -> None:
+        """Adopt a snapshot number that a writer has made up, so that the next cut drops the snapshot that it caused."""
         context = self._context
-        for volume in context.layer_bytes.keys() - context.tables.snapshots.keys():
-            del context.layer_bytes[volume]
-        for volume in list(context.tables.snapshots):
-            await self.measure(volume)
+        async with context.locks.hold(volume):
+            entry = self._tables.entries.get(volume)
+            if entry is None or usage.unannounced_sn <= entry.sn or entry.pending_clone or self._tables.restore:
+                return
+            # The cut lets the writer forge another number, so it must wait while the layers of earlier ones pile up.
+            if usage.held > snapshot_space.limit_of(entry.size, entry.labels) + 2 * entry.size:
+                return
+            version = context.next_epoch(entry.cut_version)
+            await context.state.commit(replace(entry, sn=usage.unannounced_sn, cut_version=version))
+        context.on_event("snapshot_number_forged", {"volume": volume, "sn": usage.unannounced_sn})
+
+    async def measure_layers(self, volume: int) -> dict[int, int]:
+        """Return the bytes in a volume's layers by the snapshot number of their creation, or nothing if unknown."""
+        total: Counter[int] = Counter()
+        with suppress(CurveError):
+            kind = MessageType.LAYER_STATUS
+            for reply in await query_layers(self._tables, self._caller, volume, kind, _TIMEOUT_SECONDS):
+                total.update(reply.layer_bytes)
+        return total
+
+    async def check_limit(self, entry: EntryRecord) -> None:
+        """Raise SnapshotSpaceFull if a volume's snapshots hold too much for another one to be taken.
+
+        From half of the limit on, its clones in the trash give way if they keep snapshots that have been deleted. If it
+        is at the limit because of its deleted sources, it is flattened, so that a later request succeeds.
+        """
+        if entry.sn:
+            await self.measure(entry.id)
+        ledger = self._context.ledger
+        own, limit = (ledger.usage(entry.id) or VolumeUsage()).held, snapshot_space.limit_of(entry.size, entry.labels)
+        # Otherwise a volume that is cloned and deleted again and again could keep any amount of data.
+        held = own + ledger.held_by_deleted_sources(entry.id)
+        if 2 * held >= limit:
+            self._displace_trashed_clones(entry.id)
+        if own < limit <= held:
+            await self._start_flattening(entry.id)
+        claim = entry.labels.get(CLAIM_LABEL)
+        name = f"PVC {claim}" if claim else f"volume {self._tables.path(entry)}"
+        snapshot_space.check_limit(name, held, entry.size, entry.labels)
+
+    async def _start_flattening(self, volume: int) -> None:
+        async with self._context.locks.hold(volume):
+            entry = self._tables.entries.get(volume)
+            if entry is not None and entry.sources and not entry.flattening:
+                await self._context.state.commit(replace(entry, flattening=True))
+
+    def _displace_trashed_clones(self, volume: int) -> None:
+        ledger = self._context.ledger
+        displaced: set[int] = set()
+        for snapshot in self._tables.snapshots_of(volume):
+            clones = self._tables.dependants_of(snapshot) if snapshot.hidden else []
+            accounts = (ledger.account(clone.id) for clone in clones)
+            if all(account is not None and account.need is not Need.IN_USE for account in accounts):
+                displaced.update(*(ledger.purged_with(clone.id) for clone in clones))
+        self._context.displace(sorted(displaced))

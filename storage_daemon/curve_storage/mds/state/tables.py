@@ -127,6 +127,8 @@ class Tables:
     address_version: int = 0
     # For each chunkserver, increases whenever the membership of one of its copysets changes.
     versions: Tally[int] = field(default_factory=Tally)
+    # If this is set, it receives the ID of each volume whose entry, snapshots, segments or findings change.
+    changed_volumes: set[int] | None = field(default=None, compare=False)
 
     def find(self, record: EtcdRecord) -> EtcdRecord | None:
         """Return the current in-memory version of `record`, looked up by its key, or None.
@@ -178,6 +180,7 @@ class Tables:
         old = self.find(record)
         if old is not None:
             self._unindex(old)
+        self._note_change(record)
         match record:
             case EntryRecord():
                 if (change := _is_deleted(record) - _is_deleted(old)) and record.id in self.segments:
@@ -226,7 +229,16 @@ class Tables:
             case FindingRecord():
                 self.findings[record.kind, record.id] = record
 
+    def _note_change(self, record: EtcdRecord) -> None:
+        if self.changed_volumes is not None:
+            match record:
+                case SegmentRecord() | SnapshotRecord():
+                    self.changed_volumes.add(record.volume)
+                case EntryRecord() | FindingRecord():
+                    self.changed_volumes.add(record.id)
+
     def remove(self, record: EtcdRecord) -> None:
+        self._note_change(record)
         if isinstance(record, EntryRecord) and _is_deleted(record):
             self._count_deleted(self.segments_of(record.id).count_chunks().items(), -1)
         self._unindex(record)
@@ -290,6 +302,7 @@ class Tables:
             segments = self.segments[record.volume] = VolumeSegments(record.volume)
         elif record.index in segments:
             self._count_chunks(segments[record.index], -1)
+        self._note_change(record)
         segments.put(record)
         self._count_chunks(record, 1)
 

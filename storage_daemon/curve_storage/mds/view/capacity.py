@@ -121,8 +121,7 @@ def check_provisioning(
         f"{format_size(remaining)} is left"
         + (f" (over-provisioning {over_provisioning:g})" if over_provisioning != 1 else ""),
         where=f"poolset {poolset}",
-        todo="Add chunkservers, delete volumes, empty the trash with `curve volume purge`, or raise "
-        "over_provisioning of the MDS",
+        todo="Add chunkservers, delete volumes or snapshots, or raise over_provisioning of the MDS",
     )
 
 

@@ -1,7 +1,7 @@
 """Permanently remove deleted volumes: first their chunks on the chunkservers, then their metadata.
 
-Volumes are purged from the trash after the retention time. A volume keeps its segment records until every copyset
-has confirmed that the chunks are gone, so space is never counted as free too early. Every step is idempotent.
+Volumes are purged from the trash after the retention time, or earlier if their space is needed. A volume keeps its
+segment records until every copyset has confirmed that the chunks are gone. Every step is idempotent.
 A volume is not removed while it has snapshots, or while another volume shares its data.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Awaitable, Iterable
+from functools import partial
 from itertools import chain
 
 from curve_storage.aio.pacing import Turnstile, batches
@@ -18,6 +19,8 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, FreedSegmentRecord, SegmentRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view import trash
+from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
 from curve_storage.mds.volumes.namespace import Namespace
 
@@ -27,6 +30,9 @@ CHUNKS_PER_CALL = 10_000
 """The most chunks to delete in one call. A chunkserver serves no other request while it handles them."""
 MAX_RECENTLY_REMOVED = 1000
 """The number of recently removed volume IDs that are included in heartbeat replies."""
+FULL_DISK_INTERVAL = 10.0
+"""Seconds between two purges for full disks, in which the heartbeats come to show the effect of the first."""
+_MIN_FREE_FRACTION = 0.02
 
 
 class VolumeGarbageCollector:
@@ -45,11 +51,45 @@ class VolumeGarbageCollector:
         """Purge expired volumes, attempt all pending removals, and return the number of volumes removed."""
         if self._context.is_time_trusted() and not self._context.time.disputed:
             await self._namespace.purge(int(self._context.config.trash_retention * 1000))
+        await self._purge_displaced()
         done = 0
         for entry in self._context.tables.deleting():
             if self._context.tables.is_removable(entry):
                 done += await self._attempt(entry.id, self._remove_volume(entry))
         return done
+
+    async def relieve_full_disks(self) -> None:
+        """Purge the oldest volumes with data on disks that are about to be full, except for each tenant's share."""
+        context, tables = self._context, self._context.tables
+        for pool in context.block_pools():
+            if not context.ledger.totals(pool.poolset).reclaimable:
+                continue
+            full = [disk for disk in context.members_of_pool(pool) if self._is_about_to_be_full(disk)]
+            if not full:
+                continue
+            copysets = {key for disk in full for key in tables.copysets_of[disk]}
+            wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * _MIN_FREE_FRACTION)
+            capacity, helps = context.poolset_capacity(pool.poolset), partial(self._have_data_in, copysets)
+            context.displace(trash.choose_to_purge(context.ledger, pool.poolset, capacity, wanted, may_purge=helps)[0])
+        await self._purge_displaced()
+
+    def _is_about_to_be_full(self, disk: int) -> bool:
+        context = self._context
+        state = context.monitor.servers.get(disk)
+        if state is None or context.monitor.online(disk, context.clock.monotonic()) is not OnlineState.ONLINE:
+            return False
+        return state.beat.disk is DiskState.FULL or state.beat.used > state.beat.capacity * (1 - _MIN_FREE_FRACTION)
+
+    def _have_data_in(self, copysets: set[CopysetKey], volumes: set[int]) -> bool:
+        return any(not copysets.isdisjoint(self._context.tables.segments_of(each).copysets()) for each in volumes)
+
+    async def _purge_displaced(self) -> None:
+        context = self._context
+        for volume in sorted(context.displaced):
+            entry = context.tables.entries.get(volume)
+            if entry is not None and context.ledger.is_purged(entry) and await self._namespace.purge_volume(entry):
+                context.on_event("volume_purged_for_space", {"volume": volume, "path": entry.original_path})
+            context.displaced.discard(volume)
 
     async def _attempt(self, volume: int, removal: Awaitable[None]) -> int:
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from curve_storage import snapshot_space
 from curve_storage.errors import (
     Aborted,
     AlreadyExists,
@@ -20,6 +21,7 @@ from curve_storage.errors import (
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID, EntryRecord
+from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
 
@@ -134,13 +136,14 @@ class Namespace:
         names = paths.split_new(path)
         poolset = poolset or DEFAULT_POOLSET
         paths.check_size(size, self._context.config, where=path)
+        snapshot_space.select_label(labels or {})
         parent = await self.resolve_parent(names, create_parents, owner)
         async with self._context.directories.hold(parent.id):
             self._check_directory_unchanged(parent, path)
             existing = self._child(parent, names[-1])
             if existing is not None:
                 return self._check_matches(existing, path, size=size, owner=owner, poolset=poolset)
-            with self._context.reserve_space(poolset, size):
+            with self._context.reserve_space(poolset, size, tenant_of(owner, labels or {})):
                 entry = EntryRecord(
                     id=await self._context.state.reserve("entry"),
                     parent=parent.id,
@@ -366,14 +369,17 @@ class Namespace:
             entry = self._reload(entry)
             if entry.parent != TRASH_ID:
                 return entry
-            if entry.status == DELETING:
+            if self._context.ledger.is_purged(entry):
                 raise FailedPrecondition(
                     "the volume is being permanently removed and cannot be recovered",
                     where=entry.original_path,
                     todo="",
                 )
             self._check_target_free(parent, names[-1], target)
-            with self._context.reserve_space(entry.poolset, entry.size - self._context.tables.allocated(entry.id)):
+            account = self._context.ledger.account(entry.id)
+            assert account is not None
+            growth = max(0, entry.size + account.held - account.charged)
+            with self._context.reserve_space(entry.poolset, growth, account.tenant, recovered=entry.id):
                 changed = msgspec.structs.replace(
                     entry, parent=parent.id, name=names[-1], original_path="", deleted_ms=0
                 )
@@ -383,18 +389,23 @@ class Namespace:
     async def purge(self, older_than_ms: int) -> int:
         """Mark for removal the volumes deleted at least `older_than_ms` ago, and return their number."""
         limit = self._context.now_ms() - older_than_ms
-        purged = 0
-        for entry in self._context.tables.trashed():
-            held = (restore_findings.TRASHED, entry.id) in self._context.tables.findings
-            if entry.status == DELETING or entry.deleted_ms > limit or held:
-                continue
-            async with self._context.locks.hold(entry.id):
-                now = self._context.tables.entries.get(entry.id)
-                if now is None or now.parent != TRASH_ID or now.status == DELETING:
-                    continue
-                await self._context.state.commit(msgspec.structs.replace(now, status=DELETING))
-                purged += 1
-        return purged
+        old = [entry for entry in self._context.tables.trashed() if entry.deleted_ms <= limit]
+        return sum([await self.purge_volume(entry) for entry in old if entry.status != DELETING])
+
+    async def purge_volume(self, entry: EntryRecord) -> bool:
+        """Mark a volume in the trash for removal. Return False if it has changed, or a restore's finding keeps it."""
+        tables = self._context.tables
+        async with self._context.locks.hold(entry.id):
+            now = tables.entries.get(entry.id)
+            if (
+                now is None
+                or (now.parent, now.deleted_ms) != (TRASH_ID, entry.deleted_ms)
+                or now.status == DELETING
+                or (restore_findings.TRASHED, entry.id) in tables.findings
+            ):
+                return False
+            await self._context.state.commit(msgspec.structs.replace(now, status=DELETING))
+            return True
 
     # ---- Modification
 
@@ -441,7 +452,7 @@ class Namespace:
                 return entry
             where = self._context.tables.path(entry)
             paths.check_size(size, self._context.config, where=where)
-            with self._context.reserve_space(entry.poolset, size - entry.size):
+            with self._context.reserve_space(entry.poolset, size - entry.size, tenant_of(entry.owner, entry.labels)):
                 changed = msgspec.structs.replace(entry, size=size)
                 await self._context.state.commit(changed)
             return changed
@@ -457,6 +468,7 @@ class Namespace:
         async with self._context.locks.hold(entry.id):
             entry = self.find_volume("", entry.id)
             merged = {k: v for k, v in {**entry.labels, **labels}.items() if v}
+            snapshot_space.select_label(merged)
             iops, rate = throttle if throttle is not None else (entry.iops, entry.bytes_per_second)
             changed = msgspec.structs.replace(entry, labels=merged, iops=iops, bytes_per_second=rate)
             if changed != entry:

@@ -33,7 +33,7 @@ from curve_storage.errors import (
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.wire.inventory import CloneRange, InventoryRequest, VolumeCut
 from curve_storage.wire.messages import MessageType
-from curve_storage.wire.snapshots import ChunkChanges, LayerStatus
+from curve_storage.wire.snapshots import ChunkChanges, LayerStatus, VolumeUsage
 from curve_storage.wire.token import snapshot_scope, volume_scope
 from tests.unit.block.chunkserver.data_port_node import (  # noqa: F401
     VOLUME,
@@ -90,6 +90,9 @@ class Port:
 
     async def status(self, volume: int = VOLUME, kind: MessageType = MessageType.LAYER_STATUS) -> LayerStatus:
         return msgspec.msgpack.decode(await self.send(kind, volume), type=LayerStatus)
+
+    async def usage(self, volume: int = 0) -> dict[int, VolumeUsage]:
+        return msgspec.msgpack.decode(await self.send(MessageType.USAGE, volume), type=dict[int, VolumeUsage])
 
     def compactor(self) -> Compactor:
         node = self.node
@@ -163,6 +166,31 @@ async def test_older_cut_has_no_effect_and_a_deleted_snapshot_stays_deleted(port
 async def test_write_with_a_number_from_the_future_is_refused(port: Port) -> None:
     with pytest.raises(Aborted, match="has not announced"):
         await port.write(1, 0, 4, sn=int(SystemClock().wall()) + 3600)
+
+
+async def test_writer_can_raise_the_number_only_once_between_two_cuts(port: Port) -> None:
+    results = await asyncio.gather(*(port.write(1, 0, sn, sn=sn) for sn in range(20, 30)), return_exceptions=True)
+    assert results[0] is None and all(isinstance(each, Aborted) for each in results[1:])
+    assert len(port.files()) == 1 and (await port.usage())[VOLUME].unannounced_sn == 20
+    await port.cut(10, sn=20)
+    await port.write(1, 0, 5, sn=21)
+
+
+async def test_usage_counts_each_file_once_for_its_owner(port: Port) -> None:
+    layer = DATA_START + BLOCK_SIZE
+    await port.write(1, 1, 3)
+    await port.write(2, 0, 7)
+    await port.clone(6, 100, 10)
+    await port.write(100, 2, 3, volume=6)
+    clone = VolumeUsage(layer, layer, layer, {VOLUME: CHUNK_SIZE - BLOCK_SIZE})
+    assert await port.usage() == {
+        VOLUME: VolumeUsage(2 * CHUNK_SIZE + layer, 2 * CHUNK_SIZE, CHUNK_SIZE + layer),
+        6: clone,
+    }
+    assert await port.usage(6) == {6: clone}
+    await port.cut()
+    await port.send(MessageType.RETIRE, chunks=[1, 2])
+    assert await port.usage() == {VOLUME: VolumeUsage(CHUNK_SIZE, 0, 0), 6: clone}
 
 
 async def test_hold_survives_a_restart_and_delays_replies_until_its_release(port: Port) -> None:

@@ -154,6 +154,11 @@ class LayerTable:
                 return Move(chunk, source.file, layers[start].file, source.owned, source.data)
         return None
 
+    def last_snapshot(self, stack: LayerStack) -> int:
+        """Return the newest snapshot that a chunk must preserve, or -1. No snapshot sees the layers born after it."""
+        snapshots = self._retained(stack)
+        return snapshots[-1] if snapshots else -1
+
     def _retained(self, stack: LayerStack) -> list[int]:
         """Return the snapshots of a chunk that must be preserved, including deleted ones that clones still read."""
         live, clones = self.volumes[stack.volume].live, self._clones.get(stack.chunk)

@@ -26,7 +26,7 @@ from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange,
 from curve_storage.block.chunkserver.copyset.holds import HeldResult, WriteHolds
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
-from curve_storage.block.chunkserver.copyset.volume_cuts import old_sequence_error
+from curve_storage.block.chunkserver.copyset.volume_cuts import old_sequence_error, unannounced_sequence_error
 from curve_storage.block.chunkserver.copyset.writer_table import DELETED, WriteAdmission, WriterTable
 from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, FileHandle
@@ -382,7 +382,7 @@ class Copyset:
         return not_allocated_error(chunk, volume)
 
     def _check_sn(self, meta: ChunkMeta | VectorMeta) -> CurveError | None:
-        """Compare a mutation's snapshot sequence number with the volume's, and return the refusal if it is too old.
+        """Compare a mutation's snapshot sequence number with the volume's, and return the refusal if it is not valid.
 
         This comes before the writer table notes the request, because the writer repeats it under the same number.
         """
@@ -392,6 +392,9 @@ class Copyset:
         if meta.sn < cuts.sn:
             return old_sequence_error(meta.volume, cuts.sn)
         if meta.sn > cuts.sn:
+            # The leader cannot rule this out, because several such requests may be proposed before one is applied.
+            if cuts.is_unannounced:
+                return unannounced_sequence_error(meta.volume, meta.sn)
             cuts.advance(meta.sn)
         return None
 

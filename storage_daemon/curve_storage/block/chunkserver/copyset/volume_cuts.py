@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from curve_storage.errors import FailedPrecondition, OldSequence, SnapshotGone
+from curve_storage.errors import Aborted, FailedPrecondition, OldSequence, SnapshotGone
 from curve_storage.wire.snapshots import CutRequest
 
 
@@ -33,10 +33,17 @@ class VolumeCuts(msgspec.Struct):
         """Return the snapshots that the MDS has announced."""
         return [snapshot for snapshot in self.live if snapshot < self.confirmed_sn]
 
+    @property
+    def is_unannounced(self) -> bool:
+        """Whether a writer has raised the sequence number, and no cut has confirmed it since."""
+        return self.sn > self.confirmed_sn
+
     def advance(self, sn: int) -> None:
         """Adopt a higher sequence number from a writer, which has learned it from a copyset that was cut earlier.
 
-        A provisional snapshot preserves the present contents until the CUT command arrives here too.
+        A provisional snapshot preserves the present contents until the CUT command arrives here too. It can take as
+        much space as the volume, so the caller must refuse a further number while `is_unannounced`. The MDS issues a
+        number only after all copysets have confirmed the previous one.
         """
         self.live = [*self.live, sn - 1]
         self.sn = sn
@@ -71,6 +78,15 @@ def old_sequence_error(volume: int, sn: int) -> OldSequence:
         sn=sn,
         where=f"volume {volume}",
         todo="Upgrade this client if the error persists",
+    )
+
+
+def unannounced_sequence_error(volume: int, sn: int) -> Aborted:
+    """Build the error that makes a writer wait until the MDS has announced its sequence number."""
+    return Aborted(
+        f"cannot write with the snapshot sequence number {sn}: the MDS has not announced it yet",
+        where=f"volume {volume}",
+        todo="Retry",
     )
 
 

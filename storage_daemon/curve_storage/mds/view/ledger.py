@@ -1,0 +1,275 @@
+"""Charge the space of each poolset to its volumes, as docs/concepts/space.md describes.
+
+The ledger keeps an account for each volume, and totals for each poolset. An account is computed again only when the
+records or the measured usage of its volume, or the account of one of its clones, have changed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import NamedTuple
+
+from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state.records import DELETING, TRASH_ID, EntryRecord
+from curve_storage.mds.state.tables import Tables
+from curve_storage.telemetry.claims import claim_of
+from curve_storage.wire.snapshots import VolumeUsage
+
+
+class Need(Enum):
+    """Why data is kept."""
+
+    IN_USE = "a volume or a snapshot needs it"
+    TRASH = "only volumes in the trash need it"
+    NONE = "it is being freed"
+
+
+class Account(NamedTuple):
+    """What one volume is charged, in bytes per replica.
+
+    Attributes:
+        need: Why the volume's data is kept.
+        snapshot_need: Why the data of its snapshots is kept.
+        held: What it stores only for its snapshots.
+        reclaimable: By how much `charged` falls when the volumes that `SpaceLedger.purged_with` returns are purged.
+        deleted_ms: When the volume or else the last of its clones was deleted.
+        sources: The volumes whose snapshots it depends on.
+        shared: What a volume that is not deleted reads from other volumes, by their IDs.
+    """
+
+    poolset: str
+    tenant: str
+    need: Need
+    snapshot_need: Need
+    charged: int
+    held: int
+    reclaimable: int
+    deleted_ms: int
+    sources: frozenset[int]
+    shared: dict[int, int]
+
+
+class Totals(NamedTuple):
+    """The sums of the accounts in a poolset."""
+
+    charged: int = 0
+    held: int = 0
+    reclaimable: int = 0
+
+
+def tenant_of(owner: str, labels: dict[str, str]) -> str:
+    """Return the tenant of a volume, which is the namespace of its PVC, or else its owner."""
+    namespace = claim_of(labels)[0]
+    return f"namespace {namespace}" if namespace else f"owner {owner}"
+
+
+class SpaceLedger:
+    """The accounts of all volumes."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._changed = tables.changed_volumes = set(tables.entries)
+        self._accounts: dict[int, Account] = {}
+        self._totals: dict[str, Totals] = {}
+        # The usage of each volume, with the `deleted_ms` that it had when the measurement began.
+        self._measured: dict[int, tuple[VolumeUsage, int]] = {}
+        # For each volume, the bytes that each of its clones reads from it.
+        self._readers: dict[int, dict[int, int]] = {}
+        self._reclaimable: set[int] = set()
+        # The volumes that count as purged although their records do not say so yet, with the number of reasons.
+        self._giving_way: Counter[int] = Counter()
+
+    # ---- Input
+
+    def record(self, entry: EntryRecord, usage: VolumeUsage) -> None:
+        """Store the usage of a volume. `entry` is its record from before the measurement began."""
+        # A clone that is not complete does not show yet what it shares.
+        if entry.pending_clone is None and self._measured.get(entry.id) != (usage, entry.deleted_ms):
+            self._measured[entry.id] = usage, entry.deleted_ms
+            self._changed.add(entry.id)
+
+    def count_as_purged(self, volumes: Iterable[int]) -> None:
+        """Treat volumes in the trash as purged, until their records say so or `cancel_purge` is called."""
+        for volume in volumes:
+            self._giving_way[volume] += 1
+            self._changed.add(volume)
+
+    def cancel_purge(self, volumes: list[int]) -> None:
+        self._giving_way -= Counter(volumes)
+        self._changed.update(volumes)
+
+    # ---- Queries
+
+    def is_purged(self, entry: EntryRecord) -> bool:
+        """Return whether a volume has been purged, or has been chosen to give way."""
+        return entry.status == DELETING or (entry.parent == TRASH_ID and entry.id in self._giving_way)
+
+    def usage(self, volume: int) -> VolumeUsage | None:
+        """Return the last measurement of a volume, or None if there has been none in this leadership term."""
+        measured = self._measured.get(volume)
+        return measured[0] if measured else None
+
+    def account(self, volume: int) -> Account | None:
+        self.refresh()
+        return self._accounts.get(volume)
+
+    def totals(self, poolset: str) -> Totals:
+        self.refresh()
+        return self._totals.get(poolset, Totals())
+
+    def reclaimable_accounts(self, poolset: str) -> dict[int, Account]:
+        """Return the accounts in a poolset whose charge would fall if the trash were purged, by volume ID."""
+        self.refresh()
+        return {each: self._accounts[each] for each in self._reclaimable if self._accounts[each].poolset == poolset}
+
+    def purged_with(self, volume: int) -> set[int]:
+        """Return the deleted volumes to purge in order to reclaim a volume's space: itself and its clones."""
+        self.refresh()
+        found, waiting = set(), [volume]
+        while waiting:
+            entry = self._tables.entries[waiting.pop()]
+            if entry.parent == TRASH_ID:
+                found.add(entry.id)
+            if self._accounts[entry.id].snapshot_need is Need.TRASH:
+                waiting += {clone.id for clone in self._clones_of(entry.id)} - found
+        return found
+
+    def held_by_deleted_sources(self, volume: int) -> int:
+        """Return the charges of the deleted volumes that remain only for clones, and from which this one descends."""
+        self.refresh()
+        found: set[int] = set()
+        waiting = [volume]
+        while waiting:
+            account = self._accounts.get(waiting.pop())
+            for source in account.sources - found if account else ():
+                entry = self._tables.entries.get(source)
+                if entry is not None and entry.parent == TRASH_ID and not self._tables.count_snapshots(source):
+                    found.add(source)
+                    waiting.append(source)
+        return sum(self._accounts[each].charged - self._accounts[each].reclaimable for each in found)
+
+    def inheritance(self, source: int, size: int) -> int:
+        """Return by how much the charges of deleted volumes fall if a snapshot of `source` of this size is cloned."""
+        self.refresh()
+        return sum(
+            max(0, shared - self._inherited(volume))
+            for volume, shared in self._estimate_shared([source], size).items()
+            if self._tables.entries[volume].parent == TRASH_ID
+        )
+
+    # ---- Accounting
+
+    def refresh(self) -> None:
+        """Bring the accounts up to date. All queries do this."""
+        while self._changed:
+            # Clones have higher IDs than their sources, whose accounts depend on theirs.
+            volumes = sorted(self._changed, reverse=True)
+            self._changed.clear()
+            for volume in volumes:
+                self._changed.discard(volume)
+                self._update(volume)
+
+    def _update(self, volume: int) -> None:
+        entry, old = self._tables.entries.get(volume), self._accounts.get(volume)
+        if entry is None or entry.parent != TRASH_ID or entry.status == DELETING:
+            self._giving_way.pop(volume, None)
+        if entry is None:
+            self._measured.pop(volume, None)
+        new = None if entry is None or entry.directory else self._compute(entry)
+        if new == old:
+            return
+        if old is not None:
+            del self._accounts[volume]
+            self._reclaimable.discard(volume)
+            self._book(old, -1)
+            for source in old.shared:
+                del self._readers[source][volume]
+                if not self._readers[source]:
+                    del self._readers[source]
+        if new is not None:
+            self._accounts[volume] = new
+            if new.reclaimable:
+                self._reclaimable.add(volume)
+            self._book(new, 1)
+            for source, size in new.shared.items():
+                self._readers.setdefault(source, {})[volume] = size
+
+    def _book(self, account: Account, sign: int) -> None:
+        charged, held, reclaimable = self._totals.get(account.poolset, Totals())
+        self._totals[account.poolset] = Totals(
+            charged + sign * account.charged, held + sign * account.held, reclaimable + sign * account.reclaimable
+        )
+        self._changed.update(account.sources, account.shared)
+
+    def _compute(self, entry: EntryRecord) -> Account:
+        usage, snapshot_need = self._usage_or_estimate(entry), self._snapshot_need(entry)
+        sources = frozenset(source for source, _ in entry.sources) - {entry.id}
+        need, deleted_ms, shared = Need.IN_USE, entry.deleted_ms, {}
+        charged = reclaimable = 0
+        if entry.parent != TRASH_ID:
+            charged = entry.size + usage.held
+            if snapshot_need is Need.TRASH:
+                reclaimable, deleted_ms = usage.held, max(each.deleted_ms for each in self._clones_of(entry.id))
+            elif snapshot_need is Need.NONE and any(self._clones_of(entry.id)):
+                charged = entry.size
+            shared = usage.shared if entry.id in self._measured else self._estimate_shared(sources, entry.size)
+        elif (restore_findings.TRASHED, entry.id) in self._tables.findings:
+            charged = usage.stored
+        elif snapshot_need is Need.IN_USE:
+            reclaimable = 0 if self.is_purged(entry) else usage.unshared
+            charged = max(0, usage.stored - usage.unshared - self._inherited(entry.id)) + reclaimable
+        elif snapshot_need is Need.TRASH or not self.is_purged(entry):
+            need, charged, reclaimable = Need.TRASH, usage.stored, usage.stored
+        else:
+            need = Need.NONE
+        tenant = tenant_of(entry.owner, entry.labels)
+        return Account(
+            entry.poolset, tenant, need, snapshot_need, charged, usage.held, reclaimable, deleted_ms, sources, shared
+        )
+
+    def _snapshot_need(self, entry: EntryRecord) -> Need:
+        if any(not each.hidden for each in self._tables.snapshots.get(entry.id, {}).values()):
+            return Need.IN_USE
+        # A volume that was rolled back reads from its own snapshot.
+        if entry.parent != TRASH_ID and any(source == entry.id for source, _ in entry.sources):
+            return Need.IN_USE
+        found = Need.NONE
+        for clone in self._clones_of(entry.id):
+            account = self._accounts.get(clone.id)
+            if account is None or account.need is Need.IN_USE:
+                return Need.IN_USE
+            if account.need is Need.TRASH:
+                found = Need.TRASH
+        return found
+
+    def _clones_of(self, volume: int) -> Iterator[EntryRecord]:
+        for sn in self._tables.snapshots.get(volume, ()):
+            yield from (each for each in self._tables.dependants.get((volume, sn), {}).values() if each.id != volume)
+
+    def _inherited(self, volume: int) -> int:
+        """Return the bytes of a deleted volume that count within the size of the clone that has taken its place."""
+        return max(self._readers.get(volume, {}).values(), default=0)
+
+    def _usage_or_estimate(self, entry: EntryRecord) -> VolumeUsage:
+        """Return a volume's usage. Until it has been measured since its deletion, all its segments count as written."""
+        usage, deleted_ms = self._measured.get(entry.id, (VolumeUsage(), -1))
+        if deleted_ms == entry.deleted_ms:
+            return usage
+        allocated = self._tables.allocated(entry.id)
+        stored = allocated + usage.held
+        return VolumeUsage(stored, allocated, 0 if entry.id in self._tables.snapshots else stored, usage.shared)
+
+    def _estimate_shared(self, sources: Iterable[int], size: int) -> dict[int, int]:
+        """Return the most that a clone of these volumes can read from each of them and from their own sources."""
+        shared: dict[int, int] = {}
+        waiting = list(sources)
+        while waiting and size:
+            entry = self._tables.entries.get(waiting.pop())
+            if entry is not None and entry.id not in shared:
+                usage = self._usage_or_estimate(entry)
+                shared[entry.id] = min(size, usage.stored - usage.unshared)
+                size -= shared[entry.id]
+                waiting += (source for source, _ in entry.sources)
+        return shared

@@ -1,0 +1,281 @@
+"""Tests for who is charged for the space of a poolset, for the limit on snapshots, and for how the trash gives way."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolsetFull, SnapshotSpaceFull
+from curve_storage.mds.snapshots.clones import CloneTarget
+from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state.records import DELETING, SnapshotRecord
+from curve_storage.mds.view.ledger import SpaceLedger
+from curve_storage.mds.view.reports import DiskState
+from curve_storage.snapshot_space import PARAMETER
+from curve_storage.telemetry.claims import CLAIM_LABEL
+from curve_storage.units import GiB, MiB
+from curve_storage.wire.messages import MessageType
+from curve_storage.wire.snapshots import VolumeUsage
+from tests.unit.mds.conftest import MiniCluster
+
+
+class Pool:
+    """A poolset of 100 GiB. The path of a volume is /TENANT-NAME."""
+
+    def __init__(self, cluster: MiniCluster) -> None:
+        self.cluster = cluster
+        self.term = cluster.term
+        self.tables = cluster.term.context.tables
+
+    def id(self, name: str) -> int:
+        return self.term.namespace.find_with_deleted(f"/{name}", 0)[0]
+
+    async def create(self, name: str, size: int, written: float = 0, **labels: str) -> None:
+        """Create a volume with its first segment, and make it store `written` GiB."""
+        labels[CLAIM_LABEL] = name.replace("-", "/")
+        volume = (await self.term.namespace.create_volume(f"/{name}", size * GiB, labels=labels)).id
+        session = (await self.term.attachments.open("", volume, epoch=0, write=True, client="", timeout=5)).session
+        await self.term.segments.allocate(volume, 0, session=session.id, epoch=session.epoch, timeout=5)
+        await self.term.attachments.close(volume, session.id)
+        await self.stores(name, allocated=written, unshared=written)
+
+    async def stores(self, name: str, allocated: float, held: float = 0, unshared: float = 0, **shared: float) -> None:
+        sources = {self.id(source.replace("_", "-")): int(size * GiB) for source, size in shared.items()}
+        sizes = (int(each * GiB) for each in (allocated + held, allocated, unshared))
+        self.cluster.usage[self.id(name)] = VolumeUsage(*sizes, sources)
+        await self.term.meter.measure_all()
+
+    async def snapshot(self, name: str, title: str = "s") -> SnapshotRecord:
+        return (await self.term.snapshots.create([self.id(name)], title, timeout=1))[0]
+
+    async def clone(self, source: str, sn: int, name: str) -> None:
+        target = CloneTarget(f"/{name}", labels={CLAIM_LABEL: name.replace("-", "/")})
+        await self.term.clones.clone(self.id(source), sn, target, 5)
+
+    async def delete_snapshot(self, snapshot: SnapshotRecord) -> None:
+        await self.term.snapshots.delete([snapshot])
+
+    async def delete(self, name: str, *, purge: bool = False) -> None:
+        self.cluster.clock.advance(0.01)
+        await self.term.namespace.delete(f"/{name}", 0, force=purge, keep_snapshots=True)
+        await self.term.meter.measure(self.id(name))
+
+    async def trash(self) -> list[str]:
+        await self.term.garbage_collector.run_once()
+        return sorted(each.original_path[1:] for each in self.tables.trashed() if each.status != DELETING)
+
+    @property
+    def charged(self) -> float:
+        return self.term.context.provisioned_bytes("default") / GiB
+
+
+@pytest.fixture
+async def pool(pooled: MiniCluster) -> Pool:
+    return Pool(pooled)
+
+
+async def test_deleted_volumes_are_charged_what_they_store(pool: Pool) -> None:
+    for number in range(4):
+        await pool.create(f"a-{number}", 90, 1 / 64)
+        await pool.delete(f"a-{number}")
+    await pool.create("b-data", 99)
+    assert pool.charged == 99 + 4 / 64 and len(await pool.trash()) == 4
+
+
+async def test_measurement_from_before_a_deletion_is_not_trusted(pool: Pool) -> None:
+    await pool.create("a-data", 5, 0)
+    await pool.term.namespace.delete("/a-data", 0, force=False)
+    assert pool.charged == 1
+
+
+async def test_temporary_clones_of_a_third_of_the_pool_take_no_space_in_the_trash(pool: Pool) -> None:
+    await pool.create("a-data", 33, 1)
+    for run in range(24):
+        snapshot = await pool.snapshot("a-data", str(run))
+        await pool.clone("a-data", snapshot.sn, f"a-{run}")
+        assert pool.charged == 66
+        await pool.delete(f"a-{run}")
+        await pool.delete_snapshot(snapshot)
+    await pool.create("b-data", 67)
+
+
+async def test_one_clone_takes_the_place_of_its_deleted_source(pool: Pool) -> None:
+    await pool.create("a-old", 70, 70)
+    snapshot = await pool.snapshot("a-old")
+    await pool.stores("a-old", 70, held=5, unshared=5)
+    await pool.delete("a-old")
+    await pool.clone("a-old", snapshot.sn, "a-new")
+    assert pool.charged == 75 and await pool.trash() == ["a-old"]
+    with pytest.raises(PoolsetFull):
+        await pool.clone("a-old", snapshot.sn, "a-second")
+    await pool.stores("a-new", 10, unshared=10, a_old=60)
+    assert pool.charged == 85
+
+
+async def test_snapshot_is_refused_at_the_limit_but_can_still_be_restored(pool: Pool) -> None:
+    await pool.create("a-data", 10, 10, **{PARAMETER: "50"})
+    await pool.create("b-data", 10, 10)
+    snapshot = await pool.snapshot("a-data")
+    pool.cluster.usage[pool.id("a-data")] = VolumeUsage(15 * GiB, 10 * GiB)
+    for request in (pool.snapshot("a-data", "next"), pool.clone("a-data", 0, "a-copy")):
+        with pytest.raises(SnapshotSpaceFull, match=f"PVC a/data hold 5 GiB, and {PARAMETER} allows 5 GiB"):
+            await request
+    assert pool.charged == 25 and await pool.snapshot("a-data") == snapshot
+    await pool.clone("a-data", snapshot.sn, "a-restored")
+    await pool.snapshot("b-data")
+    await pool.term.namespace.extend("/a-data", 0, 11 * GiB)
+    await pool.snapshot("a-data", "next")
+
+
+async def test_invalid_limit_is_rejected(pool: Pool) -> None:
+    with pytest.raises(InvalidArgument, match="without a percent sign"):
+        await pool.create("a-data", 1, **{PARAMETER: "50%"})
+
+
+async def test_chain_of_deleted_sources_counts_towards_the_limit(pool: Pool) -> None:
+    await pool.create("a-0", 10, 10)
+    for number in range(2):
+        await pool.clone(f"a-{number}", 0, f"a-{number + 1}")
+        await pool.stores(f"a-{number}", 10)
+        await pool.delete(f"a-{number}", purge=True)
+        await pool.stores(f"a-{number + 1}", 10, unshared=10)
+    with pytest.raises(SnapshotSpaceFull, match="hold 20 GiB"):
+        await pool.clone("a-2", 0, "a-3")
+    assert pool.tables.entries[pool.id("a-2")].flattening
+
+
+@pytest.mark.parametrize("cause", ["limit", "neighbour"])
+async def test_deleted_clone_gives_way_if_it_keeps_a_deleted_snapshot(pool: Pool, cause: str) -> None:
+    await pool.create("a-data", 30, 30)
+    await pool.clone("a-data", 0, "a-copy")
+    await pool.delete("a-copy")
+    await pool.stores("a-data", 30, held=30, unshared=30)
+    assert await pool.trash() == ["a-copy"]
+    await (pool.snapshot("a-data") if cause == "limit" else pool.create("b-data", 70))
+    assert await pool.trash() == []
+
+
+async def test_own_trash_gives_way_first_and_then_what_exceeds_the_share_of_others(pool: Pool) -> None:
+    for name, size in (("b-oldest", 20), ("b-older", 20), ("c-small", 3), ("b-newest", 3), ("a-own", 20)):
+        await pool.create(name, size, size)
+        await pool.delete(name)
+    assert pool.term.context.unprovisioned_bytes("default") == 100 * GiB
+    await pool.create("a-1", 50)
+    assert await pool.trash() == ["b-newest", "b-older", "b-oldest", "c-small"]
+    await pool.term.namespace.extend("/a-1", 0, 60 * GiB)
+    assert await pool.trash() == ["b-newest", "b-older", "c-small"]
+    with pytest.raises(PoolsetFull):
+        await pool.create("a-2", 35)
+    assert await pool.trash() == ["b-newest", "b-older", "c-small"]
+    await pool.create("a-2", 34)
+    assert await pool.trash() == ["b-newest", "c-small"] and pool.charged == 100
+
+
+async def test_deleted_source_gives_way_together_with_its_deleted_clones(pool: Pool) -> None:
+    await pool.create("a-data", 40, 40)
+    await pool.clone("a-data", 0, "a-copy")
+    await pool.stores("a-data", 40)
+    await pool.delete("a-data", purge=True)
+    await pool.delete("a-copy")
+    assert pool.charged == 40
+    await pool.create("b-data", 100)
+    assert await pool.trash() == []
+
+
+async def test_trash_is_not_purged_in_vain(pool: Pool) -> None:
+    await pool.create("a-kept", 40, 40)
+    await pool.snapshot("a-kept")
+    await pool.stores("a-kept", 40)
+    await pool.create("a-plain", 40, 40)
+    await pool.delete("a-kept")
+    await pool.delete("a-plain")
+    with pytest.raises(AlreadyExists), pool.term.context.reserve_space("default", 60 * GiB):
+        raise AlreadyExists("the request fails after its admission")
+    assert await pool.trash() == ["a-kept", "a-plain"] and pool.charged == 80
+    await pool.create("a-new", 60)
+    assert await pool.trash() == ["a-kept"]
+
+
+async def test_volume_that_a_restore_has_in_doubt_does_not_give_way(pool: Pool) -> None:
+    await pool.create("a-data", 40, 40)
+    await pool.delete("a-data")
+    await pool.term.context.state.commit(restore_findings.volume_trashed(pool.id("a-data"), "/a-data"))
+    with pytest.raises(PoolsetFull):
+        await pool.create("a-new", 61)
+
+
+async def test_recovery_displaces_other_volumes_but_not_itself(pool: Pool) -> None:
+    for name, size in (("a-wanted", 70), ("a-other", 40)):
+        await pool.create(name, size, 40)
+        await pool.delete(name)
+    await pool.term.namespace.recover("/a-wanted", 0, target_path="")
+    assert await pool.trash() == [] and pool.charged == 70
+
+
+async def test_trash_beyond_the_shares_gives_way_to_a_full_disk(pool: Pool) -> None:
+    for name, size in (("b-small", 2), ("a-old", 20), ("a-new", 20)):
+        await pool.create(name, size, size)
+        await pool.delete(name)
+    for state, left in (
+        (DiskState.NORMAL, ["a-new", "a-old", "b-small"]),
+        (DiskState.FULL, ["a-new", "b-small"]),
+        (DiskState.FULL, ["b-small"]),
+        (DiskState.FULL, ["b-small"]),
+    ):
+        pool.cluster.disks[0].state = replace(pool.cluster.disks[0].state, disk=state)
+        await pool.cluster.beats()
+        await pool.term.garbage_collector.relieve_full_disks()
+        assert await pool.trash() == left
+
+
+async def test_figures_are_kept_while_a_copyset_does_not_answer(pool: Pool) -> None:
+    await pool.create("a-data", 10, 10)
+    await pool.snapshot("a-data")
+    await pool.stores("a-data", 10, held=7)
+    pool.cluster.disks[0].up = pool.cluster.disks[1].up = False
+    await pool.term.meter.measure(pool.id("a-data"))
+    assert not await pool.term.meter.measure_all() and pool.charged == 17
+
+
+async def test_forged_snapshot_number_is_adopted_unless_layers_pile_up(pool: Pool) -> None:
+    await pool.create("a-data", 1, 1)
+    volume = pool.id("a-data")
+    for held, sn in ((5 * GiB, 0), (MiB, 7)):
+        pool.cluster.usage[volume] = VolumeUsage(stored=held, unannounced_sn=7)
+        await pool.term.meter.measure_all()
+        await pool.term.snapshot_cleaner.run_once()
+        assert {body["sn"] for kind, _, body in pool.cluster.frames if kind == MessageType.CUT} == {sn} - {0}
+
+
+async def test_accounts_that_are_kept_up_to_date_equal_new_ones(pool: Pool) -> None:
+    rng, context, names = random.Random(1), pool.term.context, []
+    for step in range(150):
+        name, action = rng.choice(names or ["a-0"]), rng.randrange(8) if names else 0
+        snapshots = pool.term.snapshots.select()
+        with suppress(CurveError):
+            if action == 0:
+                await pool.create(f"a-{step}", rng.randint(1, 30), 1)
+                names.append(f"a-{step}")
+            elif action == 1:
+                await pool.snapshot(name, str(step))
+            elif action == 2:
+                await pool.clone(name, 0, f"b-{step}")
+                names.append(f"b-{step}")
+            elif action == 3:
+                await pool.delete(name, purge=rng.random() < 0.3)
+            elif action == 4 and snapshots:
+                await pool.delete_snapshot(rng.choice(snapshots))
+            elif action == 5:
+                await pool.stores(name, 1, held=rng.random(), unshared=rng.random())
+            elif action == 6:
+                await pool.term.namespace.recover(f"/{name}", 0, target_path="")
+        await pool.trash()
+        await pool.term.meter.measure_all()
+        changed, fresh = pool.tables.changed_volumes, SpaceLedger(pool.tables)
+        pool.tables.changed_volumes = changed
+        for entry in pool.tables.entries.values():
+            fresh.record(entry, context.ledger.usage(entry.id) or VolumeUsage())
+        assert fresh.totals("default") == context.ledger.totals("default"), step
