@@ -155,6 +155,18 @@ groups:
     annotations:
       summary: '{{ with $labels.pool }}Pool {{ . }}{{ else }}A pool{{ end }} will soon be full.'
       runbook_url: docs/troubleshooting/runbooks.md#curvepoolfillingup
+  - alert: CurveClaimFull
+    expr: max by (curve_cluster, namespace, persistentvolumeclaim, path, directory) (curve_volume_used_bytes
+      / (curve_volume_used_bytes + curve_volume_available_bytes) >= 99 / 100 or curve_volume_used_inodes
+      / (curve_volume_used_inodes + curve_volume_available_inodes) >= 99 / 100 or curve_fs_claim_used_bytes
+      / (curve_fs_claim_quota_bytes > 0) >= 99 / 100)
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ if $labels.persistentvolumeclaim }}PVC {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim
+        }}{{ else }}Volume {{ $labels.path }}{{ $labels.directory }}{{ end }} is full.'
+      runbook_url: docs/troubleshooting/runbooks.md#curveclaimfull
   - alert: CurveFileStoreFillingUp
     expr: max by (curve_cluster, filesystem) (curve_fs_store_used_ratio > 85 / 100 or (curve_fs_store_used_ratio
       > 60 / 100 and predict_linear(curve_fs_store_used_ratio[6h], 4 * 86400) > 1))

@@ -240,6 +240,27 @@ CurvePoolFillingUp:
   diagnosis: >-
     `curve pool list` shows the use. Snapshots and the trash also hold space.
 
+CurveClaimFull:
+  expr: |-
+    max by (curve_cluster, namespace, persistentvolumeclaim, path, directory) (
+      curve_volume_used_bytes / (curve_volume_used_bytes + curve_volume_available_bytes)
+      >= ${quota_exceeded.percent} / 100
+      or curve_volume_used_inodes / (curve_volume_used_inodes + curve_volume_available_inodes)
+      >= ${quota_exceeded.percent} / 100
+      or curve_fs_claim_used_bytes / (curve_fs_claim_quota_bytes > 0) >= ${quota_exceeded.percent} / 100
+    )
+  for: 5m
+  severity: warning
+  summary: >-
+    {{ if $labels.persistentvolumeclaim }}PVC {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }}{{ else }}Volume
+    {{ $labels.path }}{{ $labels.directory }}{{ end }} is full.
+  meaning: >-
+    The files of a PVC take ${quota_exceeded.percent}% of its space or, on a block volume, of its inodes.
+  impact: The application's writes fail with "No space left on device". Other PVCs are not affected.
+  diagnosis: >-
+    `kubectl curve explain` shows the figures, and so does `df` in the pod. See
+    [how a shared PVC's usage is counted](../how-to/set-quotas.md#how-usage-is-counted).
+
 CurveFileStoreFillingUp:
   expr: |-
     max by (curve_cluster, filesystem) (

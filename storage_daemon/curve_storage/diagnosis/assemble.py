@@ -28,7 +28,9 @@ def assemble(state: ClusterState, scrapes: Sequence[Scrape], kubernetes: Kuberne
     if not scrapes:
         unknown["scrapes"] = "no metrics addresses are known. Outside Kubernetes, give them with --metrics"
     state = replace(state, scrapes=list(scrapes), kubernetes=kubernetes, unknown=unknown)
-    volumes = [*_list_block_volumes(state), *_list_file_volumes(state)]
+    used = {series.labels["volume"]: int(value) for _, series, value in state.select("curve_volume_used_bytes")}
+    volumes = [replace(each, used=used.get(str(each.id), each.used)) for each in _list_block_volumes(state)]
+    volumes += _list_file_volumes(state)
     if kubernetes and "claims" not in kubernetes.unknown:
         # Labels outlive their claim, and its name may belong to someone else by now.
         volumes = [replace(volume, namespace="", claim="") for volume in volumes]

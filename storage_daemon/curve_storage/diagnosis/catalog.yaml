@@ -151,10 +151,10 @@ quota_exceeded:
   effect: stuck
   own: true
   link: space
-  summary: The claim has used up its quota, or nearly all of it.
+  summary: The claim is full, or nearly so.
   thresholds: {percent: 99}
   remedy: Expand the claim, or delete files.
-  runbook: how-to/set-quotas.md
+  runbook: CurveClaimFull
 object_store_unavailable:
   severity: critical
   effect: stuck

@@ -132,6 +132,10 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
     is_unmeasured = volume.filesystem and not volume.path.endswith("/") and volume.used is None
     if is_unmeasured and not state.values("curve_fs_data_bytes", filesystem=volume.filesystem):
         yield link("space", "", is_known=False)
+        return
+    figures = {"used": volume.used, "allocated": volume.allocated, "held by snapshots": volume.held}
+    if known := [f"{format_size(size)} {name}" for name, size in figures.items() if size is not None]:
+        yield link("space", ", ".join(known))
 
 
 def _find_reporting_nodes(state: ClusterState, volume: Volume) -> set[str]:

@@ -112,7 +112,9 @@ class Volume(Struct, kw_only=True):
         path: The absolute path of a block volume, FILESYSTEM/DIRECTORY, or FILESYSTEM/ for a whole file system. It is
             empty for an unbound claim.
         id: The ID of a block volume, or 0 if the MDS has not listed one.
-        used: The allocated segments of a block volume, or the size of a directory's files. None means unknown.
+        used: The bytes that its files take. None means unknown, as for a block volume that is not mounted.
+        allocated: The bytes that the cluster stores for its current contents, or None.
+        held: The bytes that the cluster stores only for its snapshots, or None.
         nodes: The nodes on which it is attached or mounted.
         healthy_replicas: The fewest healthy replicas of any of its data, or None if it has none or that is unknown.
         placement: A little-endian bitmap of the `ClusterState.replica_sets` on which it depends.
@@ -128,6 +130,8 @@ class Volume(Struct, kw_only=True):
     poolset: str = ""
     size: int = 0
     used: int | None = None
+    allocated: int | None = None
+    held: int | None = None
     nodes: list[str] = []
     pods: list[str] = []
     shared: bool = False

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import product
 
+from curve_storage import snapshot_space
 from curve_storage.mds import copyset_survey, health
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_survey import CopysetSurvey
@@ -74,6 +75,13 @@ _REMOVALS = scraped.gauge(
     "curve_mds_removals_waiting", "Deleted volumes whose removal is blocked by unavailable chunkservers"
 )
 _VOLUME_SIZE = scraped.gauge("curve_volume_size_bytes", "Size of the volume", _VOLUME)
+_VOLUME_ALLOCATED = scraped.gauge(
+    "curve_volume_allocated_bytes", "Bytes per replica that are stored for the volume's current contents", _VOLUME
+)
+_VOLUME_HELD = scraped.gauge("curve_volume_held_bytes", "Bytes per replica that only its snapshots hold", _VOLUME)
+_VOLUME_HELD_LIMIT = scraped.gauge(
+    "curve_volume_held_limit_bytes", "The held bytes from which no further snapshot is taken", _VOLUME
+)
 _VOLUME_REPLICAS = scraped.gauge(
     "curve_volume_healthy_replicas", "Fewest healthy replicas among the volume's copysets, if it has any", _VOLUME
 )
@@ -222,6 +230,11 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
             continue
         labels = entry.id, tables.path(entry), *claims.claim_of(entry.labels)
         yield _VOLUME_SIZE.sample(entry.size, *labels)
+        if (usage := context.ledger.usage(entry.id)) is not None:
+            yield _VOLUME_ALLOCATED.sample(usage.allocated, *labels)
+            if entry.sn:
+                yield _VOLUME_HELD.sample(usage.held, *labels)
+                yield _VOLUME_HELD_LIMIT.sample(snapshot_space.limit_of(entry.size, entry.labels), *labels)
         yield _VOLUME_SNAPSHOTS.sample(tables.count_snapshots(entry.id), *labels)
         if healthy_replicas and (copysets := tables.segments_of(entry.id).copysets()):
             yield _VOLUME_REPLICAS.sample(min(healthy_replicas.get(key, 0) for key in copysets), *labels)

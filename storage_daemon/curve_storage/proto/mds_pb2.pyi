@@ -301,7 +301,7 @@ class Volume(_message.Message):
 
     @_builtins.property
     def space(self) -> Global___VolumeSpace:
-        """Not set for a directory, or until the volume has been measured."""
+        """Not set for a directory."""
 
     def __init__(
         self,
@@ -353,6 +353,7 @@ class VolumeSpace(_message.Message):
     HELD_FIELD_NUMBER: _builtins.int
     HELD_LIMIT_FIELD_NUMBER: _builtins.int
     CHARGED_FIELD_NUMBER: _builtins.int
+    MEASURED_FIELD_NUMBER: _builtins.int
     allocated: _builtins.int
     """What is stored for its present contents."""
     held: _builtins.int
@@ -361,6 +362,8 @@ class VolumeSpace(_message.Message):
     """The value of `held` from which no further snapshot can be taken."""
     charged: _builtins.int
     """What it takes from the capacity of its poolset."""
+    measured: _builtins.bool
+    """False until this MDS has measured the volume. The other fields are then not set."""
     def __init__(
         self,
         *,
@@ -368,10 +371,11 @@ class VolumeSpace(_message.Message):
         held: _builtins.int = ...,
         held_limit: _builtins.int = ...,
         charged: _builtins.int = ...,
+        measured: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "charged", b"charged", "held", b"held", "held_limit", b"held_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "charged", b"charged", "held", b"held", "held_limit", b"held_limit", "measured", b"measured"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -34,6 +34,10 @@ _CONDITION = scraped.gauge(
     "curve_volume_condition", "1 for the volume's current condition, 0 for the others", (*_VOLUME, "condition")
 )
 _OWNER = scraped.gauge("curve_volume_owner", "1 if this node has write ownership of a shared volume", _VOLUME)
+_USED_BYTES = scraped.gauge("curve_volume_used_bytes", "Bytes in use in the volume's mounted file system", _VOLUME)
+_AVAILABLE_BYTES = scraped.gauge("curve_volume_available_bytes", "Bytes left in the volume's file system", _VOLUME)
+_USED_INODES = scraped.gauge("curve_volume_used_inodes", "Inodes in use in the volume's file system", _VOLUME)
+_AVAILABLE_INODES = scraped.gauge("curve_volume_available_inodes", "Inodes left in the volume's file system", _VOLUME)
 
 _MOUNT = ("filesystem", "mount")
 _FS_SECONDS = scraped.histogram(
@@ -143,6 +147,11 @@ def _sample_volume(attachment: Attachment) -> Iterator[Sample]:
     yield _INFLIGHT.sample(report.get("inflight", 0), *labels)
     yield _OLDEST.sample(report.get("oldest", 0.0), *labels)
     yield _TAKEOVERS.sample(attachment.state.takeovers, *labels)
+    if usage := attachment.filesystem_usage:
+        yield _USED_BYTES.sample(usage.used_bytes, *labels)
+        yield _AVAILABLE_BYTES.sample(usage.available_bytes, *labels)
+        yield _USED_INODES.sample(usage.used_inodes, *labels)
+        yield _AVAILABLE_INODES.sample(usage.available_inodes, *labels)
     if attachment.state.shared:
         yield _OWNER.sample(report.get("owner", False), *labels)
     present, _ = attachment.condition()

@@ -123,6 +123,14 @@ CurvePoolFillingUp:
   quiet:
   - {curve_pool_capacity_bytes: 1000, curve_pool_used_bytes: 650+0.03x240}
   - {curve_pool_capacity_bytes: 1000, curve_pool_used_bytes: 0+1x240}
+CurveClaimFull:
+  firing:
+  - {curve_volume_used_bytes: 995, curve_volume_available_bytes: 5}
+  - {curve_volume_used_bytes: 1, curve_volume_available_bytes: 9, curve_volume_used_inodes: 9, curve_volume_available_inodes: 0}
+  - {curve_fs_claim_used_bytes: 100, curve_fs_claim_quota_bytes: 100}
+  quiet:
+  - {curve_volume_used_bytes: 90, curve_volume_available_bytes: 10}
+  - {curve_fs_claim_used_bytes: 100, curve_fs_claim_quota_bytes: 0}
 CurveFileStoreFillingUp:
   firing:
   - curve_fs_store_used_ratio: 0.65+0.0001x240

@@ -34,7 +34,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(400),
 ]
-SERIES_BUDGET = 80
+SERIES_BUDGET = 87
 
 
 def claim(name: str) -> dict[str, str]:
@@ -100,8 +100,8 @@ def test_volume_series_follow_the_claim_and_stay_within_budget(site: Site) -> No
             until(lambda: read("volumehost", "curve_volume_throttled_seconds_total", **claim("first")))
             until(lambda: read("volumehost", "curve_volume_bytes_total", operation="write", **claim("first")))
         assert claim_names() == {"first"}
-        # A shared volume has one more, curve_volume_owner.
-        assert 70 < len(series()) + 1 <= SERIES_BUDGET
+        # A shared volume also has curve_volume_owner, a mounted one four for its usage, and one with snapshots two.
+        assert 70 < len(series()) + 7 <= SERIES_BUDGET
 
         rebound = persistent_volume("block", handle, "second")
         relabel(site, [rebound])

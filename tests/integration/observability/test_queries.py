@@ -20,6 +20,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import quotas
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.units import GiB
+from tests.integration.fs.cluster import until
 from tests.integration.observability import faults
 from tests.integration.observability.prometheus import CLUSTER, Prometheus, promtool, running_prometheus
 from tests.integration.observability.site import CLAIM_LABELS, CLAIM_OPTIONS, Site, block_load, file_load
@@ -75,6 +76,17 @@ def kubernetes_targets(site: Site) -> Iterator[dict[str, str]]:
         yield {"operator": operator, "csi": driver}
 
 
+@contextmanager
+def mounted_ext4(device: Path, directory: Path) -> Iterator[None]:
+    subprocess.run(["mkfs.ext4", "-q", "-E", "nodiscard", device, "16M"], check=True)
+    subprocess.run(["mount", "--mkdir", device, directory], check=True)
+    try:
+        yield
+    finally:
+        # The volume host may be measuring the file system.
+        until(lambda: subprocess.run(["umount", directory], check=False).returncode == 0)
+
+
 async def create_shared_claim(cluster: Cluster) -> None:
     await quotas.create(cluster, "queries", "pvc", max_bytes=GiB)
     async with admin_access(cluster, "queries") as (_, metadata):
@@ -90,6 +102,7 @@ def prometheus(
     with ExitStack() as stack:
         enter = stack.enter_context
         enter(block_load(enter(site.attached("/queries", *CLAIM_OPTIONS))))
+        enter(mounted_ext4(enter(site.attached("/mounted", *CLAIM_OPTIONS)), site.folder / "ext4"))
         site.curve("backup", "create", "/queries", "--name", "monday")
         stack.callback(site.delete_volume, "/store")
         stack.callback(site.curve, "volume", "release", "/store")

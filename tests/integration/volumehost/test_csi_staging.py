@@ -330,6 +330,8 @@ async def test_ext4_is_judged_correctly_on_kernels_without_emergency_ro(
         table = [replace(each, super_options=each.super_options - {"emergency_ro"}) for each in mountinfo.mounts()]
         await check.update(device, table)
         assert check.problem == problem
+        node.until(lambda: check.space.usage, "the file system is measured")
+        assert check.space.usage and check.space.usage.available_bytes == shutil.disk_usage(staged).free
     finally:
         loop.detach(device, force=True, timeout=0)
 

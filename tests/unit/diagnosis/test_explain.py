@@ -13,7 +13,8 @@ from curve_storage.diagnosis.assemble import without_mds
 from curve_storage.diagnosis.catalog import entries, make_finding
 from curve_storage.diagnosis.explain import explain
 from curve_storage.diagnosis.findings import derive_findings
-from curve_storage.diagnosis.model import Reason, Status
+from curve_storage.diagnosis.model import Reason, Status, Volume
+from curve_storage.diagnosis.report import Link
 from curve_storage.errors import NotFound, Unavailable
 from tests.unit.diagnosis.states import cluster
 from tests.unit.docs.documents import ROOT
@@ -136,3 +137,17 @@ def test_every_runbook_exists() -> None:
         page, _, anchor = make_finding(code, "", "").runbook.partition("#")
         headings = re.findall(r"(?m)^#+ (.*)", Path(ROOT, "docs", page).read_text())
         assert anchor in ["", *(re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") for each in headings)], code
+
+
+@pytest.mark.parametrize("unit", ["bytes", "inodes"])
+def test_full_block_claim_is_a_finding(unit: str) -> None:
+    text = f'curve_volume_used_{unit}{{volume="1"}} 1000\ncurve_volume_available_{unit}{{volume="1"}} '
+    full = explain(cluster(extra=text + "2"), "shop/data")
+    assert (full.verdict, [each.code for each in full.causes]) == ("stuck", ["quota_exceeded"])
+    assert explain(cluster(extra=text + "200"), "shop/data").verdict == "healthy"
+
+
+def test_explanation_shows_the_space_of_a_block_claim() -> None:
+    volume = Volume(id=1, path="/a", allocated=2048, held=3072)
+    chain = explain(cluster(extra='curve_volume_used_bytes{volume="1"} 1024', volumes=[volume]), "/a").chain
+    assert Link("space", "ok", "1 KiB used, 2 KiB allocated, 3 KiB held by snapshots") in chain

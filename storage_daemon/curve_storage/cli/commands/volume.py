@@ -21,7 +21,8 @@ COLUMNS = (
     Column("PATH", lambda r: r["path"] + ("/" if r["directory"] and r["path"] != "/" else "")),
     Column("ID", lambda r: str(r["id"]), right=True),
     Column("SIZE", lambda r: "" if r["directory"] else size(r["size"]), right=True),
-    Column("ALLOCATED", lambda r: "" if r["directory"] else size(r["allocated"]), right=True),
+    Column("ALLOCATED", lambda r: _space(r, "allocated"), right=True),
+    Column("HELD", lambda r: _space(r, "held"), right=True),
     Column("ATTACHED TO", lambda r: ", ".join(attached_nodes(r))),
     Column("OWNER", lambda r: r["owner"]),
     Column("CREATED", lambda r: short_time(r["created"])),
@@ -30,8 +31,15 @@ TRASH_COLUMNS = (
     Column("ID", lambda r: str(r["id"]), right=True),
     Column("ORIGINAL PATH", lambda r: r["original_path"]),
     Column("SIZE", lambda r: size(r["size"]), right=True),
+    Column("CHARGED", lambda r: _space(r, "charged"), right=True),
     Column("DELETED", lambda r: short_time(r["deleted"])),
 )
+
+
+def _space(data: dict[str, Any], figure: str) -> str:
+    if data["directory"]:
+        return ""
+    return size(data["space"][figure]) if data["space"]["measured"] else "unknown"
 
 
 def short_time(text: str | None) -> str:
@@ -56,7 +64,9 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("id", str(data["id"])),
             ("kind", "directory" if data["directory"] else "volume"),
             ("size", "" if data["directory"] else f"{size(data['size'])} ({data['size']} bytes)"),
-            ("allocated", "" if data["directory"] else size(data["allocated"])),
+            ("allocated", _space(data, "allocated")),
+            ("held", f"{_space(data, 'held')} of {_space(data, 'held_limit')}" if data["sn"] else ""),
+            ("charged", _space(data, "charged")),
             ("status", data["status"]),
             ("snapshots", str(data["snapshots"] or "")),
             ("cloned from", data["origin"]["name"]),

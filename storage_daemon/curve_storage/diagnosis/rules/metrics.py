@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator
 from statistics import median_low
@@ -132,7 +133,12 @@ def _check_stores(state: ClusterState, before: ClusterState) -> Iterator[Finding
 
 def _check_quotas(state: ClusterState) -> Iterator[Finding]:
     names = {volume.path: volume.name for volume in state.volumes}
+    block_names = {str(volume.id): volume.name for volume in state.volumes if volume.id}
     for unit in ("bytes", "inodes"):
+        for _, series, used in state.select(f"curve_volume_used_{unit}"):
+            total = used + series.values.get(f"curve_volume_available_{unit}", math.inf)
+            if total and used >= _FULL_QUOTA_FRACTION * total and (name := block_names.get(series.labels["volume"])):
+                yield claim_finding("quota_exceeded", name, f"{used:,.0f} of {total:,.0f} {unit} are used")
         for _, series, used in state.select(f"curve_fs_claim_used_{unit}"):
             quota = series.values.get(f"curve_fs_claim_quota_{unit}")
             if quota and used >= _FULL_QUOTA_FRACTION * quota and (name := names.get(directory_path(series.labels))):

@@ -86,6 +86,7 @@ def _volume_space(context: MdsContext, entry: EntryRecord) -> pb.VolumeSpace | N
         held=account.held,
         held_limit=snapshot_space.limit_of(entry.size, entry.labels),
         charged=account.charged,
+        measured=True,
     )
 
 

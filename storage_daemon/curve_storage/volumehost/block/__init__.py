@@ -4,5 +4,5 @@
 with a timeout. `orphans` cleans up mounts and devices that belong to no attached volume.
 
 `filesystem_check` finds out whether a volume's file system has become read-only or has shut down, and `broken_volumes`
-reports such volumes to the MDS.
+reports such volumes to the MDS. `filesystem_usage` measures how full it is.
 """

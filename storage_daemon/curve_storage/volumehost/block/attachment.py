@@ -24,6 +24,7 @@ from curve_storage.telemetry import claims, logs
 from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.block import ownership
 from curve_storage.volumehost.block.filesystem_check import FilesystemCheck
+from curve_storage.volumehost.block.filesystem_usage import Usage
 from curve_storage.volumehost.block.loop_detach import LoopDetacher
 from curve_storage.volumehost.block.loop_search import find_recorded_device, search_loop_device
 from curve_storage.volumehost.config import VolumeHostConfig
@@ -104,6 +105,11 @@ class Attachment(SupervisedProcess):
     def broken_reason(self) -> str:
         """Why the users of the volume need a new mount although it is not fenced, or "" if they do not."""
         return "" if self.state.fenced else self._failure or self._filesystem.problem
+
+    @property
+    def filesystem_usage(self) -> Usage | None:
+        """How full the file system on the device is, or None if none is mounted or that is not known yet."""
+        return self._filesystem.space.usage
 
     async def check_filesystem(self, table: Sequence[Mount]) -> None:
         """Find out whether the file system on the device has become read-only or has shut down."""

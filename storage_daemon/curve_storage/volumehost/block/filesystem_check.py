@@ -20,6 +20,7 @@ from pathlib import Path
 from curve_storage.block.attach import loop
 from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.system.mountinfo import Mount, find_topmost
+from curve_storage.volumehost.block.filesystem_usage import UsageWatcher
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.supervisor.supervised import PROBE_TIMEOUT
 
@@ -32,10 +33,12 @@ class FilesystemCheck:
 
     Attributes:
         problem: `READ_ONLY`, `SHUT_DOWN`, or "" if the last check has found neither.
+        space: How full the file system is.
     """
 
     def __init__(self) -> None:
         self.problem = ""
+        self.space = UsageWatcher()
         self._checked: tuple[int, int] | None = None
         """The mounted instance of ext4 and its number of errors, as of the last trial write."""
 
@@ -46,7 +49,9 @@ class FilesystemCheck:
             own = [each for each in table if each.device == number and each.filesystem in ("ext4", "xfs")]
             # A pod may have a read-only bind mount of a writable file system, so prefer one that should be writable.
             own.sort(key=lambda each: "ro" in each.options)
-            if mount := next((each for each in own if find_topmost(each.target, table) is each), None):
+            mount = next((each for each in own if find_topmost(each.target, table) is each), None)
+            self.space.update(mount)
+            if mount:
                 self.problem = await self._find_problem(device, mount)
             # A file system that is still mounted in another namespace would return in the same state.
             elif self.problem and not any((device.sys / "fs").glob(f"*/{device.path.name}")):
