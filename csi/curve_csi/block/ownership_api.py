@@ -3,13 +3,20 @@
 A pod calls the node plugin of its own node with a service account token, which Kubernetes binds to the pod's UID. It
 may acquire exactly those devices that the kubelet has published to that UID for writing. It therefore needs neither a
 certificate of the storage cluster nor any permission in Kubernetes.
+
+Every pod can reach this port, and a database's failover waits for it. Only the API server can verify a token, so the
+requests queue for it. Each pod that has a block device on this node gets its own turn, and all other callers share one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import base64
+import json
 import os
 import re
+import time
+from functools import partial
 from http import HTTPStatus
 
 from aiohttp import web
@@ -17,6 +24,7 @@ from aiohttp import web
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_kube.client import RestClient
+from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.errors import (
     CurveError,
     FailedPrecondition,
@@ -26,12 +34,16 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.proto import volumehost_pb2 as host
+from curve_storage.system import mountinfo
+from curve_storage.system.listener import MAX_CONNECTIONS, Listener, serve_protocol
 from curve_storage.telemetry import logs
 
 _TOKEN_REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
 _POD_UID = "authentication.kubernetes.io/pod-uid"
 _MAX_CONCURRENT_REVIEWS = 4
 """Limits the load that unauthenticated callers can put on the API server."""
+_POD_CACHE_SECONDS = 1.0
+"""How long the list of pods with block devices is reused, because it comes from the whole mount table."""
 _STATUSES = (
     (InvalidArgument, HTTPStatus.BAD_REQUEST),
     (Unauthenticated, HTTPStatus.UNAUTHORIZED),
@@ -48,7 +60,10 @@ class OwnershipApi:
         self._host = volumes
         self._kube = kube
         self._audience = audience
-        self._reviews = asyncio.Semaphore(_MAX_CONCURRENT_REVIEWS)
+        self._reviews = FairQueue(slots=_MAX_CONCURRENT_REVIEWS, max_requests=MAX_CONNECTIONS)
+        self._listener: Listener | None = None
+        self._pods: set[str] = set()
+        self._pods_read_at = float("-inf")
         self.application = web.Application()
         self.application.router.add_post("/v1/devices/{device}/acquire", self._acquire)
 
@@ -57,19 +72,30 @@ class OwnershipApi:
         # Cancel a request when its caller disconnects, so that it cannot take the volume from a later owner.
         runner = web.AppRunner(self.application, access_log=None, handler_cancellation=True, shutdown_timeout=1.0)
         await runner.setup()
+        assert runner.server is not None
+        self._listener = Listener(partial(serve_protocol, runner.server))
         try:
-            await web.TCPSite(runner, port=port).start()
+            self._listener.start("", port)
             await asyncio.Event().wait()
         except OSError as error:
             log.error("failed to listen for ownership requests; pods cannot acquire volumes", reason=str(error))
         finally:
+            await self._listener.stop()
             await runner.cleanup()
 
     async def _acquire(self, request: web.Request) -> web.Response:
         try:
             device = _parse_device(request.match_info["device"])
-            pod = await self._authenticate(request.headers.get("Authorization", ""))
-            attachment = await self._authorize(pod, device)
+            scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+            claimed = _claimed_pod(token) if scheme.lower() == "bearer" else ""
+            if not claimed:
+                raise self._invalid_token()
+            caller = f"pod {claimed} at {request.remote}" if claimed in self._pods_with_devices() else ""
+            if caller and self._listener is not None:
+                self._listener.assign(request.transport, caller)
+            async with self._reviews.turn(caller):
+                pod = await self._authenticate(token)
+                attachment = await self._authorize(pod, device)
             await self._host.acquire(attachment.volume_id)
         except CurveError as error:
             status = next((code for kind, code in _STATUSES if isinstance(error, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
@@ -77,20 +103,27 @@ class OwnershipApi:
         log.info("a pod acquired a shared volume", pod=pod, volume=attachment.volume_id)
         return web.Response(text="acquired\n")
 
-    async def _authenticate(self, header: str) -> str:
-        """Return the UID of the pod whose token is in an Authorization header."""
-        scheme, _, token = header.partition(" ")
-        if scheme.lower() == "bearer" and token:
-            review = {"spec": {"token": token, "audiences": [self._audience]}}
-            try:
-                async with self._reviews:
-                    status = (await self._kube.create(_TOKEN_REVIEWS, review))["status"]
-            except CurveError as error:
-                raise Unavailable(f"cannot verify the pod's token: {error.what}", todo=error.todo) from error
-            pods = status.get("user", {}).get("extra", {}).get(_POD_UID)
-            if status.get("authenticated") and self._audience in status.get("audiences", ()) and pods:
-                return str(pods[0])
-        raise Unauthenticated(
+    def _pods_with_devices(self) -> set[str]:
+        """Return the UIDs of the pods to which a raw block device is published on this node."""
+        if time.monotonic() - self._pods_read_at >= _POD_CACHE_SECONDS:
+            self._pods = {mounts.pod_of(str(each.target)) for each in mountinfo.mounts()}
+            self._pods_read_at = time.monotonic()
+        return self._pods
+
+    async def _authenticate(self, token: str) -> str:
+        """Return the UID of the pod that a token belongs to."""
+        review = {"spec": {"token": token, "audiences": [self._audience]}}
+        try:
+            status = (await self._kube.create(_TOKEN_REVIEWS, review))["status"]
+        except CurveError as error:
+            raise Unavailable(f"cannot verify the pod's token: {error.what}", todo=error.todo) from error
+        pods = status.get("user", {}).get("extra", {}).get(_POD_UID)
+        if status.get("authenticated") and self._audience in status.get("audiences", ()) and pods:
+            return str(pods[0])
+        raise self._invalid_token()
+
+    def _invalid_token(self) -> Unauthenticated:
+        return Unauthenticated(
             "cannot acquire the volume: the request has no valid token of a pod",
             todo=f"Send a projected service account token with the audience {self._audience} as a bearer token",
         )
@@ -107,6 +140,15 @@ class OwnershipApi:
             "cannot acquire the volume: the device is not a writable Curve volume of this pod",
             todo="Pass the numbers of one of the pod's volumeDevices",
         )
+
+
+def _claimed_pod(token: str) -> str:
+    """Return the UID of the pod that a service account token names, or "". The signature is not verified."""
+    try:
+        claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
+        return str(claims["kubernetes.io"]["pod"]["uid"])
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return ""
 
 
 def _parse_device(text: str) -> int:

@@ -10,11 +10,14 @@ from typing import Any
 from curve_kube.client import Manifest
 from curve_operator import names
 from curve_operator.kube.client import KubeClient
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.dashboard.backend import Scope, User
 from curve_storage.errors import PermissionDenied, Unauthenticated
 
 MAX_CONCURRENT_REVIEWS = 16
 """Anyone can cause reviews, so they get only some of the connections to the API server."""
+MAX_CONCURRENT_REVIEWS_PER_USER = 4
+"""A tenant needs a review for every namespace, and the reviews of others must not queue behind all of those."""
 
 
 @dataclass(frozen=True)
@@ -70,10 +73,13 @@ class KubernetesAccess:
         ordered = list(namespaces)
         if await self._is_allowed(user, LIST_CLAIMS):
             return Scope(await self._is_allowed(user, self._cluster.permission("get")), frozenset(ordered))
-        answers = await asyncio.gather(
-            *(self._is_allowed(user, replace(LIST_CLAIMS, namespace=each)) for each in ordered)
-        )
-        return Scope(namespaces=frozenset(each for each, allowed in zip(ordered, answers, strict=True) if allowed))
+        remaining = iter(ordered)
+
+        async def check_some() -> list[str]:
+            return [each for each in remaining if await self._is_allowed(user, replace(LIST_CLAIMS, namespace=each))]
+
+        allowed = await gather_or_cancel(check_some() for _ in range(MAX_CONCURRENT_REVIEWS_PER_USER))
+        return Scope(namespaces=frozenset(each for some in allowed for each in some))
 
     async def require(self, user: User, permission: Permission) -> None:
         """Raise PermissionDenied unless the user has the permission."""

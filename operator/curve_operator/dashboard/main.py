@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
+import signal
 import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
@@ -16,7 +18,7 @@ from curve_operator.dashboard.source import StateSource
 from curve_operator.kube.client import connect
 from curve_storage.client.config import load_client_config
 from curve_storage.dashboard.backend import Backend
-from curve_storage.dashboard.server import create_app
+from curve_storage.dashboard.server import create_app, serving
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 
@@ -33,20 +35,29 @@ async def build_app(cluster: ClusterReference, *, actions: bool) -> web.Applicat
     return app
 
 
+async def _serve(cluster: ClusterReference, host: str, port: int, *, actions: bool) -> None:
+    """Serve the dashboard until SIGTERM or SIGINT."""
+    ended = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+    async with serving(await build_app(cluster, actions=actions), host, port):
+        await ended.wait()
+
+
 def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="curve-operator dashboard", description=__doc__)
     parser.add_argument("--namespace", required=True)
     parser.add_argument("--cluster", required=True)
     parser.add_argument("--actions", action="store_true", help="let authorized users make changes")
-    parser.add_argument("--host", help="address to listen on; the default is all IPv4 and IPv6 addresses")
+    parser.add_argument("--host", default="", help="address to listen on; the default is all IPv4 and IPv6 addresses")
     parser.add_argument("--port", type=int, default=names.DASHBOARD_PORT)
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
     given = parser.parse_args(argv)
     logs.configure(given.log_level, names.DASHBOARD, given.cluster)
-    app = build_app(ClusterReference(given.namespace, given.cluster), actions=given.actions)
+    cluster = ClusterReference(given.namespace, given.cluster)
     try:
-        web.run_app(app, host=given.host, port=given.port, access_log=None, print=None)
-    except CurveError as error:
+        asyncio.run(_serve(cluster, given.host, given.port, actions=given.actions))
+    except (CurveError, OSError) as error:
         print(f"cannot start the dashboard: {error}", file=sys.stderr)
         return 1
     return 0

@@ -22,6 +22,11 @@ class User:
     groups: tuple[str, ...] = ()
     extra: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
+    @property
+    def tenant(self) -> str:
+        """The name under which the user's requests are queued. The service accounts of a namespace share one."""
+        return self.name.rpartition(":")[0] if self.name.startswith("system:serviceaccount:") else self.name
+
 
 @dataclass(frozen=True)
 class Scope:

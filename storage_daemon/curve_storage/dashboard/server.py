@@ -10,7 +10,7 @@ import hmac
 import io
 import json
 from collections.abc import AsyncIterator, Mapping
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from curve_storage import errors
+from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock, SystemClock
 from curve_storage.dashboard import actions
@@ -28,12 +29,15 @@ from curve_storage.dashboard.backend import ActionKind, Backend
 from curve_storage.dashboard.monitor import Monitor
 from curve_storage.dashboard.pages import PAGES, Page
 from curve_storage.dashboard.rendering import load_templates
-from curve_storage.dashboard.sessions import Sessions, Viewer
+from curve_storage.dashboard.sessions import MAX_WAITING_REQUESTS, Sessions, Viewer
 from curve_storage.dashboard.view import View, create_view
 from curve_storage.diagnosis import bundle
 from curve_storage.errors import CurveError
+from curve_storage.system.listener import Listener, serve_protocol
 
 MONITOR = web.AppKey("monitor", Monitor)
+_LISTENERS = web.AppKey("listeners", list[Listener])
+_MAX_FORM_BYTES = 64 * 1024
 _VIEWER = web.RequestKey("viewer", Viewer)
 _HEADERS = {
     "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
@@ -55,7 +59,8 @@ def create_app(backend: Backend, clock: Clock | None = None) -> web.Application:
     clock = clock or SystemClock()
     monitor = Monitor(backend.collect)
     handlers = _Handlers(backend, monitor, clock)
-    app = web.Application(middlewares=[handlers.guard])
+    app = web.Application(middlewares=[handlers.guard], client_max_size=_MAX_FORM_BYTES)
+    app[_LISTENERS] = []
     app[MONITOR] = monitor
     app.cleanup_ctx.append(handlers.collect_while_serving)
     app.on_shutdown.append(handlers.stop)
@@ -80,6 +85,21 @@ def create_app(backend: Backend, clock: Clock | None = None) -> web.Application:
     return app
 
 
+@asynccontextmanager
+async def serving(app: web.Application, host: str, port: int) -> AsyncIterator[int]:
+    """Serve the dashboard, and provide the bound port. Raises OSError if the address cannot be used."""
+    runner = web.AppRunner(app, access_log=None)
+    await runner.setup()
+    assert runner.server is not None
+    listener = Listener(partial(serve_protocol, runner.server))
+    app[_LISTENERS].append(listener)
+    try:
+        yield listener.start(host, port)
+    finally:
+        await listener.stop()
+        await runner.cleanup()
+
+
 async def _report_health(_request: web.Request) -> web.Response:
     return web.Response(text="ok\n")
 
@@ -91,7 +111,10 @@ async def _add_headers(request: web.Request, response: web.StreamResponse) -> No
 
 def _cookie_name(request: web.Request) -> str:
     # Cookies are not separated by port, and the dashboards of several clusters may be forwarded to one machine.
-    return f"curve-session-{request.url.port}"
+    try:
+        return f"curve-session-{request.url.port}"
+    except ValueError:
+        raise errors.InvalidArgument("the request has an invalid Host header") from None
 
 
 def _redirect(location: str) -> web.Response:
@@ -103,7 +126,11 @@ def _status_of(error: CurveError) -> int:
 
 
 async def _read_form(request: web.Request) -> dict[str, str]:
-    return {name: value for name, value in (await request.post()).items() if isinstance(value, str)}
+    try:
+        form = await request.post()
+    except (ValueError, LookupError, web.RequestPayloadError):
+        raise errors.InvalidArgument("the request does not contain a valid form") from None
+    return {name: value for name, value in form.items() if isinstance(value, str)}
 
 
 class _Handlers:
@@ -116,6 +143,7 @@ class _Handlers:
         self._sessions = Sessions(backend.access, clock)
         self._templates = load_templates()
         self._tasks = TaskSet()
+        self._views = FairQueue(max_requests=MAX_WAITING_REQUESTS)
 
     async def collect_while_serving(self, _app: web.Application) -> AsyncIterator[None]:
         self._tasks.spawn(self._monitor.run())
@@ -132,7 +160,9 @@ class _Handlers:
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer":
             token = self._sessions.find_token(request.cookies.get(_cookie_name(request), ""))
-        viewer = request[_VIEWER] = await self._sessions.identify(token, self._monitor.namespaces)
+        viewer = request[_VIEWER] = await self._sessions.identify(token, self._monitor.namespaces, request.remote or "")
+        for listener in request.app[_LISTENERS]:
+            listener.assign(request.transport, f"user {viewer.user.tenant}")
         if request.method == "POST":
             sent = (await _read_form(request)).get("csrf", "")
             if not hmac.compare_digest(sent.encode(), viewer.csrf.encode()):
@@ -144,6 +174,8 @@ class _Handlers:
         await self._monitor.attempted.wait()
         viewer = await self._identify(request)
         await self._monitor.note_viewer()
+        # Each iteration of the event loop renders at most one page for a tenant, however many streams it has open.
+        await self._views.pause(viewer.user.tenant, 0)
         return create_view(self._monitor, viewer.scope)
 
     @web.middleware
@@ -170,7 +202,8 @@ class _Handlers:
         return self._respond(request, "login", error=None)
 
     async def sign_in(self, request: web.Request) -> web.Response:
-        session_id = await self._sessions.open((await _read_form(request)).get("token", "").strip())
+        token = (await _read_form(request)).get("token", "").strip()
+        session_id = await self._sessions.open(token, request.remote or "")
         response = _redirect("/")
         secure = self._backend.secure_cookie
         response.set_cookie(_cookie_name(request), session_id, httponly=True, samesite="Strict", secure=secure)

@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.clock import Clock
 from curve_storage.dashboard.backend import Access, Scope, User
 from curve_storage.errors import Unauthenticated
@@ -14,6 +15,9 @@ from curve_storage.errors import Unauthenticated
 RECHECK_SECONDS = 30.0
 SESSION_SECONDS = 12 * 3600.0
 MAX_SESSIONS_PER_USER = 32
+MAX_WAITING_REQUESTS = 256
+"""The maximum number of requests of one address or tenant that wait for their turn."""
+_MAX_CONCURRENT_AUTHENTICATIONS = 4
 
 
 @dataclass(frozen=True)
@@ -28,12 +32,15 @@ class Viewer:
 @dataclass(frozen=True)
 class _Session:
     token: str
-    user_name: str
+    user: User
     expires: float
 
 
 class Sessions:
-    """Stores the sessions of signed-in users. Bearer tokens stay in memory, and a browser gets only a random ID."""
+    """Stores the sessions of signed-in users. Bearer tokens stay in memory, and a browser gets only a random ID.
+
+    Anyone can cause checks, so they are queued by the client's address, and by tenant as soon as that is known.
+    """
 
     def __init__(self, access: Access, clock: Clock) -> None:
         self._access = access
@@ -41,17 +48,20 @@ class Sessions:
         self._key = secrets.token_bytes(32)
         self._sessions: dict[str, _Session] = {}
         self._checked: dict[str, tuple[float, frozenset[str], Viewer]] = {}
+        self._authentications = FairQueue(slots=_MAX_CONCURRENT_AUTHENTICATIONS, max_requests=MAX_WAITING_REQUESTS)
+        self._authorizations = FairQueue(max_requests=MAX_WAITING_REQUESTS)
 
-    async def open(self, token: str) -> str:
+    async def open(self, token: str, address: str) -> str:
         """Return the ID of a new session, or raise Unauthenticated."""
-        user = await self._access.authenticate(token)
+        async with self._authentications.turn(address):
+            user = await self._access.authenticate(token)
         now = self._clock.monotonic()
         self._sessions = {key: session for key, session in self._sessions.items() if session.expires > now}
-        own = [key for key, session in self._sessions.items() if session.user_name == user.name]
+        own = [key for key, session in self._sessions.items() if session.user.name == user.name]
         if len(own) >= MAX_SESSIONS_PER_USER:
             self.close(own[0])
         session_id = secrets.token_urlsafe(32)
-        self._sessions[session_id] = _Session(token, user.name, now + SESSION_SECONDS)
+        self._sessions[session_id] = _Session(token, user, now + SESSION_SECONDS)
         return session_id
 
     def close(self, session_id: str) -> None:
@@ -64,16 +74,29 @@ class Sessions:
             raise Unauthenticated("you are not signed in", todo="Sign in, or send a bearer token")
         return session.token
 
-    async def identify(self, token: str, namespaces: Collection[str]) -> Viewer:
-        """Return the owner of a token and their access to `namespaces`, or raise Unauthenticated."""
-        now = self._clock.monotonic()
-        self._checked = {key: entry for key, entry in self._checked.items() if entry[0] > now}
-        if token in self._checked:
-            _, known_namespaces, viewer = self._checked[token]
-            if known_namespaces.issuperset(namespaces):
+    async def identify(self, token: str, namespaces: Collection[str], address: str) -> Viewer:
+        """Return the owner of a token and their access to `namespaces`, or raise Unauthenticated or Overloaded."""
+        if viewer := self._find_checked(token, namespaces):
+            return viewer
+        # Behind an Ingress, users who have signed in share their address with everyone else.
+        known = next((each.user for each in self._sessions.values() if each.token == token), None)
+        async with self._authentications.turn(known or address):
+            if viewer := self._find_checked(token, namespaces):
                 return viewer
-        user = await self._access.authenticate(token)
-        csrf = hmac.new(self._key, user.name.encode(), "sha256").hexdigest()
-        viewer = Viewer(user, await self._access.find_scope(user, namespaces), csrf)
-        self._checked[token] = (now + RECHECK_SECONDS, frozenset(namespaces), viewer)
-        return viewer
+            now = self._clock.monotonic()
+            user = await self._access.authenticate(token)
+        async with self._authorizations.turn(user.tenant):
+            if viewer := self._find_checked(token, namespaces):
+                return viewer
+            csrf = hmac.new(self._key, user.name.encode(), "sha256").hexdigest()
+            viewer = Viewer(user, await self._access.find_scope(user, namespaces), csrf)
+            self._checked = {key: entry for key, entry in self._checked.items() if entry[0] > now}
+            self._checked[token] = (now + RECHECK_SECONDS, frozenset(namespaces), viewer)
+            return viewer
+
+    def _find_checked(self, token: str, namespaces: Collection[str]) -> Viewer | None:
+        """Return the result of a recent check of the token that covers `namespaces`, or None."""
+        if token not in self._checked:
+            return None
+        expires, known_namespaces, viewer = self._checked[token]
+        return viewer if expires > self._clock.monotonic() and known_namespaces.issuperset(namespaces) else None

@@ -21,6 +21,7 @@ from curve_storage.errors import ConfigError, CurveError, Internal, Unavailable
 from curve_storage.rpc.channel import SERVER_OPTIONS, read_pem
 from curve_storage.rpc.errors import abort, grpc_code, set_status
 from curve_storage.rpc.overload import OverloadDetector
+from curve_storage.system.listener import HANDSHAKE_TIMEOUT
 from curve_storage.telemetry import logs, metrics
 from curve_storage.wire.tls import tls_stamp
 
@@ -136,7 +137,9 @@ def create_server(
     The `interceptors` run inside the error conversion, so they may raise CurveErrors too. `overload` is told how
     long each call has waited.
     """
-    return aio.server(interceptors=(ErrorInterceptor(overload), *interceptors), options=SERVER_OPTIONS)
+    # By default, gRPC keeps a connection that sends nothing for two minutes.
+    options = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(1000 * HANDSHAKE_TIMEOUT)))
+    return aio.server(interceptors=(ErrorInterceptor(overload), *interceptors), options=options)
 
 
 def listen(server: aio.Server, address: str, tls: TlsFiles | None = None) -> int:

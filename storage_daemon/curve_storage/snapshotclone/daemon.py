@@ -89,7 +89,8 @@ class SnapshotCloneDaemon:
             stack.push_async_callback(endpoint.stop)
             if config.rest is not None:
                 rest = RestServer(config.rest, config.tls, BackupClient(self._cluster.mds, config.tls))
-                stack.callback((await rest.start()).close)
+                await rest.start()
+                stack.push_async_callback(rest.stop)
             log.info("the snapshotclone service has started", advertise=config.advertise)
             await gather_or_cancel([self._lead(), self._probe_store(), self._update_metrics()])
 

@@ -12,9 +12,9 @@ import http.client
 import io
 import json
 import re
+import socket
 import ssl
 import uuid
-from collections import Counter
 from contextlib import suppress
 from http import HTTPStatus
 from urllib.parse import parse_qsl
@@ -25,15 +25,14 @@ from curve_storage.errors import CurveError, Unavailable
 from curve_storage.proto import backups_pb2
 from curve_storage.snapshotclone.config import RestConfig
 from curve_storage.snapshotclone.rest_actions import Code, Reply, result
-from curve_storage.system.network import listen_arguments
+from curve_storage.system.listener import Listener, open_streams
 from curve_storage.telemetry import logs, metrics
 from curve_storage.wire.channel import split_address
 from curve_storage.wire.tls import TlsContexts
 
 PATH = "/SnapshotCloneService"
 TIMEOUT_SECONDS = 10.0
-MAX_CONNECTIONS_PER_ADDRESS = 32
-_MAX_CONNECTIONS = 256
+MAX_CONNECTIONS = 256
 _MAX_REQUEST_BYTES = 16 * 1024
 _MIN_PASSWORD_BYTES = 16
 _USER = re.compile(rb"\w[\w.-]{0,62}")
@@ -49,17 +48,16 @@ class RestServer:
         self._config = config
         self._tls = tls
         self._client = client
-        self._connections: Counter[str] = Counter()
+        self._context: ssl.SSLContext | None = None
+        self._listener = Listener(self._serve, MAX_CONNECTIONS)
 
-    async def start(self) -> asyncio.Server:
-        """Start listening. Raise Unavailable if the address cannot be used."""
-        options = listen_arguments(*split_address(self._config.listen))
+    async def start(self) -> int:
+        """Start listening and return the bound port. Raise Unavailable if the address cannot be used."""
         if self._tls is not None:
-            context = TlsContexts(self._tls, "server").listening()
-            context.verify_mode = ssl.CERT_NONE  # Clients present a password instead of a certificate.
-            options |= {"ssl": context, "ssl_handshake_timeout": TIMEOUT_SECONDS}
+            self._context = TlsContexts(self._tls, "server").listening()
+            self._context.verify_mode = ssl.CERT_NONE  # Clients present a password instead of a certificate.
         try:
-            return await asyncio.start_server(self._serve, limit=_MAX_REQUEST_BYTES, **options)
+            return self._listener.start(*split_address(self._config.listen))
         except OSError as error:
             raise Unavailable(
                 f"cannot listen for REST requests: {error.strerror}",
@@ -67,27 +65,25 @@ class RestServer:
                 todo="Choose another `rest.listen` address",
             ) from error
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        address = (writer.get_extra_info("peername") or ("",))[0]
-        self._connections[address] += 1
-        try:
-            if self._connections[address] > MAX_CONNECTIONS_PER_ADDRESS or self._connections.total() > _MAX_CONNECTIONS:
-                return
-            with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-                head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), TIMEOUT_SECONDS)
-                request_id = str(uuid.uuid4())
-                with logs.request_context(request_id):
-                    status, reply = await self._respond(head)
-                _requests.labels(status.value).inc()
-                if not writer.is_closing():
-                    writer.write(_encode(status, reply | {"RequestId": request_id}))
-                    writer.close()
-                    await asyncio.wait_for(writer.wait_closed(), TIMEOUT_SECONDS)
-        finally:
-            self._connections -= Counter([address])
-            writer.transport.abort()
+    async def stop(self) -> None:
+        await self._listener.stop()
 
-    async def _respond(self, head: bytes) -> tuple[HTTPStatus, Reply]:
+    async def _serve(self, accepted: socket.socket, _address: str) -> None:
+        async with open_streams(accepted, _MAX_REQUEST_BYTES, self._context) as (reader, writer):
+            try:
+                head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), TIMEOUT_SECONDS)
+            except asyncio.LimitOverrunError:
+                return
+            request_id = str(uuid.uuid4())
+            with logs.request_context(request_id):
+                status, reply = await self._respond(head, writer.transport)
+            _requests.labels(status.value).inc()
+            if not writer.is_closing():
+                writer.write(_encode(status, reply | {"RequestId": request_id}))
+                writer.close()
+                await asyncio.wait_for(writer.wait_closed(), TIMEOUT_SECONDS)
+
+    async def _respond(self, head: bytes, transport: asyncio.BaseTransport) -> tuple[HTTPStatus, Reply]:
         line, _, rest = head.partition(b"\r\n")
         try:
             method, target, _ = line.decode().split(" ")
@@ -100,6 +96,7 @@ class RestServer:
             return HTTPStatus.UNAUTHORIZED, result(
                 Code.INVALID_USER, "send a valid user and password (at least 16 characters) by basic authentication"
             )
+        self._listener.assign(transport, f"user {user}")
         if (method, path) != ("GET", PATH) or len(dict(pairs)) != len(pairs):
             return HTTPStatus.BAD_REQUEST, result(Code.BAD_REQUEST, f"send GET {PATH}, with each parameter once")
         try:

@@ -6,6 +6,7 @@
 - `imports`: hides an optional dependency from a library.
 - `collector_pauses`: short pauses of the garbage collector in a process with large tables.
 - `kernel`: the features of a kernel release.
+- `listener`: accepts TCP connections in such a way that no client can keep another out.
 - `mirrored_file`: JSON documents that are stored twice, to survive the corruption of one copy.
 - `mountinfo`: the kernel's mount table.
 - `native_threads`: a clean exit of a process that uses a native library with threads of its own.

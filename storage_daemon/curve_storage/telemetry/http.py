@@ -1,12 +1,14 @@
 """Serve a daemon's /metrics, /healthz and /readyz over HTTP, on the event loop and without threads.
 
 Only GET and HEAD are supported, with one request per connection. The endpoint is unauthenticated and shares the event
-loop with I/O, so it limits the size, duration and rate of requests.
+loop with I/O, so it limits the size, duration and rate of requests. No limit applies to a probe because of what other
+clients do, since failed probes make Kubernetes restart the daemon.
 """
 
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
@@ -15,7 +17,8 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import generate_latest
 
 from curve_storage.errors import Unavailable
-from curve_storage.system.network import join_address, listen_arguments
+from curve_storage.system.listener import Listener, open_streams
+from curve_storage.system.network import join_address
 from curve_storage.telemetry import logs
 from curve_storage.telemetry.loop_lag import LoopLagMonitor
 from curve_storage.telemetry.scraped import ScrapeCollector
@@ -25,10 +28,11 @@ _TIMEOUT = 10.0
 _METRICS_CACHE_SECONDS = 1.0
 """How long a rendered metrics page is reused, so that frequent scrapes cannot keep the event loop busy."""
 _MIN_RESPONSE_INTERVAL = 0.05
-"""The minimum seconds between responses to one client address, after an initial burst of one second's worth."""
+"""The minimum seconds between metrics pages for one client address, after an initial burst of one second's worth."""
 _MAX_TRACKED_ADDRESSES = 1000
 """The maximum number of client addresses that the rate limiter tracks."""
-_MAX_CONNECTIONS = 1000
+_WRITE_BYTES = 64 * 1024
+"""A page is sent in parts of this size, so that clients that do not read cannot each hold a copy of it."""
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _TEXT_TYPE = "text/plain; charset=utf-8"
 
@@ -61,9 +65,8 @@ class HttpEndpoint:
         self._registry = registry
         self._large = large
         self._rendering = asyncio.Lock()
-        self._server: asyncio.Server | None = None
+        self._listener = Listener(self._serve)
         self._loop_lag = LoopLagMonitor()
-        self._open_connections = 0
         self._slots: dict[str, float] = {}
         """For rate limiting, when each client address was last given a response, least recently seen first.
 
@@ -80,9 +83,7 @@ class HttpEndpoint:
     async def start(self) -> int:
         """Start listening and return the bound port. Raise Unavailable if the address cannot be used."""
         try:
-            self._server = await asyncio.start_server(
-                self._serve, limit=_MAX_REQUEST_BYTES, **listen_arguments(self._host, self._port)
-            )
+            port = self._listener.start(self._host, self._port)
         except OSError as error:
             raise Unavailable(
                 f"cannot listen for metrics and health requests: {error.strerror or error}",
@@ -90,48 +91,38 @@ class HttpEndpoint:
                 todo="Choose another `http` address",
             ) from error
         self._loop_lag.start()
-        return int(self._server.sockets[0].getsockname()[1])
+        return port
 
     async def stop(self) -> None:
         self._loop_lag.stop()
-        if self._server is not None:
-            self._server.close()
-            await self._server.wait_closed()
-            self._server = None
+        await self._listener.stop()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._open_connections >= _MAX_CONNECTIONS:
-            writer.transport.abort()
-            return
-        self._open_connections += 1
-        try:
-            async with asyncio.timeout(_TIMEOUT):
-                if (wait := self._reserve_slot(writer)) > 0:
-                    await asyncio.sleep(wait)
-                status, kind, body, head_only = await self._handle_request(reader)
-                head = (
-                    f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: {kind}\r\n"
-                    f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
-                )
-                writer.write(head.encode() + (b"" if head_only else body))
+    async def _serve(self, accepted: socket.socket, address: str) -> None:
+        async with asyncio.timeout(_TIMEOUT), open_streams(accepted, _MAX_REQUEST_BYTES) as (reader, writer):
+            status, kind, body, head_only = await self._handle_request(reader, address)
+            head = (
+                f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: {kind}\r\n"
+                f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+            ).encode()
+            sent = b"" if head_only else body
+            for offset in range(0, len(sent) or 1, _WRITE_BYTES):
+                if writer.is_closing():
+                    return
+                writer.write((b"" if offset else head) + sent[offset : offset + _WRITE_BYTES])
                 await writer.drain()
-        except (TimeoutError, ConnectionError, asyncio.IncompleteReadError):
-            # The client disconnected or was too slow.
-            pass
-        finally:
-            self._open_connections -= 1
             writer.close()
+            await writer.wait_closed()
 
-    def _reserve_slot(self, writer: asyncio.StreamWriter) -> float:
+    def _reserve_slot(self, address: str) -> float:
         """Apply the per-client rate limit to an HTTP request, and return the seconds to delay its response."""
-        address, now = str((writer.get_extra_info("peername") or ("",))[0]), time.monotonic()
+        now = time.monotonic()
         slot = max(self._slots.pop(address, 0.0) + _MIN_RESPONSE_INTERVAL, now - 1)
         self._slots[address] = min(slot, now + _TIMEOUT)
         if len(self._slots) > _MAX_TRACKED_ADDRESSES:
             del self._slots[next(iter(self._slots))]
         return slot - now
 
-    async def _handle_request(self, reader: asyncio.StreamReader) -> tuple[int, str, bytes, bool]:
+    async def _handle_request(self, reader: asyncio.StreamReader, address: str) -> tuple[int, str, bytes, bool]:
         """Read one request and return the status, content type, body, and whether to omit the body."""
         try:
             request = await reader.readuntil(b"\r\n\r\n")
@@ -147,6 +138,8 @@ class HttpEndpoint:
         if page is None:
             text = "not found; available paths: " + ", ".join(self._pages) + "\n"
             return 404, _TEXT_TYPE, text.encode(), method == b"HEAD"
+        if target == "/metrics" and (wait := self._reserve_slot(address)) > 0:
+            await asyncio.sleep(wait)
         try:
             status, kind, body = await page()
         except Exception as error:

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import ssl
 import struct
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -30,6 +30,7 @@ from curve_storage.errors import (
     Unavailable,
     Unimplemented,
 )
+from curve_storage.system.listener import Listener, hand_over
 from curve_storage.system.network import join_address, listen_arguments
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
@@ -46,6 +47,8 @@ ANY: Final = "any"
 _HELLO: Final = int(MessageType.HELLO)
 _PING: Final = int(MessageType.PING)
 _OPEN_TO_ALL: Final = (_HELLO, _PING)
+_MAX_HANDSHAKES: Final = 1024
+"""The maximum number of connections whose TLS handshake has not finished."""
 _SWEEP_INTERVAL: Final = 2.5
 _REVERIFY_INTERVAL_SECONDS: Final = 1.0
 """Minimum seconds between attempts to verify a rejected token again."""
@@ -421,6 +424,7 @@ class Server:
         # This is an ordered set, with the oldest connection first.
         self._connections: dict[ServerConnection, None] = {}
         self._server: asyncio.AbstractServer | None = None
+        self._handshakes: Listener | None = None
         self._sweeper: asyncio.TimerHandle | None = None
 
     def requests(self) -> dict[int, int]:
@@ -449,13 +453,17 @@ class Server:
     async def start(self, host: str, port: int) -> int:
         """Start listening and return the bound port. Raises Unavailable if the address cannot be used."""
         loop = asyncio.get_running_loop()
-        context: ssl.SSLContext | None = TlsContexts(self._tls, "server").listening() if self._tls else None
-        # This is typed as Any because uvloop's `sockets` is not the tuple that the standard library declares.
-        listening: Any
+        context = TlsContexts(self._tls, "server").listening() if self._tls else None
+        factory = partial(ServerConnection, self, loop)
         try:
-            listening = await loop.create_server(
-                lambda: ServerConnection(self, loop), ssl=context, backlog=512, **listen_arguments(host, port)
-            )
+            if context is not None:
+                self._handshakes = Listener(partial(hand_over, factory, context), _MAX_HANDSHAKES)
+                bound = self._handshakes.start(host, port)
+            else:
+                # This is typed as Any because uvloop's `sockets` is not the tuple that the standard library declares.
+                listening: Any = await loop.create_server(factory, backlog=512, **listen_arguments(host, port))
+                self._server = listening
+                bound = int(listening.sockets[0].getsockname()[1])
         except OSError as error:
             raise Unavailable(
                 f"cannot listen: {error.strerror or error}",
@@ -464,8 +472,7 @@ class Server:
             ) from error
         self._sweeper = loop.call_later(_SWEEP_INTERVAL, self._sweep)
         metrics.collector.add(self)
-        self._server = listening
-        return int(listening.sockets[0].getsockname()[1])
+        return bound
 
     async def stop(self) -> None:
         """Stop listening and close all connections. Requests that have no reply yet are dropped."""
@@ -473,6 +480,9 @@ class Server:
         if self._sweeper is not None:
             self._sweeper.cancel()
             self._sweeper = None
+        if self._handshakes is not None:
+            await self._handshakes.stop()
+            self._handshakes = None
         if self._server is not None:
             self._server.close()
         for connection in list(self._connections):

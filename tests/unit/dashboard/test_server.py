@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from aiohttp import ClientResponse, DummyCookieJar
+from aiohttp import ClientResponse, ClientSession, DummyCookieJar
 from aiohttp.test_utils import TestClient, TestServer
 
-from curve_storage.dashboard.backend import Action, ActionKind, Scope
+from curve_storage.dashboard.backend import Action, ActionKind, Scope, User
 from curve_storage.dashboard.pages import PAGE_SIZE, PAGES
-from curve_storage.dashboard.server import MONITOR, create_app
+from curve_storage.dashboard.server import MONITOR, create_app, serving
 from curve_storage.dashboard.sessions import RECHECK_SECONDS, SESSION_SECONDS
 from curve_storage.diagnosis.model import ClusterState, Volume
 from curve_storage.errors import Unavailable
+from curve_storage.system.listener import MAX_CONNECTIONS
 from curve_storage.units import GiB
 from tests.support.dashboard import HOSTILE, Environment, two_tenants
+from tests.support.idle_connections import idle_connections, is_closed
 
+FORM = "application/x-www-form-urlencoded"
 PUBLIC = {"/login", "/healthz", "/static"}
 
 
@@ -216,3 +220,47 @@ async def test_dashboard_is_read_only_unless_actions_are_enabled() -> None:
     async with dashboard.serve():
         assert await dashboard.act("admin", "expand", target="shop/data", size="2Gi") == 403
         assert "/actions/" not in (await dashboard.get("admin", "/claim", name="shop/data"))[1]
+
+
+@pytest.mark.parametrize("token", ["wrong", "tenant"])
+async def test_connections_and_checks_of_others_do_not_delay_an_administrator(token: str) -> None:
+    class Stalled(Environment):
+        async def authenticate(self, token: str) -> User:
+            return await (stall() if token == "wrong" else super().authenticate(token))
+
+        async def find_scope(self, user: User, namespaces: Any) -> Scope:
+            return await (stall() if user.name == "tenant" else super().find_scope(user, namespaces))
+
+    async def stall() -> Any:
+        checks.put_nowait(None)
+        await released.wait()
+        raise Unavailable("no answer")
+
+    checks, released = asyncio.Queue[None](), asyncio.Event()
+    async with (
+        serving(create_app(Stalled().backend), "127.0.0.1", 0) as port,
+        idle_connections(port, MAX_CONNECTIONS + 1) as held,
+        ClientSession(f"http://127.0.0.1:{port}", headers={"Authorization": "Bearer admin"}) as client,
+    ):
+        try:
+            for each in held[-50:]:
+                each.send(f"GET /api/v1/overview HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\n\r\n".encode())
+            await checks.get()
+            for path in ("/healthz", "/api/v1/overview", "/static/dashboard.css"):
+                async with asyncio.timeout(20), client.get(path) as reply:
+                    assert reply.status == 200 and await reply.read()
+            assert checks.empty() and await is_closed(held[0])
+        finally:
+            released.set()
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{"Host": "h:x"}, {"Content-Type": "multipart/form-data"}, {"Content-Type": f"{FORM}; charset=x"}],
+    ids=["host", "boundary", "charset"],
+)
+async def test_malformed_request_is_a_client_error(dashboard: Dashboard, headers: dict[str, str]) -> None:
+    reply = await dashboard.request(
+        "", "POST", "/login", data=b"token=admin", headers={"Content-Type": FORM, **headers}
+    )
+    assert reply.status == 400

@@ -28,6 +28,7 @@ from curve_storage.snapshotclone.manager import Manager
 from curve_storage.snapshotclone.service import BackupsService
 from curve_storage.snapshotclone.tasks import TargetVolume, Task
 from curve_storage.wire.tls import SERVER_NAME
+from tests.support.idle_connections import idle_connections, is_closed
 from tests.support.ports import free_ports
 
 CA = authority.new_authority("test", datetime.now(UTC))
@@ -90,8 +91,9 @@ async def connect(tmp_path: Path) -> AsyncIterator[Connect]:
         config, certify(tmp_path / "tls", SERVER_NAME), BackupClient(mds, None, deadline=0.01)
     )
     trust = ssl.create_default_context(cadata=CA.bundle().decode())
-    async with await rest.start():
-        yield lambda: asyncio.open_connection("127.0.0.1", port, ssl=trust, server_hostname=SERVER_NAME)
+    await rest.start()
+    yield lambda: asyncio.open_connection("127.0.0.1", port, ssl=trust, server_hostname=SERVER_NAME)
+    await rest.stop()
     await mds.close()
 
 
@@ -126,12 +128,12 @@ async def test_only_a_well_formed_request_with_a_valid_password_is_passed_on(con
 
 
 async def test_idle_connections_are_limited_and_time_out(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rest_server, "MAX_CONNECTIONS_PER_ADDRESS", 1)
     with monkeypatch.context() as impatient:
         impatient.setattr(rest_server, "TIMEOUT_SECONDS", 0.01)
         assert await send(connect, b"GET /") == 0
     reader, writer = await connect()
-    assert await send(connect, request()) == 0
+    async with idle_connections(writer.get_extra_info("peername")[1], rest_server.MAX_CONNECTIONS + 1) as held:
+        assert await is_closed(held[0]) and await send(connect, request()) == 503
     writer.write(request())
     assert b" 503 " in await reader.read()
     writer.close()

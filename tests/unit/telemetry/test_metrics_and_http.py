@@ -11,12 +11,14 @@ from collections.abc import Iterator
 
 import pytest
 import structlog
-from prometheus_client import CollectorRegistry, Metric, generate_latest
+from prometheus_client import CollectorRegistry, Gauge, Metric, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from curve_storage.errors import InvalidArgument, Unavailable
+from curve_storage.system.listener import MAX_CONNECTIONS
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
+from tests.support.idle_connections import idle_connections, is_closed
 
 
 async def fetch(port: int, request: str) -> tuple[int, str]:
@@ -182,6 +184,31 @@ async def test_client_that_floods_the_endpoint_is_throttled_without_delaying_oth
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
         await endpoint.stop()
+
+
+@pytest.mark.parametrize("source", ["127.0.0.1", "127.0.0.2"], ids=["same address", "other address"])
+@pytest.mark.parametrize("sent", [b"", b"GET /metrics HTTP/1.1\r\n\r\n"], ids=["idle", "scraping"])
+async def test_probe_is_answered_however_many_connections_others_hold(source: str, sent: bytes) -> None:
+    endpoint = HttpEndpoint("127.0.0.1", 0, CollectorRegistry(), lambda: None, lambda: None)
+    port = await endpoint.start()
+    async with idle_connections(port, 2 * MAX_CONNECTIONS, source) as held:
+        for each in held[-MAX_CONNECTIONS // 2 :]:
+            each.send(sent)
+        assert await is_closed(held[0])
+        for path in ("/healthz", "/readyz"):
+            assert await asyncio.wait_for(fetch(port, f"GET {path} HTTP/1.1\r\n\r\n"), 5) == (200, "ok\n")
+    await endpoint.stop()
+
+
+async def test_page_of_several_parts_arrives_complete() -> None:
+    registry = CollectorRegistry()
+    Gauge("curve_test_long", "x" * 5_000_000, registry=registry)
+    endpoint = HttpEndpoint("127.0.0.1", 0, registry, lambda: None, lambda: None)
+    assert await fetch(await endpoint.start(), "GET /metrics HTTP/1.1\r\n\r\n") == (
+        200,
+        generate_latest(registry).decode(),
+    )
+    await endpoint.stop()
 
 
 def test_repeated_log_lines_are_suppressed_and_counted() -> None:

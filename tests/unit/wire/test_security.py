@@ -23,6 +23,7 @@ from curve_storage.wire.server import Server
 from curve_storage.wire.token import CLUSTER_SCOPE, VOLUME, Keyring, TokenClaims, TokenVerifier, scope, volume_scope
 from tests.support.certificates import Authority
 from tests.support.frames import encode
+from tests.support.idle_connections import idle_connections, is_closed
 
 INFO, BATCH, PING = MessageType.CHUNK_INFO, MessageType.FENCE, MessageType.PING
 
@@ -291,6 +292,18 @@ async def test_mutual_tls_follows_rotated_files(tmp_path: Path) -> None:
     assert await reaches(port, client) == "ok"
     await pool.close()
     await server.stop()
+
+
+async def test_connections_without_a_handshake_are_limited_and_keep_nobody_out(tmp_path: Path) -> None:
+    authority = Authority()
+    server = Server(verifier=None, tls=authority.issue(tmp_path / "server", "chunkserver"))
+    port = await server.start("127.0.0.1", 0)
+    try:
+        async with idle_connections(port, server_module._MAX_HANDSHAKES + 1, "127.0.0.1") as held:
+            assert await is_closed(held[0])
+            assert await reaches(port, authority.issue(tmp_path / "client", "client")) == "ok"
+    finally:
+        await server.stop()
 
 
 def test_unusable_tls_files_are_rejected(tmp_path: Path) -> None:

@@ -25,25 +25,18 @@ def dashboard(
 
 async def _serve(port: int, actions: bool, metrics: list[str] | None, config: Path | None) -> None:
     # The web server is imported here so that it does not slow down the start of every other command.
-    from aiohttp import web
-
     from curve_storage.dashboard.backend import Backend
     from curve_storage.dashboard.local import CommandActions, TokenAccess
-    from curve_storage.dashboard.server import create_app
+    from curve_storage.dashboard.server import create_app, serving
 
     access = TokenAccess()
     async with open_collector(config, metrics) as collect:
         backend = Backend(
             "Local cluster", collect, access, CommandActions(config) if actions else None, secure_cookie=False
         )
-        runner = web.AppRunner(create_app(backend), access_log=None)
-        await runner.setup()
         try:
-            await web.TCPSite(runner, "127.0.0.1", port).start()
+            async with serving(create_app(backend), "127.0.0.1", port) as bound:
+                print(f"Dashboard: http://127.0.0.1:{bound}/login#token={access.token}", flush=True)
+                await asyncio.Event().wait()
         except OSError as error:
             raise InUse(f"cannot serve the dashboard: {error.strerror}", todo="Choose another --port") from error
-        else:
-            print(f"Dashboard: http://127.0.0.1:{runner.addresses[0][1]}/login#token={access.token}", flush=True)
-            await asyncio.Event().wait()
-        finally:
-            await runner.cleanup()
