@@ -12,14 +12,20 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.protocol.model import FileLock
+from curve_storage.fs.protocol.requests.attributes import GetInode
 from curve_storage.fs.protocol.requests.locks import CloseLocks, GetLock, SetLock
 
 T = TypeVar("T")
 _RELEASE_DELAYS: Final = [0.005, 0.02, 0.075]
 """Seconds between the attempts of a non-blocking flock(2)."""
+_PROMPT_POLLS: Final = 6
+"""How often a waiter checks a lock before it has to share `_POLL_INTERVAL` with the others."""
+_POLL_INTERVAL: Final = 0.02
+"""The minimum seconds between two checks by the long waiters of one quota directory, however many they are."""
 
 
 async def run_uninterrupted(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
@@ -45,6 +51,8 @@ class LockManager:
         self._metadata = filesystem.metadata
         self._handles = filesystem.handles
         self.session = filesystem.metadata.session
+        self._polls_by_file = FairQueue()
+        self._polls_by_quota_dir = FairQueue()
 
     async def find_conflict(self, ino: int, requested: FileLock) -> FileLock | None:
         """Return a lock that conflicts with the requested one, or None."""
@@ -83,16 +91,29 @@ class LockManager:
 
     async def acquire_blocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Wait until a lock is acquired. If cancelled, either return with the lock or raise without it."""
-        backoff = Backoff(0.002, 0.1)
+        backoff, quota_dir = Backoff(0.002, 0.1), -1
         while True:
             taken, cancelled = await run_uninterrupted(self._try_acquire(ino, handle, lock))
             if taken:
                 return
             if cancelled:
                 raise asyncio.CancelledError
-            await asyncio.sleep(backoff.next())
-            while await self.find_conflict(ino, lock) is not None:
+            while True:
                 await asyncio.sleep(backoff.next())
+                if backoff.attempts > _PROMPT_POLLS:
+                    if quota_dir < 0:
+                        quota_dir = (await self._filesystem.query_inode(ino, GetInode(ino))).quota_dir
+                    await self._wait_for_poll(ino, quota_dir)
+                if await self.find_conflict(ino, lock) is None:
+                    break
+
+    async def _wait_for_poll(self, ino: int, quota_dir: int) -> None:
+        """Wait for a turn to check a lock. All pods of the node share this process, so a PVC's checks are limited.
+
+        The files take turns, so that many waiters for one file do not delay the waiter for another.
+        """
+        async with self._polls_by_file.turn(ino):
+            await self._polls_by_quota_dir.pause(quota_dir, _POLL_INTERVAL)
 
     async def _try_acquire(self, ino: int, handle: int, lock: FileLock) -> bool:
         with suppress(BlockingIOError):

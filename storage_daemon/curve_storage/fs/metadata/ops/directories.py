@@ -27,6 +27,8 @@ from curve_storage.fs.protocol.requests.base import InodeReply, encode
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename, UnlinkReply
 
 DIRECTORY_SIZE: Final = 4096
+MAX_RENAME_DEPTH: Final = 1000
+"""The deepest level to which a directory can be moved. The check reads every ancestor, within one Raft command."""
 INODE_TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
 decode_entry: Final = msgspec.msgpack.Decoder(DirEntry).decode
 
@@ -228,15 +230,20 @@ def _check_removal(inode: Inode, as_directory: bool) -> None:
 
 
 def _check_no_cycle(partition: Partition, moved: Inode, into: Inode) -> None:
-    """Fail with EINVAL if a directory would be moved into its own subtree."""
+    """Fail with EINVAL if a directory would be moved into its own subtree.
+
+    Fails with EXDEV if `into` is too deep to find that out, which makes programs such as mv(1) copy the directory.
+    """
     if not moved.is_directory or moved.parent == into.ino:
         return
-    while into.ino != moved.ino:
+    for _ in range(MAX_RENAME_DEPTH):
+        if into.ino == moved.ino:
+            fail(errno.EINVAL)
         # The root and quota directories never move. Do not read them, because another mount may have leased them.
         if into.parent in (ROOT_INO, into.quota_dir):
             return
         into = partition.inode(into.parent)
-    fail(errno.EINVAL)
+    fail(errno.EXDEV)
 
 
 def store_entry(partition: Partition, parent: Inode, name: bytes, ino: int, position: int = 0) -> DirEntry:
