@@ -12,6 +12,7 @@ import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
+from urllib.parse import quote
 
 import aiohttp
 from kubernetes.aio.client import ApiClient
@@ -57,6 +58,17 @@ _ERRORS: Final[Mapping[int, type[CurveError]]] = {
     422: InvalidArgument,
 }
 _METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+_MAX_NAME_LENGTH: Final = 253
+
+
+def path_segment(name: str) -> str:
+    """Return an object's name as one segment of an API path. Raises NotFound if it cannot be the name of an object.
+
+    Kubernetes accepts almost any text as the name of some kinds, and in references such as a pod's `claimName`.
+    """
+    if name in ("", ".", "..") or "/" in name or "%" in name or len(name) > _MAX_NAME_LENGTH:
+        raise NotFound(f"{name[:_MAX_NAME_LENGTH]!r} is not the name of a Kubernetes object")
+    return quote(name, safe="")
 
 
 class _KeepAliveTransport(RESTClientObject):

@@ -80,9 +80,17 @@ class _WatchCache(Generic[T]):
     def __init__(self, api: RestClient, path: str, digest: Callable[[Any], T | None], changed: asyncio.Event) -> None:
         self._api = api
         self._path = path
-        self._digest = digest
+        self._summarize = digest
         self._changed = changed
         self.known: dict[str, T] | None = None
+
+    def _digest(self, item: Any) -> T | None:
+        """Summarize an object. One that cannot be understood is ignored, so that it does not affect the others."""
+        try:
+            return self._summarize(item)
+        except Exception:
+            log.exception("ignoring a malformed object", path=self._path, name=item["metadata"].get("name"))
+            return None
 
     async def follow(self) -> None:
         while True:
@@ -175,11 +183,20 @@ class MountAccessPublisher:
     async def _publish(self) -> None:
         desired = self._desired() or set()
         self._unneeded -= desired
+        refusal: CurveError | None = None
         for name, nodes in _by_filesystem(desired - self._published).items():
-            # A manually created PersistentVolume may name a file system that does not exist yet.
-            with suppress(NotFound):
+            try:
                 await self._mds.filesystems.Publish(pb.PublishRequest(name=name, add=nodes))
-                self._published |= {(name, node) for node in nodes}
+            except NotFound:
+                # A manually created PersistentVolume may name a file system that does not exist yet.
+                continue
+            except CurveError as error:
+                # One file system must not keep the nodes from mounting the others.
+                refusal = error
+                continue
+            self._published |= {(name, node) for node in nodes}
+        if refusal is not None:
+            raise refusal
 
     async def _withdraw(self) -> None:
         """Revoke a node's permission to mount a file system if no pod needed it in this check and the previous one."""

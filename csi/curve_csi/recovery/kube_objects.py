@@ -10,15 +10,17 @@ from datetime import UTC, datetime
 
 from curve_csi.recovery import pod_policy
 from curve_csi.recovery.pod_policy import Pod
-from curve_kube.client import Manifest, RestClient
+from curve_kube.client import Manifest, RestClient, path_segment
 from curve_storage.clock import Clock
-from curve_storage.errors import AlreadyExists, CurveError
+from curve_storage.errors import AlreadyExists, CurveError, NotFound
 from curve_storage.telemetry import logs
 
 _NODES = "/api/v1/nodes"
 _ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 _KUBERNETES_TAINTS = (pod_policy.UNREACHABLE, "node.kubernetes.io/not-ready")
+_MAX_SINGLE_CLAIMS = 64
+"""If the pods of a namespace name more PVCs than this on one node, its PVCs are listed instead of read one by one."""
 _STATUS_TRIES = 3
 """The number of attempts to set a pod's status. A connection may lead to the API server of the lost node."""
 _EVENT_DEDUP_SECONDS = 600
@@ -39,6 +41,16 @@ def _has_kubernetes_taint(node: Manifest) -> bool:
     return any(each["key"] in _KUBERNETES_TAINTS and each["effect"] == "NoSchedule" for each in _taints(node))
 
 
+def _is_pending(claim: Manifest) -> bool:
+    return bool(claim.get("status", {}).get("phase") == "Pending")
+
+
+def _belongs_to_another(volume: Manifest, namespace: str, claim: str) -> bool:
+    """Return whether a PersistentVolume is bound to another PVC, whose pods a forged reference must not hold back."""
+    reference = volume["spec"].get("claimRef")
+    return bool(reference) and (reference.get("namespace"), reference.get("name")) != (namespace, claim)
+
+
 class KubeObjects:
     """The Kubernetes API calls of recovery. Methods raise the API client's errors unless stated otherwise.
 
@@ -57,7 +69,14 @@ class KubeObjects:
         await self._api.close()
 
     async def node(self, name: str) -> Manifest | None:
-        return await self._api.get(f"{_NODES}/{name}")
+        return await self._find(_NODES, name)
+
+    async def _find(self, collection: str, name: str) -> Manifest | None:
+        """Return the object that has this name, which need not be a valid one, or None."""
+        try:
+            return await self._api.get(f"{collection}/{path_segment(name)}")
+        except NotFound:
+            return None
 
     async def leases(self) -> list[Manifest]:
         return await self._api.items(_LEASES)
@@ -71,19 +90,42 @@ class KubeObjects:
 
         `cluster` is the ID of the storage cluster. With `only_used`, PVCs that no container mounts do not count.
         """
-
-        async def volume(namespace: str, name: str) -> Manifest | None:
-            claim = await self._api.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}")
-            bound = claim and claim["spec"].get("volumeName")
-            return await self._api.get(f"/api/v1/persistentvolumes/{bound}") if bound else None
-
-        async def read(pod: Manifest) -> Pod | None:
-            names = pod_policy.claims(pod, only_used=only_used)
-            volumes = [await volume(pod["metadata"]["namespace"], name) for name in names]
-            return pod_policy.summarize_pod(pod, volumes, self._drivers, cluster)
-
         found = await self._api.items("/api/v1/pods", fieldSelector=f"spec.nodeName={node}")
-        return [pod for pod in await asyncio.gather(*map(read, found)) if pod is not None]
+        by_namespace: dict[str, list[Manifest]] = {}
+        for pod in found:
+            if pod.get("status", {}).get("phase") not in ("Succeeded", "Failed"):
+                by_namespace.setdefault(pod["metadata"]["namespace"], []).append(pod)
+
+        async def read(namespace: str, pods: list[Manifest]) -> list[Pod | None]:
+            claims = [pod_policy.claims(pod, only_used=only_used) for pod in pods]
+            volumes = await self._volumes_of_claims(namespace, {name for names in claims for name in names})
+            return [
+                pod_policy.summarize_pod(pod, map(volumes.get, names), self._drivers, cluster)
+                for pod, names in zip(pods, claims, strict=True)
+            ]
+
+        summaries = await asyncio.gather(*(read(*each) for each in by_namespace.items()))
+        return [pod for some in summaries for pod in some if pod is not None]
+
+    async def _volumes_of_claims(self, namespace: str, names: Collection[str]) -> dict[str, Manifest]:
+        """Return the PersistentVolumes of the named PVCs, by the PVC's name. Missing and unbound PVCs are left out.
+
+        A tenant chooses these names and the `volumeName` of its PVCs, and Kubernetes validates neither.
+        """
+        collection = f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"
+        claims: list[Manifest | None]
+        if len(names) > _MAX_SINGLE_CLAIMS:
+            listed = await self._api.items(collection)
+            claims = [each for each in listed if each["metadata"]["name"] in names and not _is_pending(each)]
+        else:
+            claims = await asyncio.gather(*(self._find(collection, name) for name in names))
+        wanted = {each["metadata"]["name"]: each["spec"].get("volumeName", "") for each in claims if each is not None}
+        volumes = await asyncio.gather(*(self._find("/api/v1/persistentvolumes", name) for name in wanted.values()))
+        return {
+            name: volume
+            for name, volume in zip(wanted, volumes, strict=True)
+            if volume is not None and not _belongs_to_another(volume, namespace, name)
+        }
 
     async def delete_pod(self, pod: Pod, *, force: bool, disruption: tuple[str, str] | None = None) -> bool:
         """Delete a pod, and return whether the API server accepted that.

@@ -150,20 +150,26 @@ async def serve(kube: KubeClient, namespaces: Sequence[str]) -> None:
     while True:
         try:
             async for request in kube.watch(*_REQUESTS, _SELECTOR, _WATCH_SECONDS):
-                signer = signer_cluster(request)
-                if signer is None or (namespaces and signer.namespace not in namespaces):
-                    continue
                 try:
-                    # Read the current state, because the operator's own approval also produces a watch event.
-                    fresh = await kube.get(*_REQUESTS, request["metadata"]["name"])
-                    if fresh is not None and signer_cluster(fresh) == signer:
-                        await process_request(kube, fresh, signer, datetime.now(UTC))
-                except CurveError as error:
+                    await _process_if_ours(kube, request, namespaces)
+                # Every node can create a request, so none must be able to stop the operator.
+                except Exception as error:
                     log.warning(
                         "cannot process a node's certificate signing request yet; will retry",
                         request=request["metadata"]["name"],
                         reason=str(error),
+                        exc_info=not isinstance(error, CurveError),
                     )
         except CurveError as error:
             log.warning("failed to watch certificate signing requests; retrying", reason=str(error))
             await asyncio.sleep(_RETRY_SECONDS)
+
+
+async def _process_if_ours(kube: KubeClient, request: Manifest, namespaces: Sequence[str]) -> None:
+    signer = signer_cluster(request)
+    if signer is None or (namespaces and signer.namespace not in namespaces):
+        return
+    # Read the current state, because the operator's own approval also produces a watch event.
+    fresh = await kube.get(*_REQUESTS, request["metadata"]["name"])
+    if fresh is not None and signer_cluster(fresh) == signer:
+        await process_request(kube, fresh, signer, datetime.now(UTC))

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from curve_kube import credentials
-from curve_kube.client import PAGE_SIZE, Manifest, RestClient
+from curve_kube.client import PAGE_SIZE, Manifest, RestClient, path_segment
 from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.metrics import API_REQUESTS
@@ -201,5 +201,5 @@ def _path(api: str, kind: str, namespace: str = "", name: str = "") -> str:
     plural = RESOURCES[api, kind]
     base = "/api/v1" if api == "v1" else f"/apis/{api}"
     if namespace and plural not in CLUSTER_SCOPED:
-        base += f"/namespaces/{namespace}"
-    return f"{base}/{plural}/{name}" if name else f"{base}/{plural}"
+        base += f"/namespaces/{path_segment(namespace)}"
+    return f"{base}/{plural}/{path_segment(name)}" if name else f"{base}/{plural}"

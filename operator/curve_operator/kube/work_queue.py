@@ -75,6 +75,11 @@ class WorkQueue:
             self._counted.inc()
         event.set()
 
+    def wake_if_known(self, namespace: str, name: str) -> None:
+        """Request a reconcile of the resource if it has a worker."""
+        if (namespace, name) in self._wakes:
+            self.wake(namespace, name)
+
     def stuck(self) -> str | None:
         """Return a message for the health endpoint if a resource's reconcile is hanging, otherwise None."""
         now = self._clock.monotonic()

@@ -110,7 +110,10 @@ class OperatorProcess:
             "lease": asyncio.create_task(lease.keep_renewing(lost.set)),
             "watch": asyncio.create_task(
                 kopf.operator(
-                    registry=watches.registry(lambda kind, namespace, name: workers[kind].wake(namespace, name)),
+                    registry=watches.registry(
+                        lambda kind, namespace, name: workers[kind].wake(namespace, name),
+                        lambda kind, namespace, name: workers[kind].wake_if_known(namespace, name),
+                    ),
                     settings=watches.settings(),
                     standalone=True,
                     clusterwide=not self.namespaces,

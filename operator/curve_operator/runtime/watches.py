@@ -41,8 +41,12 @@ class FilesystemEventFilter:
         return deleted or now != before
 
 
-def registry(wake: Wake) -> kopf.OperatorRegistry:
-    """Return a kopf registry whose handlers call `wake` for the affected resources."""
+def registry(wake: Wake, wake_owner: Wake) -> kopf.OperatorRegistry:
+    """Return a kopf registry whose handlers call `wake` for the affected resources.
+
+    They call `wake_owner` for the resource that an object's labels name. Anyone can set those labels, so that resource
+    need not exist.
+    """
     found = kopf.OperatorRegistry()
     needs_reconcile = FilesystemEventFilter()
 
@@ -70,9 +74,9 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
             WATCH_EVENTS.labels(plural).inc()
             application, instance = labels.get(names.LABEL_NAME), labels.get(names.LABEL_INSTANCE)
             if namespace and instance and application == names.APPLICATION:
-                wake(names.KIND, namespace, instance)
+                wake_owner(names.KIND, namespace, instance)
             elif namespace and instance and application == names.STORE_APPLICATION:
-                wake(names.FILESYSTEM_KIND, namespace, names.parse_added_store(instance)[0])
+                wake_owner(names.FILESYSTEM_KIND, namespace, names.parse_added_store(instance)[0])
 
     @kopf.on.login(registry=found, id="login")
     def login(settings: kopf.OperatorSettings, **_: Any) -> kopf.ConnectionInfo | None:

@@ -24,7 +24,7 @@ async def test_watches_receive_only_secrets_and_configmaps_with_operator_labels(
     sent: set[tuple[str, str]] = set()
     woken: set[str] = set()
     kinds = ("Secret", "ConfigMap")
-    registry = watches.registry(lambda kind, namespace, name: woken.add(name))
+    registry = watches.registry(lambda *_: None, lambda kind, namespace, name: woken.add(name))
     for kind in kinds:
 
         @kopf.on.event("", "v1", f"{kind.lower()}s", registry=registry, id=f"every-{kind}", param=kind)

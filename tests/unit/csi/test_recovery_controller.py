@@ -307,3 +307,25 @@ async def test_volume_that_keeps_breaking_is_restarted_less_and_less_often(world
         world.stored[f"{PODS}/pod"]["metadata"]["uid"] = str(number)
         delays.append(await seconds_until_restart(world, recovery))
     assert delays == [15, 60, 240, 900, 900, 15]
+
+
+@pytest.mark.parametrize("count", [1, 5000])
+async def test_claim_names_in_a_tenants_pod_neither_reach_the_api_nor_delay_recovery(
+    world: FakeCluster, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.pod("block")
+    names = ["?watch=1", "../../..", "%zz", "x" * 100_000, *map(str, range(count))]
+    volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": name}} for name in names]
+    world.put(PODS, "hostile", spec={"volumes": volumes})
+    paths, get = [], world.get
+    monkeypatch.setattr(world, "get", lambda path: paths.append(path) or get(path))
+    assert [each.name for each in await world.objects.pods_on("n1", "c")] == ["pod"]
+    assert len(paths) < 5 and not [each for each in paths if len(each) > 100 or "?" in each or ".." in each]
+
+
+async def test_claim_that_names_the_volume_of_another_does_not_keep_it_on_a_lost_node(world: FakeCluster) -> None:
+    world.pod("block")
+    world.stored[f"{VOLUMES}/block"]["spec"]["claimRef"] = {"namespace": "default", "name": "block"}
+    world.put("/api/v1/namespaces/default/persistentvolumeclaims", "forged", spec={"volumeName": "block"})
+    world.put(PODS, "hostile", spec={"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "forged"}}]})
+    assert [each.name for each in await world.objects.pods_on("n1", "c")] == ["pod"]

@@ -7,6 +7,9 @@ repeated after a crash, or by a second operator.
 from __future__ import annotations
 
 import asyncio
+import random
+import time
+from collections import defaultdict
 from contextlib import suppress
 from datetime import UTC, datetime
 
@@ -25,6 +28,8 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_operator.snapshot_schedule")
 
 POLL_SECONDS = 20.0
+SECONDS_PER_NAMESPACE = 10.0
+"""The time after which a round leaves the remaining schedules of a namespace to later rounds."""
 ANNOTATION_DELETE_EXPIRED = f"{names.GROUP}/delete-expired"
 """On a VolumeSnapshotClass, "true" lets schedules delete the data of expired snapshots despite the policy Retain."""
 ANNOTATION_COMPANION = f"{names.GROUP}/companion-class"
@@ -43,12 +48,19 @@ async def serve(kube: KubeClient, clock: Clock) -> None:
 
 
 async def reconcile_all(kube: KubeClient, now: datetime) -> None:
-    """Reconcile each schedule once. The failure of one is reported in its status and does not affect the others."""
+    """Reconcile each schedule once. The failure of one is reported in its status and does not affect the others.
+
+    A namespace with very many schedules delays only its own. The order is random, so that each of them gets its turn.
+    """
     schedules = await kube.list_custom(names.SCHEDULE_KIND)
     drivers = await _drivers_of_volumes(kube) if schedules else {}
     failing = 0
-    for resource in schedules:
-        name = f"{resource['metadata']['namespace']}/{resource['metadata']['name']}"
+    spent: dict[str, float] = defaultdict(float)
+    for resource in random.sample(schedules, len(schedules)):
+        namespace, started = resource["metadata"]["namespace"], time.monotonic()
+        if spent[namespace] > SECONDS_PER_NAMESPACE:
+            failing += (resource.get("status") or {}).get("phase") == "Failing"
+            continue
         try:
             status = await _reconcile(kube, resource, drivers, now)
             await _publish(kube, resource, status, now)
@@ -56,7 +68,9 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
         # A resource in any namespace must not be able to stop the operator.
         except Exception as error:
             failing += 1
+            name = f"{namespace}/{resource['metadata']['name']}"
             log.error("failed to reconcile a snapshot schedule; retrying", schedule=name, exc_info=error)
+        spent[namespace] += time.monotonic() - started
     FAILING_SCHEDULES.set(failing)
 
 

@@ -1,0 +1,110 @@
+"""No object that a tenant or a node can create stops the operator, or delays its work for others."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from aiohttp import test_utils, web
+
+from curve_kube.client import RestClient
+from curve_operator.controllers import node_certificates
+from curve_operator.controllers.snapshot_schedule import reconcile
+from curve_operator.dashboard.access import ClusterReference, KubernetesAccess
+from curve_operator.kube.client import KubeClient
+from curve_operator.kube.work_queue import ReconcileResult, WorkQueue
+from curve_storage.clock import SystemClock
+from curve_storage.dashboard.backend import User
+from tests.support.service_account import without_tls
+
+
+async def test_name_cannot_change_the_path_or_the_query_of_a_request() -> None:
+    received = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        received.append((request.path, dict(request.query)))
+        return web.json_response({})
+
+    possible, impossible = ["?watch=1&timeoutSeconds=1", "a#b", "a b\n", "é"], ["..", ".", "a/b", "%zz", "a" * 10_000]
+    async with test_utils.RawTestServer(answer) as server:
+        kube = KubeClient(RestClient(without_tls(server.port), short_lived=True))
+        found = [await kube.get("v1", "Node", name) for name in possible + impossible]
+    assert found == [{}] * len(possible) + [None] * len(impossible)
+    assert received == [(f"/api/v1/nodes/{name}", {}) for name in possible]
+
+
+async def test_malformed_certificate_request_does_not_affect_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    good = {"metadata": {"name": "good"}, "spec": {"signerName": "operator.curve.io/system.curve"}}
+    processed = asyncio.Event()
+
+    async def watch(*_: Any) -> AsyncIterator[Any]:
+        for each in ({"metadata": {"name": "empty"}}, {**good, "metadata": {"name": "unreadable"}}, good):
+            yield each
+        await asyncio.Event().wait()
+
+    async def get(_api: str, _kind: str, name: str) -> Any:
+        return {"good": good}[name]
+
+    async def process(*_: Any) -> None:
+        processed.set()
+
+    monkeypatch.setattr(node_certificates, "process_request", process)
+    kube: Any = SimpleNamespace(watch=watch, get=get)
+    serving = asyncio.create_task(node_certificates.serve(kube, []))
+    await asyncio.wait_for(processed.wait(), 10)
+    assert serving.cancel()
+
+
+async def test_label_of_a_cluster_that_does_not_exist_causes_no_work() -> None:
+    reconciled: asyncio.Queue[str] = asyncio.Queue()
+
+    async def run(_namespace: str, name: str) -> ReconcileResult:
+        reconciled.put_nowait(name)
+        return ReconcileResult(1000)
+
+    workers = WorkQueue(run, SystemClock(), debounce=0)
+    for wake in (workers.wake, workers.wake_if_known):
+        workers.wake_if_known("shop", "forged")
+        wake("system", "curve")
+        assert await asyncio.wait_for(reconciled.get(), 10) == "curve"
+    await workers.close()
+
+
+async def test_namespace_with_many_schedules_delays_only_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    schedules = [{"metadata": {"namespace": each, "name": "daily"}} for each in ["flood"] * 1000 + ["shop"]]
+    reconciled = []
+
+    async def slowly(_kube: Any, resource: Any, *_: Any) -> Any:
+        reconciled.append(resource["metadata"]["namespace"])
+        return SimpleNamespace(phase="Active")
+
+    monkeypatch.setattr(reconcile, "_reconcile", slowly)
+    monkeypatch.setattr(reconcile, "_publish", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr(reconcile, "time", SimpleNamespace(monotonic=lambda: len(reconciled)))
+    kube: Any = SimpleNamespace(
+        list_custom=lambda _: asyncio.sleep(0, schedules), list=lambda *_, **__: asyncio.sleep(0, [])
+    )
+    await reconcile.reconcile_all(kube, datetime.now(UTC))
+    assert "shop" in reconciled and reconciled.count("flood") == reconcile.SECONDS_PER_NAMESPACE + 1
+
+
+async def test_access_reviews_for_many_namespaces_do_not_delay_an_administrator() -> None:
+    reviewed = []
+
+    async def create(review: Any) -> Any:
+        await asyncio.sleep(0)
+        user, namespace = review["spec"]["user"], review["spec"]["resourceAttributes"]["namespace"]
+        reviewed.append(user)
+        return {"status": {"allowed": user == "admin" or namespace == "7"}}
+
+    kube: Any = SimpleNamespace(create=create)
+    access, namespaces = KubernetesAccess(kube, ClusterReference("system", "curve")), list(map(str, range(1000)))
+    tenant = asyncio.create_task(access.find_scope(User("tenant"), namespaces))
+    while len(reviewed) < 5:
+        await asyncio.sleep(0)
+    assert (await access.find_scope(User("admin"), namespaces)).cluster and len(reviewed) < 50
+    assert (await tenant).namespaces == {"7"}
