@@ -35,6 +35,9 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,ta
     python3 -m venv /opt/patroni \
     && /opt/patroni/bin/pip install --no-cache-dir --require-hashes --no-deps -r /opt/patroni/requirements.patroni.lock
 ENV PATH=/opt/patroni/bin:/usr/lib/postgresql/17/bin:${PATH}
+# Programs such as mount and fusermount3 must not give the database's user the rights of root.
+RUN find /usr -type f -perm /6000 -exec chmod a-s {} +
+USER 26:26
 
 # The image of the chart curve-mysql: MariaDB and its Prometheus exporter.
 FROM runtime AS mariadb
@@ -43,6 +46,8 @@ RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
        mariadb-server-core mariadb-client prometheus-mysqld-exporter \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
+RUN find /usr -type f -perm /6000 -exec chmod a-s {} +
+USER 999:999
 
 # Install the locked dependencies, including the extra `server`, into a virtual environment. pip is removed afterwards.
 # The generated classes of the Kubernetes client are most of the code but are hardly used, so they get no bytecode.
@@ -93,4 +98,6 @@ RUN /build/pip/bin/pip --python /opt/curve/bin/python install --no-deps --no-ind
 FROM environment AS curve
 # This is the only layer that changes when Curve's source code changes.
 COPY --from=product /opt/curve /opt/curve
+# The pods that need root ask for it.
+USER 10001:10001
 CMD ["curve", "--help"]

@@ -189,7 +189,7 @@ screenshots: tools ## Save every dashboard page in build/screenshots, and update
 bench-kubernetes: setup ## Measure PVC binding and pod startup times on the cluster from `make up`
 	python -m bench.kubernetes
 
-.PHONY: version chart-versions release-check chart wheel publish-image publish-chart publish-wheel test-matrix
+.PHONY: version chart-versions release-check chart wheel scan-image publish-image publish-chart publish-wheel test-matrix
 VERSION := $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
 # The name of an account on GitHub may have capital letters, but the name of an image may not.
 PUBLISH_TO = $(shell tr A-Z a-z <<< "$(REGISTRY)")
@@ -211,9 +211,15 @@ wheel: setup ## Build the wheel in build/release
 	python -m scripts.release wheel
 
 # The workflows in .github call the following targets. See docs/development/releases.md.
+scan-image:
+	docker buildx build --target curve --build-arg COMPILE=0 --load --tag curve:scan .
+	grype docker:curve:scan --only-fixed --fail-on high
+
 publish-image: release-check
 	docker buildx build --target curve --platform linux/amd64,linux/arm64 --sbom=true --provenance=true \
-		--tag "$(PUBLISH_TO)/curve:$(VERSION)" --push .
+		--tag "$(PUBLISH_TO)/curve:$(VERSION)" --iidfile image.digest --push .
+	cosign sign --yes "$(PUBLISH_TO)/curve@$$(cat image.digest)"
+	rm image.digest
 
 publish-chart: release-check chart
 	"$(CURVE_CACHE)/bin/helm" push build/release/curve-$(VERSION).tgz "oci://$(PUBLISH_TO)/charts"

@@ -38,6 +38,7 @@ jobs:
     permissions:
       contents: read
       packages: write
+      id-token: write  # The image is signed with the identity of this workflow.
     steps:
     - uses: actions/checkout@v6
       with:
@@ -51,6 +52,9 @@ jobs:
         registry: ${{ vars.REGISTRY_HOST }}
         username: ${{ vars.REGISTRY_USER || github.actor }}
         password: ${{ secrets.REGISTRY_PASSWORD || github.token }}
+    - uses: anchore/scan-action/download-grype@v6
+    - uses: sigstore/cosign-installer@v3
+    - run: make scan-image
     - run: make publish-image publish-chart
 
   wheel:

@@ -20,7 +20,7 @@ storage:
 # New pods whose volume starts as a clone of a VolumeSnapshot, as in {mysql-replica-1: my-snapshot}.
 fromSnapshot: {}
 
-# A Secret with the keys root-password, replication-password and app-password.
+# A Secret with the keys replication-password and app-password.
 # By default the chart generates one. With Argo CD or `helm template`, you must provide it.
 existingSecret: ""
 

@@ -52,6 +52,15 @@ resources:
 nodeSelector: {}
 tolerations: []
 
+# Open Patroni's port, which reveals `parameters`, only to the members. The port of PostgreSQL stays open to all.
+networkPolicy:
+  enabled: true
+  # The other peers that may use that port, in the format of a NetworkPolicy's `from`: Prometheus and Curve's dashboard.
+  metricsFrom:
+  - namespaceSelector:
+      matchExpressions:
+      - {key: kubernetes.io/metadata.name, operator: In, values: [monitoring, curve-system]}
+
 metrics:
   # Needs the Prometheus Operator.
   podMonitor:

@@ -87,7 +87,11 @@ class Database(ABC):
 
     def metrics(self, server: str, port: int) -> dict[str, float]:
         """Return a server's samples. Each key is a metric's name, followed by its labels if it has any."""
-        text = self.box.kubectl("get", "--raw", f"/api/v1/namespaces/default/pods/{server}:{port}/proxy/metrics")
+        # A NetworkPolicy keeps the API server's proxy from this port.
+        script = (
+            f"import urllib.request; print(urllib.request.urlopen('http://127.0.0.1:{port}/metrics').read().decode())"
+        )
+        text = self.box.exec_with_input(server, ["python3", "-"], script)
         samples = (line.rpartition(" ") for line in text.splitlines() if line and not line.startswith("#"))
         return {name: float(value) for name, _, value in samples}
 

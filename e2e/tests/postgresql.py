@@ -45,6 +45,7 @@ def database_pod(name: str, claims: Mapping[str, str], script: str) -> dict[str,
     result = pod(name, claims["data"], f'chown postgres {directories}; exec {as_postgres} sh -ec "$0"')
     (container,) = result["spec"]["containers"]
     container["image"] = POSTGRES.reference
+    container["securityContext"] = {"runAsUser": 0, "runAsGroup": 0}
     container["command"].append(_PREAMBLE + script)
     container["volumeMounts"] = [{"name": role, "mountPath": f"/{role}"} for role in claims]
     result["spec"]["volumes"] = [

@@ -91,6 +91,7 @@ spec:
         # The writer mounts the disk itself.
         securityContext:
           runAsUser: 0
+          runAsGroup: 0
           capabilities: {add: [SYS_ADMIN]}
           appArmorProfile: {type: Unconfined}
         readinessProbe:

@@ -21,7 +21,7 @@ from curve_storage.cli.diagnosis import BundleOption, SecondsOption
 from curve_storage.cli.output import Format
 from curve_storage.diagnosis import bundle, render
 from curve_storage.diagnosis.explain import explain
-from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.findings import examine
 from curve_storage.diagnosis.impact import assess_impact
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import SEVERITIES
@@ -97,7 +97,7 @@ def list_findings(
     if source and nodes:
         raise InvalidArgument("cannot check the nodes of a support bundle", todo="Omit --nodes or --from")
     states = bundle.read_bundle(source) if source else _sample(context.obj, seconds)
-    findings = derive_findings(states[-1], states[0])
+    findings = examine(states)
     if nodes:
         base = probe_pod.base_spec(context.obj, "", ())
         survey = preflight.survey_nodes(context.obj, base, "", preflight.DATA_DIRECTORY, _START_SECONDS)

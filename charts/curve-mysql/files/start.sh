@@ -14,7 +14,7 @@ quote() {
 account() {
   echo "CREATE USER IF NOT EXISTS $1;"
   echo "ALTER USER $1 IDENTIFIED BY $(quote "$2");"
-  echo "GRANT $3 TO $1 ${4:-};"
+  echo "GRANT $3 TO $1;"
 }
 
 # A source that crashes during a commit leaves a torn event at the end of its binary log. A replica that was behind
@@ -28,7 +28,7 @@ resume_after_torn_log() {
   done
 }
 
-: "${ROOT_PASSWORD:?must not be empty}" "${REPLICATION_PASSWORD:?must not be empty}" "${APP_PASSWORD:?must not be empty}"
+: "${REPLICATION_PASSWORD:?must not be empty}" "${APP_PASSWORD:?must not be empty}"
 
 # CHANGE MASTER would fail, and the replica would become ready without any data.
 if ((${#REPLICATION_PASSWORD} > 96)); then
@@ -51,12 +51,11 @@ fi
 rm -f $data/master.info $data/relay-log.info $data/relay.*
 
 # Every server runs these statements for itself before it accepts connections. Accounts at localhost can connect only
-# through the socket inside the pod.
+# through the socket inside the pod, and root has no other account.
 cat > $setup <<SQL
 SET sql_log_bin = 0, sql_mode = '';
 $(account root@localhost "" "ALL ON *.*")
 $(account exporter@localhost "" "PROCESS, BINLOG MONITOR, SLAVE MONITOR ON *.*")
-$(account root "$ROOT_PASSWORD" "ALL ON *.*" "WITH GRANT OPTION")
 $(account replication "$REPLICATION_PASSWORD" "REPLICATION SLAVE, BINLOG MONITOR ON *.*")
 $(account app "$APP_PASSWORD" "ALL ON app.*")
 CREATE DATABASE IF NOT EXISTS app;

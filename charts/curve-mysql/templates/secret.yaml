@@ -1,1 +1,1 @@
-{{- include "curve-database.secret" (list . "root-password" "replication-password" "app-password") }}
+{{- include "curve-database.secret" (list . "replication-password" "app-password") }}

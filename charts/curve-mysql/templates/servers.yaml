@@ -48,7 +48,6 @@ spec:
         env:
         - {name: ROLE, value: {{ $role }}}
         - {name: SOURCE, value: {{ $.Release.Name }}-source}
-        - {{ include "curve-database.password" (list $ "ROOT_PASSWORD" "root-password") }}
         - {{ include "curve-database.password" (list $ "REPLICATION_PASSWORD" "replication-password") }}
         - {{ include "curve-database.password" (list $ "APP_PASSWORD" "app-password") }}
         ports:

@@ -26,6 +26,11 @@ read -ra priorities <<< "$PRIORITIES"
   echo "tags: {failover_priority: ${priorities[${PATRONI_NAME##*-}]:-1}}"
 } > /tmp/patroni.yaml
 
+# Nobody can verify this certificate, but it keeps the traffic from those who can only listen.
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 36500 -subj /CN=postgres \
+  -keyout /tmp/tls.key -out /tmp/tls.crt
+chmod 600 /tmp/tls.key
+
 # The kubelet may make the directory group-writable when it applies fsGroup, which PostgreSQL refuses.
 mkdir -p /data/postgres
 chmod 700 /data/postgres

@@ -27,10 +27,13 @@ data:
       pgpass: /tmp/pgpass
       use_unix_socket: true
       use_unix_socket_repl: true
-      parameters: {unix_socket_directories: /tmp}
+      parameters: {unix_socket_directories: /tmp, ssl: "on", ssl_cert_file: /tmp/tls.crt, ssl_key_file: /tmp/tls.key}
       basebackup: {checkpoint: fast}
       callbacks: {on_role_change: bash /etc/patroni/hook.sh}
       pg_hba:
       - local all,replication all trust
+      # The superuser can run programs in the pod, so it connects only from there.
+      - host all postgres all reject
+      - hostnossl all replication,rewind all reject
       - host all all all scram-sha-256
-      - host replication replication all scram-sha-256
+      - hostssl replication replication all scram-sha-256

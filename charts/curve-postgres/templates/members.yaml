@@ -32,6 +32,8 @@ spec:
         - {{ include "curve-database.password" (list . "PATRONI_SUPERUSER_PASSWORD" "superuser-password") }}
         - {name: PATRONI_REPLICATION_USERNAME, value: replication}
         - {{ include "curve-database.password" (list . "PATRONI_REPLICATION_PASSWORD" "replication-password") }}
+        - {name: PATRONI_REWIND_USERNAME, value: rewind}
+        - {{ include "curve-database.password" (list . "PATRONI_REWIND_PASSWORD" "replication-password") }}
         - {name: PATRONI_RESTAPI_USERNAME, value: patroni}
         - {{ include "curve-database.password" (list . "PATRONI_RESTAPI_PASSWORD" "patroni-password") }}
         - {{ include "curve-database.password" (list . "APP_PASSWORD" "app-password") }}

@@ -38,11 +38,12 @@ def _add_snapshot_services(server: aio.Server, options: Options, cluster: Cluste
 
 def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tuple[NodeService, list[BackgroundTask]]:
     max_volumes = options.max_volumes or volumes_per_node(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    tasks: list[BackgroundTask] = []
+    service = NodeService(host, nodes, options.node, options.driver, max_volumes=max_volumes)
+    tasks: list[BackgroundTask] = [partial(service.devices.resume, host)]
     if options.ownership_port:
         api = OwnershipApi(host, RestClient(credentials.in_cluster(), short_lived=True), options.driver)
         tasks.append(partial(api.serve, options.ownership_port))
-    return NodeService(host, nodes, options.node, options.driver, max_volumes=max_volumes), tasks
+    return service, tasks
 
 
 SERVICES = Services(_controller, _node, topology=True, add_snapshot_services=_add_snapshot_services)

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from curve_csi.block import blank_check, capabilities, filesystem, parameters, volume_id
 from curve_csi.block.controller import EPOCH, SHARED, WRITTEN
+from curve_csi.block.device_holder import DeviceHolder
 from curve_csi.host import mounts
 from curve_csi.host.usage import usage_of
 from curve_csi.host.volumehost_client import VolumeHostClient
@@ -71,6 +73,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self._driver = driver
         self._max_volumes = max_volumes
         self._locks = OperationLocks()
+        self.devices = DeviceHolder()
 
     async def NodeStageVolume(self, request: csi.NodeStageVolumeRequest, context: Any) -> csi.NodeStageVolumeResponse:
         require(request.volume_id, "volume_id")
@@ -143,6 +146,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             Unavailable: The volume is still attached. This code makes the kubelet retry or unstage the volume.
         """
         try:
+            await self.devices.release(number)
             await self._host.detach(number)
         except Exception as error:
             log.warning(
@@ -247,6 +251,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 number = volume_id.parse(request.volume_id).number
             except NotFound:
                 return csi.NodeUnstageVolumeResponse()
+            await self.devices.release(number)
             await self._host.detach(number)
         return csi.NodeUnstageVolumeResponse()
 
@@ -287,6 +292,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             self._check_single_writer(request, attachment, staging, target, block)
             read_only = request.readonly or capability.access_mode.mode in capabilities.READER_MODES
             await self._publish(source, target, block, read_only)
+            if block:
+                await self.devices.hold(number, source)
         return csi.NodePublishVolumeResponse()
 
     def _check_single_writer(
@@ -354,6 +361,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 path.rmdir()
             elif os.path.lexists(target):
                 path.unlink()
+            with suppress(NotFound):
+                await self.devices.release_if_unpublished(volume_id.parse(request.volume_id).number)
         return csi.NodeUnpublishVolumeResponse()
 
     async def NodeGetVolumeStats(

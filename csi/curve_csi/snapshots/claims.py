@@ -9,13 +9,15 @@ from curve_csi.snapshots import handles
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_kube import credentials
-from curve_kube.client import Manifest, RestClient
+from curve_kube.client import Manifest, RestClient, path_segment
 from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import MiB
 
 MANIFEST_LABEL = "csi.claim-manifest"
+NAMESPACE_UID_LABEL = "csi.namespace-uid"
+"""Tells a namespace from an earlier one of the same name, which may have belonged to another tenant."""
 RESTORED_LABEL = "csi.curve.io/restored"
 """The Kubernetes label of the snapshot objects that exist only to restore PVCs."""
 _SNAPSHOT_GROUP = "snapshot.storage.k8s.io"
@@ -48,8 +50,9 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
             where=f"{namespace}/{name}",
             todo="Delete the VolumeSnapshot and create another",
         )
-    claim = snapshot["spec"]["source"]["persistentVolumeClaimName"]
-    return labels_of(await api.read(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"))
+    claim = path_segment(snapshot["spec"]["source"]["persistentVolumeClaimName"])
+    labels = labels_of(await api.read(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"))
+    return {**labels, NAMESPACE_UID_LABEL: (await api.read(f"/api/v1/namespaces/{namespace}"))["metadata"]["uid"]}
 
 
 def labels_of(claim: Manifest) -> dict[str, str]:

@@ -51,7 +51,7 @@ def render(backups: Sequence[pb.Backup], options: argparse.Namespace) -> str:
         and claims.MANIFEST_LABEL in each.labels
         and each.created_ms < before_ms
         and options.cluster_id in (None, each.cluster_id)
-        and options.namespace in (None, each.labels[CLAIM_LABEL].partition("/")[0])
+        and options.namespace in (None, _namespace_of(each))
     ]
     if not matching:
         raise NotFound(
@@ -65,10 +65,22 @@ def render(backups: Sequence[pb.Backup], options: argparse.Namespace) -> str:
             todo="Choose one with --cluster-id",
         )
     documents = []
+    latest_uids = {_namespace_of(each): each.labels.get(claims.NAMESPACE_UID_LABEL) for each in matching}
     for _, backup in sorted({each.labels[CLAIM_LABEL]: each for each in matching}.items()):
+        if backup.labels.get(claims.NAMESPACE_UID_LABEL) != latest_uids[_namespace_of(backup)]:
+            print(
+                f"warning: leaving out {_describe(backup)}, because it belongs to an earlier namespace of that name. "
+                "To restore it, use --namespace and --before",
+                file=sys.stderr,
+            )
+            continue
         manifests = claims.restoring_manifests(backup, _driver_for(backup, options.driver_name))
         documents.append(f"# {_describe(backup)}\n{yaml.safe_dump_all(manifests, sort_keys=False)}")
     return "---\n".join(documents)
+
+
+def _namespace_of(backup: pb.Backup) -> str:
+    return backup.labels[CLAIM_LABEL].partition("/")[0]
 
 
 def _driver_for(backup: pb.Backup, block_driver: str | None) -> str:

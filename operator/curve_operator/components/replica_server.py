@@ -138,7 +138,7 @@ class ReplicaServers:
             affinity=affinity,
             prepare=prepare,
             command=serve,
-            security={"privileged": True} if device else security,
+            security=manifests.DEVICE_SECURITY_CONTEXT if device else security,
             mounts=mounts,
             resources=self.pods.resources or self.resources,
             port=self.port,

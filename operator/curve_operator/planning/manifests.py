@@ -23,7 +23,11 @@ Manifest = dict[str, Any]
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 OWNER_FILE = "owner.json"
+_AS_ROOT: Manifest = {"runAsUser": 0, "runAsGroup": 0}
+DEVICE_SECURITY_CONTEXT: Manifest = {**_AS_ROOT, "privileged": True}
+"""The securityContext of a container that mounts or wipes a device."""
 DATA_SECURITY_CONTEXT: Manifest = {
+    **_AS_ROOT,
     "allowPrivilegeEscalation": False,
     "readOnlyRootFilesystem": True,
     "capabilities": {"drop": ["ALL"], "add": ["DAC_OVERRIDE", "FOWNER"]},

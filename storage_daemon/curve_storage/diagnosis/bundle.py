@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.findings import examine
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.redaction import redact_states
 from curve_storage.errors import InvalidArgument
@@ -37,7 +37,7 @@ def decode_state(data: bytes | str) -> ClusterState:
 def write_bundle(file: BinaryIO, states: Sequence[ClusterState], files: Iterable[tuple[str, bytes]] = ()) -> None:
     """Write a bundle with at least one state, oldest first, and with further files as (name, contents)."""
     states = redact_states(states)
-    findings = msgspec.json.format(msgspec.json.encode(derive_findings(states[-1], states[0])))
+    findings = msgspec.json.format(msgspec.json.encode(examine(states)))
     with tarfile.open(fileobj=file, mode="w:gz", compresslevel=3) as archive:
         for name, data in chain([(_STATES, msgspec.json.encode(list(states))), ("findings.json", findings)], files):
             member = tarfile.TarInfo(name)

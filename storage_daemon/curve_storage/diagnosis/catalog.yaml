@@ -409,6 +409,16 @@ incomplete:
   summary: Some facts could not be collected, so findings may be missing.
   remedy: Remove the cause, and repeat the diagnosis.
   runbook: how-to/diagnose.md#when-facts-are-missing
+credentials_on_workload_node:
+  severity: info
+  summary: Pods with access to all storage run on nodes that also run workloads. Root on such a node can take their keys.
+  remedy: If you do not trust these nodes, give Curve's pods a nodeSelector for nodes that run no workloads.
+  runbook: concepts/security.md#secrets-of-the-pods-on-the-node
+filesystem_shared_by_namespaces:
+  severity: info
+  summary: Several namespaces share a file system. Root on a node that uses one of its claims can access all of them.
+  remedy: Give tenants that must be isolated from each other separate file systems.
+  runbook: concepts/security.md#file-systems
 copyset_creating: &transient
   severity: info
   summary: Copysets are being created.

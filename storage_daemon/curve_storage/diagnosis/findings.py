@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 from curve_storage.diagnosis.catalog import make_finding, merge, rank, restrict
 from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState
 from curve_storage.diagnosis.report import SEVERITIES, Finding, format_names
+from curve_storage.diagnosis.rules.isolation import check_isolation
 from curve_storage.diagnosis.rules.kubernetes import check_kubernetes
 from curve_storage.diagnosis.rules.mds import check_mds
 from curve_storage.diagnosis.rules.metrics import check_metrics
@@ -30,6 +31,16 @@ def derive_findings(
     if namespaces is None:
         return found
     return restrict(found, {volume.name for volume in state.volumes if volume.belongs_to(namespaces)})
+
+
+def examine(states: Sequence[ClusterState]) -> list[Finding]:
+    """Return what `doctor` reports for consecutive states: the problems, followed by advice on isolation.
+
+    The advice is about lasting choices, so it is not among the findings that the dashboard shows.
+    """
+    state = states[-1]
+    advice = check_isolation(state, state.kubernetes) if state.kubernetes else ()
+    return [*derive_findings(state, states[0]), *advice]
 
 
 def _check_completeness(state: ClusterState) -> Iterator[Finding]:

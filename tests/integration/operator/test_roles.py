@@ -1,4 +1,4 @@
-"""Test on a real API server who may create and change clusters under the roles of the chart."""
+"""Test on a real API server who may create and change clusters and snapshots under the roles of the chart."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.slow]
 WRITING = ("create", "update", "patch", "delete")
+SCHEDULES = "curvesnapshotschedules"
 
 
 def test_only_storage_administrators_change_clusters(kubernetes: ControlPlane) -> None:
@@ -33,9 +34,15 @@ def test_only_storage_administrators_change_clusters(kubernetes: ControlPlane) -
         return done.stdout.startswith("yes")
 
     deadline = time.monotonic() + 60
-    while not (may("admin", "list", names.PLURAL) and may("edit", "list", names.PLURAL)):
+    while not (
+        may("admin", "list", names.PLURAL)
+        and may("edit", "list", names.PLURAL)
+        and may("admin", "create", SCHEDULES)
+        and may("edit", "create", SCHEDULES)
+    ):
         if time.monotonic() >= deadline:
             raise WaitTimeout("the roles were never aggregated")
     for each in kinds.ALL:
-        assert [(user, verb) for user in ("admin", "edit") for verb in WRITING if may(user, verb, each.plural)] == []
+        answers = {may(user, verb, each.plural) for user in ("admin", "edit") for verb in WRITING}
+        assert answers == {each.plural == SCHEDULES}
         assert all(may("team-curve-admin", verb, each.plural) for verb in ("list", *WRITING))

@@ -350,3 +350,29 @@ async def test_copied_volume_is_mounted_with_the_file_system_that_it_holds(stagi
     mount = mounts.mount_at(str(staging.path(1)))
     assert mount is not None and mount.filesystem == "xfs"
     await staging.unstage(1)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+async def test_pod_cannot_free_the_number_of_its_raw_device(staging: Staging, restart: bool) -> None:
+    target, handle = str(staging.folder / "device"), "1.test.default.1"
+    request = csi.NodePublishVolumeRequest(
+        volume_id=handle,
+        staging_target_path=str(staging.path(1)),
+        target_path=target,
+        publish_context={"epoch": "1"},
+        volume_capability={"block": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}},
+    )
+    await staging.service.NodePublishVolume(request, None)
+    try:
+        device = staging.node.one(1).device
+        if restart:
+            await staging.service.devices.release(1)
+            await staging.service.devices.resume(staging.service._host)
+        with open(target, "rb") as opened:
+            fcntl.ioctl(opened, loop._CLR_FD)
+        assert staging.node.one(1).device == device
+    finally:
+        unpublish = csi.NodeUnpublishVolumeRequest(volume_id=handle, target_path=target)
+        await staging.service.NodeUnpublishVolume(unpublish, None)
+    await staging.unstage(1)
+    assert staging.attached() == []

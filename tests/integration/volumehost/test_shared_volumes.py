@@ -264,7 +264,7 @@ async def test_pod_can_acquire_only_a_device_that_is_published_to_it_for_writing
             volume_capability={"block": {}, "access_mode": {"mode": "MULTI_NODE_MULTI_WRITER"}},
             readonly=read_only,
         )
-        await NodeService(host, FixedNodes({}), "b", DRIVER).NodePublishVolume(request, None)
+        await service.NodePublishVolume(request, None)
         return target
 
     async def ask(pod: str, *, audience: str = DRIVER, path: str = device.path) -> int:
@@ -277,6 +277,8 @@ async def test_pod_can_acquire_only_a_device_that_is_published_to_it_for_writing
     async with AsyncExitStack() as cleanup:
         host = VolumeHostClient(str(device.node.root / "host.sock"))
         cleanup.push_async_callback(host.close)
+        service = NodeService(host, FixedNodes({}), "b", DRIVER)
+        cleanup.push_async_callback(service.devices.release, device.volume_id)
         api = OwnershipApi(host, RestClient(in_cluster_or_kubeconfig(), short_lived=True), DRIVER)
         client = await cleanup.enter_async_context(test_utils.TestClient(test_utils.TestServer(api.application)))
         target = await publish("user", read_only=True)

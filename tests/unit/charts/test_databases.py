@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import re
 import subprocess
 from typing import Any
 
@@ -194,3 +195,18 @@ def test_synchronous_replication_ends_only_if_the_remaining_member_is_the_primar
     members = f"curve-postgres-0\\t{role}\\ncurve-postgres-1\\tLeader\\n"
     patronictl = f'patronictl() {{ if [ "$3" = list ]; then printf "{members}"; else echo applied; fi; }}\n'
     assert (b"applied" in subprocess.run([*shell, patronictl + script], capture_output=True).stdout) == is_applied
+
+
+def test_administrators_connect_only_from_inside_the_pod() -> None:
+    remote = [rule.split() for rule in patroni_config(default(POSTGRES))["postgresql"]["pg_hba"] if "host" in rule]
+    assert remote[0] == ["host", "all", "postgres", "all", "reject"]
+    assert re.findall(r"\(account (root\S*)", default(MYSQL)["ConfigMap"]["data"]["start.sh"]) == ["root@localhost"]
+
+
+def test_settings_of_patroni_are_closed_to_other_pods() -> None:
+    policy, member = default(POSTGRES)["NetworkPolicy"]["spec"], pod_templates(default(POSTGRES))[0]
+    ports = {each["name"]: each["containerPort"] for each in member["spec"]["containers"][0]["ports"]}
+    peers = {rule["ports"][0]["port"]: rule.get("from") for rule in policy["ingress"]}
+    assert policy["podSelector"] == {"matchLabels": member["metadata"]["labels"]} and peers[ports["postgres"]] is None
+    assert peers[ports["patroni"]][0] == {"podSelector": policy["podSelector"]}
+    assert "NetworkPolicy" not in render(POSTGRES, networkPolicy={"enabled": False})

@@ -403,3 +403,15 @@ def test_storage_capacity_setting_configures_driver_provisioner_and_rbac() -> No
     assert "--enable-capacity" in provisioner["args"]
     (role,) = [item for item in documents if item["kind"] == "Role"]
     assert any("csistoragecapacities" in rule["resources"] for rule in role["rules"])
+
+
+def test_users_of_a_namespace_can_use_snapshots_but_cannot_change_their_contents_or_a_cluster() -> None:
+    def granted(role: str, verb: str) -> set[str]:
+        label = f"rbac.authorization.k8s.io/aggregate-to-{role}"
+        rules = [rule for each in documents if label in each["metadata"].get("labels", {}) for rule in each["rules"]]
+        return {resource for rule in rules if verb in rule["verbs"] for resource in rule["resources"]}
+
+    documents, own = render("operator"), {"volumesnapshots", "volumegroupsnapshots", "curvesnapshotschedules"}
+    for verb in ("create", "update", "patch", "delete"):
+        assert granted("admin", verb) == granted("edit", verb) == own and not granted("view", verb)
+    assert granted("view", "list") >= own

@@ -123,6 +123,17 @@ def test_bucket_without_matching_backups_is_an_error() -> None:
         restore_claims.render([backup("a", 1)], restore_claims.parse(["--namespace=b"]))
 
 
+def test_claims_of_an_earlier_namespace_with_the_same_name_are_left_out(capsys: pytest.CaptureFixture[str]) -> None:
+    former, current = backup("a", 1), backup("a", 2)
+    former.labels.update({CLAIM_LABEL: "a/payroll", claims.NAMESPACE_UID_LABEL: "first"})
+    current.labels[claims.NAMESPACE_UID_LABEL] = "second"
+    text = restore_claims.render([former, current], restore_claims.parse([]))
+    assert "backup-id.a2" in text and "backup-id.a1" not in text and "a/payroll" in capsys.readouterr().err
+    assert "backup-id.a1" in restore_claims.render(
+        [former, current], restore_claims.parse(["--before=1970-01-01T00:00:02Z"])
+    )
+
+
 def test_backups_of_several_clusters_are_not_mixed() -> None:
     backups = [backup("a", 1), backup("a", 2)]
     backups[0].cluster_id, backups[1].cluster_id = "production", "staging"
@@ -141,6 +152,8 @@ async def test_backup_is_refused_if_its_volume_snapshot_was_replaced_or_already_
     }
 
     async def read(path: str) -> object:
+        if path == "/api/v1/namespaces/a":
+            return {"metadata": {"uid": "first"}}
         return snapshot if "/volumesnapshots/" in path else {"metadata": {"name": "db", "namespace": "a"}, "spec": {}}
 
     monkeypatch.setattr(claims.credentials, "in_cluster_or_kubeconfig", lambda: None)
@@ -150,7 +163,8 @@ async def test_backup_is_refused_if_its_volume_snapshot_was_replaced_or_already_
     with pytest.raises(FailedPrecondition, match="a/a was deleted"):
         await claims.labels_for_backup(request)
     request["csi.storage.k8s.io/volumesnapshotcontent/name"] = "snapcontent-new"
-    assert (await claims.labels_for_backup(request))[CLAIM_LABEL] == "a/db"
+    labels = await claims.labels_for_backup(request)
+    assert (labels[CLAIM_LABEL], labels[claims.NAMESPACE_UID_LABEL]) == ("a/db", "first")
     snapshot["status"]["creationTime"] = "2027-01-01T00:00:00Z"
     with pytest.raises(FailedPrecondition, match="2027-01-01"):
         await claims.labels_for_backup(request)

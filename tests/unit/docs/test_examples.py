@@ -75,6 +75,8 @@ def test_example_manifest_is_valid(path: Path) -> None:
         elif item["kind"] == "Pod":
             claims = {volume["persistentVolumeClaim"]["claimName"] for volume in item["spec"]["volumes"]}
             assert claims == names_of_kind("PersistentVolumeClaim", [path])
+        elif item["kind"] == "ClusterRole":
+            assert all(rule.keys() == {"apiGroups", "resources", "verbs"} for rule in item["rules"])
         # e2e/tests/test_shared_disk.py applies these.
         elif item["kind"] in ("Lease", "Role", "RoleBinding", "Service", "ServiceAccount", "StatefulSet"):
             continue

@@ -23,6 +23,8 @@ def rights(items: list[dict[str, Any]]) -> dict[str, set[str]]:
         }
         for container in (*spec.get("initContainers", ()), *spec["containers"]):
             context = {**spec.get("securityContext", {}), **container["securityContext"]}
+            # The user of Curve's image is not root, so a pod that needs root must ask for it.
+            assert context.get("runAsNonRoot") or context.get("runAsUser") == 0 or container["name"] == "etcd"
             if context.get("privileged"):
                 has.add("privileged")
                 continue

@@ -49,7 +49,7 @@ def test_step_calls_only_existing_make_targets(script: str) -> None:
 def test_only_publishing_jobs_can_write() -> None:
     assert all(workflow["permissions"] == {"contents": "read"} for workflow in WORKFLOWS.values())
     assert {name: job["permissions"] for name, job in JOBS.items() if "permissions" in job} == {
-        "release.yml:image-and-chart": {"contents": "read", "packages": "write"},
+        "release.yml:image-and-chart": {"contents": "read", "packages": "write", "id-token": "write"},
         "release.yml:wheel": {"contents": "write"},
         "release.yml:pages": {"pages": "write", "id-token": "write"},
     }

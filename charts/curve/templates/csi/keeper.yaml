@@ -32,6 +32,8 @@ spec:
         command: [curve-keeper, --socket, "{{ include "curve.csi.dataDir" $ }}/volumehost/keeper.sock"]
         resources: {{- toYaml .Values.csi.keeper.resources | nindent 10 }}
         securityContext:
+          runAsUser: 0
+          runAsGroup: 0
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}

@@ -73,6 +73,8 @@ spec:
         resources: {{- toYaml .Values.csi.node.resources | nindent 10 }}
         securityContext:
           privileged: true
+          runAsUser: 0
+          runAsGroup: 0
         volumeMounts:
         - {name: plugin, mountPath: /csi}
         {{- if eq (len $drivers) 2 }}

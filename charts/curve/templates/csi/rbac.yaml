@@ -61,6 +61,10 @@ rules:
   resources: [volumeattachments/status]
   verbs: [patch]
 {{- if include "curve.csi.snapshots" . }}
+# A backup records the UID of its namespace.
+- apiGroups: [""]
+  resources: [namespaces]
+  verbs: [get]
 # The provisioner puts a finalizer on a VolumeSnapshot while it restores it.
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]

@@ -91,6 +91,8 @@ spec:
         resources: {{- toYaml (merge $resources (dict "requests" (dict "memory" $memory))) | nindent 10 }}
         securityContext:
           privileged: true
+          runAsUser: 0
+          runAsGroup: 0
         volumeMounts:
         - {name: data, mountPath: {{ include "curve.csi.dataDir" $ }}, mountPropagation: Bidirectional}
         {{- include "curve.csi.kubeletMounts" . | nindent 8 }}

@@ -183,6 +183,32 @@ rules:
 - apiGroups: [operator.curve.io]
   resources: [curveclusters, curveclusters/status, curvefilesystems, curvefilesystems/status, curvesnapshotschedules]
   verbs: [get, list, watch]
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshots]
+  verbs: [get, list, watch]
+- apiGroups: [groupsnapshot.storage.k8s.io]
+  resources: [volumegroupsnapshots]
+  verbs: [get, list, watch]
+---
+# Users who can change the PVCs of a namespace can also take, schedule and delete their snapshots.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ .Release.Namespace }}-curve-snapshots
+  labels:
+    {{- include "curve.operator.labels" . | nindent 4 }}
+    rbac.authorization.k8s.io/aggregate-to-edit: "true"
+    rbac.authorization.k8s.io/aggregate-to-admin: "true"
+rules:
+- apiGroups: [operator.curve.io]
+  resources: [curvesnapshotschedules]
+  verbs: [get, list, watch, create, update, patch, delete, deletecollection]
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshots]
+  verbs: [get, list, watch, create, update, patch, delete, deletecollection]
+- apiGroups: [groupsnapshot.storage.k8s.io]
+  resources: [volumegroupsnapshots]
+  verbs: [get, list, watch, create, update, patch, delete, deletecollection]
 ---
 # This role is for storage administrators. It is not aggregated into the built-in roles, because whoever creates a
 # cluster can run any image on the disks of any node.

@@ -37,6 +37,8 @@ spec:
     resources:
       requests: {cpu: 10m, memory: 32Mi}
     securityContext:
+      runAsUser: 0
+      runAsGroup: 0
       allowPrivilegeEscalation: false
       seccompProfile: {type: RuntimeDefault}
     volumeMounts:

@@ -226,7 +226,7 @@ def _job(
             {"name": ETCD_SERVICE, "value": f"{settings.etcd_service}.{settings.namespace}.svc"},
         ],
         "volumeMounts": mounts,
-        "securityContext": {"privileged": True} if privileged else manifests.HOST_PATH_SECURITY_CONTEXT,
+        "securityContext": manifests.DEVICE_SECURITY_CONTEXT if privileged else manifests.HOST_PATH_SECURITY_CONTEXT,
     }
     manifest = {
         "apiVersion": "batch/v1",

@@ -19,7 +19,7 @@ from curve_storage.cli.output import Format
 from curve_storage.client.config import find_config_file, load_client_config
 from curve_storage.diagnosis import bundle, render
 from curve_storage.diagnosis.explain import explain as explain_claim
-from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.findings import examine
 from curve_storage.diagnosis.impact import assess_impact
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.samples import Target
@@ -111,7 +111,7 @@ def doctor(
 ) -> None:
     """List the cluster's problems with their remedies, worst first. Exit with 8 if one is critical."""
     states = bundle.read_bundle(source) if source else _sample(config, metrics, seconds)
-    diagnosis.show_findings(derive_findings(states[-1], states[0]), output)
+    diagnosis.show_findings(examine(states), output)
 
 
 def explain(

@@ -1,0 +1,21 @@
+{{- if .Values.networkPolicy.enabled }}
+# Patroni serves its settings without a password, on the port of its probes and metrics.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "curve-database.labels" $ | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "curve-database.labels" $ | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+  - ports: [{port: 5432}]
+  - ports: [{port: 8008}]
+    from:
+    - podSelector:
+        matchLabels: {{- include "curve-database.labels" $ | nindent 10 }}
+    {{- with .Values.networkPolicy.metricsFrom }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+{{- end }}

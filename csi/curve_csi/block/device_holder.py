@@ -1,0 +1,69 @@
+"""Keep the loop devices of published raw block volumes open.
+
+A pod needs no capability to unbind its loop device (LOOP_CLR_FD), and keeps the device node afterwards. If the kernel
+then gave that number to another volume, the pod could use that volume. The kernel unbinds a device only when its last
+descriptor is closed. The kubelet also holds one, but the CSI specification does not promise that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+from curve_csi.host import mounts
+from curve_csi.host.volumehost_client import VolumeHostClient
+from curve_storage.aio.fair_queue import FairQueue
+from curve_storage.errors import CurveError, Unavailable
+from curve_storage.telemetry import logs
+
+_RETRY_SECONDS = 5.0
+log = logs.get("curve_csi.block.device_holder")
+
+
+class DeviceHolder:
+    """Holds one descriptor for each volume whose device is published to a pod. Volumes are given by their number."""
+
+    def __init__(self) -> None:
+        self._held: dict[int, tuple[str, int]] = {}
+        """The device's path and its descriptor."""
+        self._volumes = FairQueue()
+
+    async def hold(self, volume: int, device: str) -> None:
+        """Open a volume's device if it is published and not open yet. Raises Unavailable."""
+        async with self._volumes.turn(volume):
+            if volume in self._held or not mounts.binds_of_device(device):
+                return
+            try:
+                # Opening and closing can wait for the device's I/O.
+                descriptor = await asyncio.to_thread(os.open, device, os.O_RDONLY | os.O_NONBLOCK)
+            except OSError as error:
+                raise Unavailable(
+                    f"cannot open the volume's device: {error.strerror}",
+                    where=device,
+                    todo="The operation is retried automatically",
+                ) from error
+            self._held[volume] = device, descriptor
+
+    async def release(self, volume: int) -> None:
+        """Close a volume's device."""
+        async with self._volumes.turn(volume):
+            if (held := self._held.pop(volume, None)) is not None:
+                await asyncio.to_thread(os.close, held[1])
+
+    async def release_if_unpublished(self, volume: int) -> None:
+        """Close a volume's device unless a pod still has it."""
+        if volume in self._held and not mounts.binds_of_device(self._held[volume][0]):
+            await self.release(volume)
+
+    async def resume(self, volumes: VolumeHostClient) -> None:
+        """Open the devices that an earlier process has published, retrying until that has succeeded."""
+        while True:
+            try:
+                for attachment in await volumes.attachments():
+                    if attachment.device:
+                        await self.hold(attachment.volume_id, attachment.device)
+            except CurveError as error:
+                log.info("cannot open the devices of published volumes yet; retrying", reason=str(error))
+                await asyncio.sleep(_RETRY_SECONDS)
+            else:
+                return
