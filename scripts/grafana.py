@@ -119,6 +119,8 @@ BOARDS = [
             Chart("Block PVCs: held by snapshots", "bytes", top(gauge("curve_volume_held_bytes", CLAIM))),
             *traffic("Shared PVCs", "curve_fs_claim_request_seconds", "curve_fs_claim_bytes_total", CLAIM),
             Chart("Shared PVCs: used space", "bytes", top(gauge("curve_fs_claim_used_bytes", CLAIM))),
+            Chart("Shared PVCs: allocated space", "bytes", top(gauge("curve_fs_claim_allocated_bytes", CLAIM))),
+            Chart("Shared PVCs: held by snapshots", "bytes", top(gauge("curve_fs_claim_held_bytes", CLAIM))),
             Chart("Shared PVCs: inodes", "short", top(gauge("curve_fs_claim_used_inodes", CLAIM))),
             Chart("Healthy replicas", "short", f"bottomk(20, {gauge('curve_volume_healthy_replicas', CLAIM)})"),
         ],

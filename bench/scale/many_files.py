@@ -82,6 +82,7 @@ def generate(database: KvStore, filesystem: int, files: int, objects: Path) -> N
                 path.write_bytes(_DATA)
             partition.put(keys.key(keys.INODE, inode.ino), encode(inode))
             partition.put(keys.key(keys.SLICE, inode.ino, 0, 1), content)
+            partition.space_change(top).small += len(_DATA) if content is inline else 0
             directories.store_entry(partition, parent, b"file-%08x" % (number * 0x9E3779B1 % (1 << 32)), inode.ino)
         parent.entries = count
         partition.charge_quota(parent, count * len(_DATA), count)

@@ -112,7 +112,7 @@ class FilesystemBackend:
         return usage.max_bytes
 
     async def set_labels(self, volume: VolumeId, labels: dict[str, str]) -> None:
-        """Replace the labels of a volume's quota directory. Raises NotFound if it does not exist."""
+        """Add or replace labels of a volume's quota directory. Raises NotFound if it does not exist."""
         async with self.access(volume.filesystem) as metadata:
             await quotas.set_labels(metadata, await quotas.get(metadata, volume.filesystem, volume.directory), labels)
 

@@ -48,7 +48,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                 size = await self._sources.create(content, volume, class_parameters, request.capacity_range)
             else:
                 size = await self._backend.create(volume, class_parameters, size, request.capacity_range.limit_bytes)
-            if labels := claim_labels(request.parameters):
+            if labels := claim_labels(request.parameters) | class_parameters.labels:
                 await self._backend.set_labels(volume, labels)
         csi_volume = csi.Volume(volume_id=str(volume), capacity_bytes=size, content_source=content)
         return csi.CreateVolumeResponse(volume=csi_volume)

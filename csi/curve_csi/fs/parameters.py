@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from curve_csi.fs.volume_id import FILESYSTEM
 from curve_csi.spec.validation import ATTRIBUTES_CLASS, RESERVED_PREFIX
+from curve_storage import snapshot_space
 from curve_storage.errors import InvalidArgument
 
-KNOWN = ("filesystem", "maxFiles", "uid", "gid", "mode", "clusterID")
+KNOWN = ("filesystem", "maxFiles", "uid", "gid", "mode", snapshot_space.PARAMETER, "clusterID")
 ATTRIBUTES = ("clusterID",)
 """The volumeAttributes that a PersistentVolume may have."""
 _IO_LIMITS = ("iops", "bandwidth")
@@ -30,6 +31,7 @@ class Parameters:
         uid: The owner of a new PVC's root directory.
         gid: The group of that directory.
         mode: The permission bits of that directory.
+        labels: The settings that are stored as labels of the directory.
     """
 
     filesystem: str
@@ -37,6 +39,7 @@ class Parameters:
     uid: int = 0
     gid: int = 0
     mode: int = 0o777
+    labels: dict[str, str] = field(default_factory=dict)
 
     def file_limit(self, size: int) -> int:
         """Return the file limit of a new PVC of `size` bytes, or 0 for none."""
@@ -71,6 +74,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         uid=_parse_id(raw, "uid"),
         gid=_parse_id(raw, "gid"),
         mode=int(raw.get("mode", "0777"), 8),
+        labels=snapshot_space.select_label(raw),
     )
 
 

@@ -114,7 +114,7 @@ def test_guide_works_as_written_and_snapshots_survive_an_import(
     run("Snapshot a whole file system")
     for directory in ("project-test", "project-old", "old-project", "old"):
         assert (mounted.other / directory / "file").read_bytes() == new
-    assert files.data("fs", "usage", name)["held_bytes"] == len(old)
+    assert 0 < files.data("fs", "usage", name)["held_bytes"] - len(old) < 16384, "the rest is metadata"
 
     files.curve("fs", "dump", name, tmp_path / "dump")
     files.curve("fs", "import", "with-snapshots", tmp_path / "dump", "--objects-of", name)

@@ -44,7 +44,8 @@ _LEFTOVERS = (keys.UNNAMED_SNAPSHOT, keys.SNAPSHOT_PAGE, keys.SHARED, keys.CAPTU
 
 
 def _content(number: int) -> bytes:
-    return number.to_bytes(8) * 2500
+    """Return the data of a write. Two of the files are small enough to stay inline."""
+    return number.to_bytes(8) * (2500 if number % 3 else 250)
 
 
 @dataclass
@@ -94,7 +95,7 @@ class SnapshotWorkload(Workload):
         top = (await kernel.lookup(ROOT_INO, b"script")).node
         for number in itertools.count():
             _, handle = await kernel.create(top, b"%d" % number, 0, os.O_RDWR)
-            await kernel.write_through(handle, 0, data := _content(number))
+            await kernel.write_through(handle, 0, data := number.to_bytes(8) * 2500)
             await kernel.sync(handle)
             if (await metadata.query(top, PeekInode(handle.node))).inode.lease:
                 break

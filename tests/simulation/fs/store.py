@@ -87,7 +87,7 @@ class Store:
             return None
         free = 0 if self.full else self.headroom
         capacity = self.foreign_bytes + sum(map(len, self.objects.values())) + free
-        return StoreSpace(capacity, free, capacity + self.headroom)
+        return StoreSpace(capacity, free, capacity + self.headroom // 8)
 
     async def clear(self) -> None:
         await self.delete(list(self.objects))

@@ -169,8 +169,19 @@ def snapshot_ignores_leases(patch: pytest.MonkeyPatch) -> None:
 def capture_forgets_removed_slices(patch: pytest.MonkeyPatch) -> None:
     original = sharing.remove_from_file
 
-    def remove_from_file(partition: Partition, inode: Inode, file_slice: Slice) -> bool:
-        return sharing.is_shared(partition, inode.ino, file_slice) and original(partition, inode, file_slice)
+    def remove_from_file(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> bool:
+        is_handled = bool(file_slice.data) or sharing.is_shared(partition, inode.ino, file_slice)
+        return is_handled and original(partition, inode, seq, file_slice)
+
+    patch.setattr(sharing, "remove_from_file", remove_from_file)
+
+
+@mutation("A small file's data is lost to its snapshots when the file is overwritten", FILES, "snapshots")
+def snapshots_lose_small_files(patch: pytest.MonkeyPatch) -> None:
+    original = sharing.remove_from_file
+
+    def remove_from_file(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> bool:
+        return not file_slice.data and original(partition, inode, seq, file_slice)
 
     patch.setattr(sharing, "remove_from_file", remove_from_file)
 

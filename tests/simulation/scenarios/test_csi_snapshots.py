@@ -16,7 +16,7 @@ from curve_csi.fs.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.server.status_codes import SourceNotFound
 from curve_csi.snapshots.parameters import CONTENT_NAME
-from curve_storage.errors import Aborted, AlreadyExists, OutOfRange
+from curve_storage.errors import Aborted, AlreadyExists, OutOfRange, SnapshotSpaceFull
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta import access_grant
 from curve_storage.fs.maintenance import trash
@@ -93,6 +93,19 @@ def test_copies_keep_their_content_and_a_new_controller_finds_them_without_their
         assert [await admin.read_files(name) for name in sources] == [before] * 2 + [admin.files] * 5
         with pytest.raises(SourceNotFound):
             await sidecars.copy("late", snapshot=local)
+
+    run_scenario(scenario)
+
+
+def test_limit_of_the_storage_class_refuses_snapshots_and_clones_but_not_backups() -> None:
+    async def scenario(admin: FilesAdministrator) -> None:
+        sidecars = Sidecars(admin)
+        limited = await sidecars.copy("limited", volume=SOURCE, snapshotSpacePercent="0")
+        with pytest.raises(SnapshotSpaceFull, match="snapshotSpacePercent"):
+            await sidecars.snapshot("refused", limited)
+        with pytest.raises(SnapshotSpaceFull):
+            await sidecars.copy("refused", volume=limited)
+        await sidecars.snapshot("backup", limited, type="backup")
 
     run_scenario(scenario)
 

@@ -76,6 +76,7 @@ def test_unknown_parameter_is_refused_with_the_supported_ones(raw: dict[str, str
     [
         {"filesystem": ""},
         {"maxFiles": "1k"},
+        {"snapshotSpacePercent": "50%"},
         {"onDelete": "purge"},
         {"uid": "nobody"},
         {"uid": "4294967295"},

@@ -22,7 +22,14 @@ from curve_csi.server.status_codes import SourceNotFound
 from curve_csi.snapshots import claims, handles, sources
 from curve_csi.snapshots.jobs import Jobs, Report
 from curve_csi.spec import capacity, other_driver
-from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Overloaded, ResourceExhausted
+from curve_storage.errors import (
+    AlreadyExists,
+    Corruption,
+    FailedPrecondition,
+    Overloaded,
+    ResourceExhausted,
+    SnapshotSpaceFull,
+)
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.snapshots import restore
 from curve_storage.proto import backups_pb2
@@ -65,6 +72,7 @@ class DirectorySources:
             SourceNotFound: The source does not exist.
             OutOfRange: The source exceeds the limit in `sizes`, or the file limit of the StorageClass.
             FailedPrecondition: The content is damaged, or the file system has no room for it.
+            SnapshotSpaceFull: The snapshots of a clone's source hold too much.
             AlreadyExists: The volume exists with another size or source.
             Aborted: The content is still being copied.
         """
@@ -119,7 +127,7 @@ class DirectorySources:
         copy = self._restore_backup if source.kind == "backup" else self._copy
         try:
             await copy(source, volume, size, class_parameters.file_limit(size), report)
-        except Overloaded:
+        except (Overloaded, SnapshotSpaceFull):
             raise
         # With the original status codes, the provisioner would keep trying even after the PVC is deleted.
         except (ResourceExhausted, Corruption) as error:

@@ -12,6 +12,7 @@ import msgspec
 import typer
 from rich.text import Text
 
+from curve_storage import snapshot_space
 from curve_storage.cli.commands.attach import show_upgraded
 from curve_storage.cli.commands.s3_options import (
     CaFileOption,
@@ -49,6 +50,7 @@ from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2
+from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import parse_size
 
 app = typer.Typer(help="Create, mount, inspect and delete shared file systems.", no_args_is_help=True)
@@ -457,8 +459,9 @@ def _show_usage(used: QuotaUsage, output: Format) -> None:
     show_fields(data, (("data", _format_bytes(data)), ("files", _format_files(data))), output)
 
 
-def _space_fields(used: SpaceUsage) -> dict[str, int]:
-    return {f"{kind}_bytes": getattr(used, kind) for kind in ("live", "hidden", "pending", "trash", "held", "inline")}
+def _space_fields(used: SpaceUsage, files: int) -> dict[str, int]:
+    kinds = {f"{kind}_bytes": getattr(used, kind) for kind in ("live", "hidden", "pending", "trash", "inline")}
+    return {**kinds, "allocated_bytes": used.allocated_bytes(files), "held_bytes": used.held_bytes}
 
 
 def _format_store(report: space.SpaceReport) -> str:
@@ -473,13 +476,20 @@ def _format_store(report: space.SpaceReport) -> str:
 
 _TREE_COLUMNS = (
     Column("TREE", lambda r: Text(r["name"])),
-    Column("DATA", _format_bytes),
+    Column("USED", _format_bytes),
+    Column("ALLOCATED", lambda r: size(r["allocated_bytes"])),
+    Column("HELD", lambda r: size(r["held_bytes"])),
     Column("FILES", _format_files),
     Column("HIDDEN", lambda r: size(r["hidden_bytes"])),
     Column("PENDING", lambda r: size(r["pending_bytes"])),
     Column("TRASH", lambda r: size(r["trash_bytes"])),
-    Column("HELD", lambda r: size(r["held_bytes"])),
     Column("THROTTLED", lambda r: "yes" if r["throttled"] else "no"),
+)
+_DELETED_TREE_COLUMNS = (
+    Column("DELETED TREE", lambda r: Text(r["name"])),
+    Column("PVC", lambda r: Text(r["claim"] or "-")),
+    Column("ALLOCATED", lambda r: size(r["allocated_bytes"])),
+    Column("HELD", lambda r: size(r["held_bytes"])),
 )
 
 
@@ -487,8 +497,9 @@ _TREE_COLUMNS = (
 def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """Show the usage and quota of a file system and of each quota directory, and what occupies the object store.
 
-    Hidden data has been overwritten and awaits compaction. Pending data awaits deletion. Held data is kept only for
-    snapshots. Directories count as files.
+    Used is what counts towards the quota. Held is what only snapshots keep. Allocated is everything else that is stored
+    for a directory, without what it shares with the source of a clone. That includes hidden data, which has been
+    overwritten and awaits compaction, and pending data, which awaits deletion. Directories count as files.
     """
 
     async def work(cluster: Cluster) -> tuple[QuotaUsage, dict[str, QuotaUsage], DeletionBacklog, space.SpaceReport]:
@@ -499,14 +510,25 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
     rows = []
     for tree, used in trees.items():
         found = report.directories.get(tree)
-        stored = _space_fields(found.usage if found else SpaceUsage())
+        stored = _space_fields(found.usage if found else SpaceUsage(), used.files)
         rows.append({"name": tree, **_usage_fields(used), **stored, "throttled": bool(found and found.throttled)})
+    deleted = [
+        {
+            "name": os.fsdecode(each.name),
+            "claim": each.labels.get(CLAIM_LABEL, ""),
+            **_space_fields(kept, each.usage.files),
+        }
+        for each, kept in report.deleted
+    ]
     data = {
         **_usage_fields(whole),
-        **_space_fields(report.usage),
+        **_space_fields(report.usage, whole.files),
+        "held_bytes": report.held_bytes,
+        "allocated_bytes": report.usage.allocated_bytes(whole.files) + report.usage.held_bytes - report.held_bytes,
         "store": {field: getattr(report, field) for field in ("capacity", "free", "limit", "nearly_full")},
         "worker_active": report.worker_active,
         "trees": rows,
+        "deleted_trees": deleted,
         "deletion_backlog": msgspec.structs.asdict(backlog),
     }
     fields = (
@@ -521,6 +543,8 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
         print(f"\n{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
     if rows and output is Format.TABLE:
         console().print("", table(rows, _TREE_COLUMNS))
+    if deleted and output is Format.TABLE:
+        console().print("", table(deleted, _DELETED_TREE_COLUMNS))
 
 
 @app.command()
@@ -539,21 +563,32 @@ def quota(
     partition: Annotated[
         int | None, typer.Option(min=0, help="Metadata partition for a new directory. Default: the least used one.")
     ] = None,
+    snapshot_space_percent: Annotated[
+        int | None,
+        typer.Option(min=0, max=999_999, help="What the directory's snapshots may hold, in percent of its size limit."),
+    ] = None,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Set or show the quota of a file system or of a top-level directory. Limits that are not given stay unchanged."""
     wanted = SetQuota(None if most is None else 0 if most == "0" else min(parse_size(most), MAX_INT64), files)
+    if tree is None and snapshot_space_percent is not None:
+        raise InvalidArgument("--snapshot-space-percent applies only to a quota directory", todo="Add --tree")
 
     async def work(cluster: Cluster) -> QuotaUsage:
         if tree is None:
             return await lifecycle.usage(cluster, name, wanted)
-        if most is None and files is None:
-            return await quotas.usage(cluster, name, tree.strip("/"))
-        await quotas.create(
-            cluster, name, tree.strip("/"), max_bytes=wanted.max_bytes or 0, max_files=files or 0, partition=partition
-        )
-        return await quotas.set_quota(cluster, name, tree.strip("/"), max_bytes=wanted.max_bytes, max_files=files)
+        directory = tree.strip("/")
+        if most is not None or files is not None:
+            await quotas.create(
+                cluster, name, directory, max_bytes=wanted.max_bytes or 0, max_files=files or 0, partition=partition
+            )
+            await quotas.set_quota(cluster, name, directory, max_bytes=wanted.max_bytes, max_files=files)
+        async with lifecycle.admin_access(cluster, name) as (_, metadata):
+            found = await quotas.get(metadata, name, directory)
+            if snapshot_space_percent is not None:
+                await quotas.set_labels(metadata, found, {snapshot_space.PARAMETER: str(snapshot_space_percent)})
+        return found.usage
 
     _show_usage(run_on_cluster(config, work), output)
 

@@ -117,7 +117,8 @@ async def set_quota(
 
 
 async def set_labels(metadata: MetadataClient, directory: QuotaDirectory, labels: dict[str, str]) -> None:
-    """Replace a quota directory's labels. Does nothing if it already has them, or has been deleted."""
+    """Add or replace labels of a quota directory. Does nothing if it already has them, or has been deleted."""
+    labels = directory.labels | labels
     if directory.labels != labels:
         await metadata.execute(directory.ino, SetQuota(None, None, directory.name, labels), expected=_ABSENT)
 
@@ -144,10 +145,15 @@ async def list_directories(metadata: MetadataClient) -> list[QuotaDirectory]:
 
 async def list_partition(metadata: MetadataClient, ino: int) -> list[QuotaDirectory]:
     """Return the quota directories in the partition of `ino` that are neither in the trash nor being restored."""
+    return [each for each in await list_records(metadata, ino) if each.is_attached]
+
+
+async def list_records(metadata: MetadataClient, ino: int, *, removed: bool = False) -> list[QuotaDirectory]:
+    """Return all quota directories in the partition of `ino`. See `ListQuotaDirectories` for `removed`."""
     found: list[QuotaDirectory] = []
-    while page := (await metadata.query(ino, ListQuotaDirectories(found[-1].ino if found else 0))).quota_dirs:
+    while page := (await metadata.query(ino, ListQuotaDirectories(found[-1].ino if found else 0, removed))).quota_dirs:
         found += page
-    return [each for each in found if each.is_attached]
+    return found
 
 
 async def usages(cluster: Cluster, filesystem: str) -> dict[str, QuotaUsage]:

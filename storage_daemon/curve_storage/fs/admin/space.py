@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
@@ -12,7 +12,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import quotas
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.model import SpaceUsage
+from curve_storage.fs.protocol.model import QuotaDirectory, SpaceUsage
 from curve_storage.fs.protocol.requests.space import DirectorySpace, GetSpace, SpaceReply
 
 _WORKER_TIMEOUT: Final = 60.0
@@ -29,6 +29,9 @@ class SpaceReport:
         nearly_full: Whether the store has just refused an object, or is nearly full even if it grows to its limit.
         worker_active: Whether a maintenance worker has reported to the metaservers within the last minute.
         directories: The usage of the quota directories that have data, by name.
+        deleted: The deleted quota directories to which space is charged, with their usage. The quota usage of those
+            that are no longer in the trash is empty, apart from its limits.
+        held_bytes: The sum of `SpaceUsage.held_bytes`, which is more accurate than that of the total usage.
     """
 
     usage: SpaceUsage
@@ -38,6 +41,8 @@ class SpaceReport:
     nearly_full: bool
     worker_active: bool
     directories: dict[str, DirectorySpace]
+    deleted: list[tuple[QuotaDirectory, SpaceUsage]] = field(default_factory=list)
+    held_bytes: int = 0
 
 
 async def read_partition(metadata: MetadataClient, partition_ino: int) -> SpaceReply:
@@ -66,7 +71,15 @@ async def report(cluster: Cluster, name: str) -> SpaceReport:
     """Return the space usage of a file system, without contacting its store. Raises NotFound or another CurveError."""
     async with admin_access(cluster, name) as (_, metadata):
         space = combine([await read_partition(metadata, each) for each in metadata.partition_inos])
-        names = {each.ino: os.fsdecode(each.name) for each in await quotas.list_directories(metadata)}
+        records: list[QuotaDirectory] = []
+        removed: list[QuotaDirectory] = []
+        for ino in metadata.partition_inos:
+            records += await quotas.list_records(metadata, ino)
+            removed += await quotas.list_records(metadata, ino, removed=True)
+    for each in removed:
+        each.usage.bytes = each.usage.files = 0
+    names = {each.ino: os.fsdecode(each.name) for each in records if each.is_attached}
+    deleted = {each.ino: each for each in records if each.in_trash} | {each.ino: each for each in removed}
     return SpaceReport(
         usage=space.usage,
         capacity=space.capacity or None,
@@ -75,4 +88,6 @@ async def report(cluster: Cluster, name: str) -> SpaceReport:
         nearly_full=space.nearly_full,
         worker_active=cluster.clock.wall() - space.reported_wall / 1000 < _WORKER_TIMEOUT,
         directories={names[each.quota_dir]: each for each in space.directories if each.quota_dir in names},
+        deleted=[(deleted[each.quota_dir], each.usage) for each in space.directories if each.quota_dir in deleted],
+        held_bytes=sum(each.usage.held_bytes for each in space.directories),
     )

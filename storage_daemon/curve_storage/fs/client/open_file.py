@@ -347,7 +347,8 @@ class OpenFile:
         return await gather_or_undo(parts, self._undo)
 
     async def _create_slice(self, offset: int, length: int, read: ReadRange, inline: bool) -> Slice:
-        if offset + length <= INLINE_LIMIT or (inline and length <= INLINE_LIMIT):
+        is_small_file = offset + length <= INLINE_LIMIT and self._budgets.keeps_small_files(self.content.inode)
+        if is_small_file or (inline and length <= INLINE_LIMIT):
             return Slice(offset, length, data=read(offset, length))
         return await self._objects.write(self.ino, offset, length, read)
 

@@ -33,10 +33,12 @@ class _Budget:
     Attributes:
         granted: The `WriteBudgetReply.bytes` of the last query.
         bytes, inline_bytes: What may be written before the next query.
+        small_files: The `WriteBudgetReply.small_files` of the last query.
     """
 
     def __init__(self) -> None:
         self.granted = self.bytes = self.inline_bytes = 0
+        self.small_files = True
 
 
 class WriteBudgets:
@@ -62,6 +64,7 @@ class WriteBudgets:
             expected = () if may_refuse else (errno.ENOSPC,)
             reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir), expected=expected)
             budget.granted, budget.inline_bytes = reply.bytes, reply.inline_bytes
+            budget.small_files = reply.small_files
             budget.bytes = min(reply.bytes, _MAX_BYTES_PER_QUERY)
             if reply.bytes or reply.errno:
                 break
@@ -80,8 +83,14 @@ class WriteBudgets:
             await asyncio.sleep(_POLL_SECONDS)
         budget.bytes -= length
 
+    def keeps_small_files(self, inode: Inode | None) -> bool:
+        """Return whether data that ends within the first INLINE_LIMIT bytes of a file may be stored inline."""
+        return inode is None or self._budgets[inode.quota_dir].small_files
+
     def take_inline(self, inode: Inode | None, ranges: list[tuple[int, int]]) -> bool:
         """Return whether the small ones among the (start, end) ranges of one command may be stored inline."""
+        if not self.keeps_small_files(inode) and any([end <= INLINE_LIMIT for _, end in ranges]):
+            return False
         size = sum([end - start for start, end in ranges if end - start <= INLINE_LIMIT < end])
         if not size:
             return True

@@ -33,6 +33,7 @@ from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE
 from curve_storage.fs.protocol.requests.compaction import MAX_COMPACTED_SLICES, Compact
 from curve_storage.fs.protocol.requests.quotas import GetUsage
 from curve_storage.fs.protocol.requests.slices import GetSlices, NextChunk
+from curve_storage.fs.protocol.requests.space import GetWriteBudget
 
 _MAX_LOADED_SLICES: Final = 4 * MAX_COMPACTED_SLICES
 """If a chunk has more slices than this, its oldest ones are compacted first."""
@@ -153,7 +154,7 @@ class Compactor:
 
     async def free_bytes(self, ino: int) -> int:
         """Return the bytes that the object store has room for, or MAX_INT64 if its size is unknown."""
-        free = (await self._metadata.query(ino, GetUsage())).store_free
+        free = (await self._metadata.query(ino, GetUsage())).store_free_now
         return MAX_INT64 if free is None else free
 
     async def execute(self, chunk: Chunk, plan: Plan, *, cold: bool = False) -> bool:
@@ -198,7 +199,7 @@ class Compactor:
         """Fill the new slices with data. Return None if some of it has been overwritten and deleted meanwhile."""
         ino = chunk.inode.ino
         try:
-            return await gather_or_cancel(self._copy_slice(ino, plan, target) for target in targets)
+            return await gather_or_cancel(self._copy_slice(chunk.inode, plan, target) for target in targets)
         except NotFound as error:
             current = await load_chunk(self._metadata, ino, chunk.index)
             if current is None or not set(plan.removed) <= set(current.slices):
@@ -209,9 +210,15 @@ class Compactor:
                 todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
             ) from error
 
-    async def _copy_slice(self, ino: int, plan: Plan, target: Slice) -> Slice:
+    async def _keeps_small_files(self, inode: Inode) -> bool:
+        """Return whether the metaservers accept the data of more small files in the inode's quota directory."""
+        reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir), expected=(errno.ENOSPC,))
+        return reply.small_files
+
+    async def _copy_slice(self, inode: Inode, plan: Plan, target: Slice) -> Slice:
         """Upload the objects of a new slice and return it with their checksums, or return it with inline data."""
-        if target.end <= INLINE_LIMIT:
+        ino = inode.ino
+        if target.end <= INLINE_LIMIT and await self._keeps_small_files(inode):
             return Slice(target.offset, target.length, data=await self._read(ino, plan, target.offset, target.end))
         assert target.objects is not None
         blocks = zip(target.objects.names(ino, target.length), itertools.count(target.offset, OBJECT_SIZE))

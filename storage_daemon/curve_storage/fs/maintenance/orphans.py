@@ -118,7 +118,7 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
 
 
 class _Reference(NamedTuple):
-    """A slice of the file `ino`. `seq` is 0 if only snapshots keep it, and None if it is garbage."""
+    """A slice of the file `ino`. `seq` is 0 if only snapshots or clones keep it, and None if it is garbage."""
 
     ino: int
     seq: int | None
@@ -203,7 +203,7 @@ class _Scan:
                     try:
                         if key == keys.SPACE:
                             usage = decode_space(value)
-                            recorded = usage.total + usage.duplicate
+                            recorded = usage.total + usage.borrowed
                         elif (reference := _decode_reference(key, value)) and not reference.file_slice.is_hole:
                             found += reference.file_slice.length
                             yield reference
@@ -263,11 +263,11 @@ class _Scan:
 
 
 def _decode_reference(key: bytes, value: bytes) -> _Reference | None:
-    """Decode a SLICE, GARBAGE or SHARED key. Return None for a shared slice that a file has as well."""
+    """Decode a SLICE, GARBAGE or SHARED key. Return None for a shared slice that its owner's file still has."""
     numbers = keys.unpack(key, 3)
     if key.startswith(keys.SLICE):
         return _Reference(numbers[0], numbers[2], decode_slice(value))
     if key.startswith(keys.GARBAGE):
         return _Reference(numbers[1], None, decode_slice(value))
     record = sharing.decode(value)
-    return None if record.files else _Reference(numbers[0], 0, record.file_slice)
+    return None if record.original else _Reference(numbers[0], 0, record.file_slice)

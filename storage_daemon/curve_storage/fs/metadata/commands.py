@@ -365,7 +365,7 @@ def _execute_mount_command(
         case CloseLocks():
             return locks.close_locks(partition, command, session_id)
         case RequestSpace():
-            return space.request_space(partition)
+            return space.request_space(partition, session_id, command)
         case RefuseGrowth():
             fail(errno.ENOSPC)
         case RenewSession():

@@ -233,14 +233,24 @@ class _ConsistencyCheck:
 
     def _check_slice(self, key: bytes, value: bytes) -> Iterator[Problem]:
         yield from self._check_inode_exists(key, value)
-        file_slice = slices.decode_slice(value)
-        if file_slice.is_temporarily_inline and (inode := _read_inode(self._partition, keys.unpack(key, 1)[0])):
-            self._space[inode.quota_dir].inline += file_slice.length
-        (ino,), objects = keys.unpack(key, 1), file_slice.objects
-        if objects is not None and objects.origin and (inode := _read_inode(self._partition, ino)):
-            self._space[inode.quota_dir].shared += file_slice.length
-        if objects is not None and sharing.is_shared(self._partition, ino, file_slice):
-            self._file_references[sharing.key_of(ino, objects)] += 1
+        (ino, _, seq), file_slice = keys.unpack(key, 3), slices.decode_slice(value)
+        if file_slice.is_hole or not (file_slice.data or self._partition.state.has_shared):
+            return
+        if (inode := _read_inode(self._partition, ino)) is None:
+            return
+        usage = self._space[inode.quota_dir]
+        if file_slice.is_temporarily_inline:
+            usage.inline += file_slice.length
+        elif file_slice.data:
+            usage.small += file_slice.length
+        if not self._partition.state.has_shared:
+            return
+        record = sharing.find(self._partition, shared_key := sharing.key_of_slice(ino, seq, file_slice))
+        # Compaction can store an inline slice again whose data has already moved to the record.
+        if record is not None and not record.file_slice.data:
+            self._file_references[shared_key] += 1
+            if record.quota_dir != inode.quota_dir:
+                usage.borrowed += file_slice.length
 
     def _check_snapshot(self, _: bytes, value: bytes) -> Iterator[Problem]:
         snapshot = snapshot_catalog.decode(value)
@@ -251,9 +261,13 @@ class _ConsistencyCheck:
                     yield ROOT_INO, f"page {page} of the snapshot {snapshot.name!r} is missing"
 
     def _count_holds(self, key: bytes, value: bytes) -> Iterator[Problem]:
-        if key.startswith(keys.CAPTURED) and value == sharing.NOT_HELD:
-            return
-        for reference in snapshot_pages.references(value) if key.startswith(keys.SNAPSHOT_PAGE) else [key[9:]]:
+        if key.startswith(keys.SNAPSHOT_PAGE):
+            page = snapshot_pages.decode(value)
+            self._space[page.quota_dir].snapshot_metadata += len(value)
+            references = [reference for reference, _ in snapshot_pages.references(page.items)]
+        else:
+            references = [] if value == sharing.NOT_HELD else [key[9:]]
+        for reference in references:
             self._snapshot_references[reference] += 1
             if self._partition.get(reference) is None:
                 yield keys.unpack(reference, 1)[0], "a snapshot refers to a slice that is not recorded as shared"

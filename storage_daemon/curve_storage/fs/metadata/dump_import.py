@@ -16,12 +16,12 @@ from curve_storage.fs.metadata.ops import (
     sharing,
     slices,
     snapshot_catalog,
+    snapshot_pages,
     trash_entries,
 )
 from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space, decode_state
 from curve_storage.fs.protocol.requests.base import encode
 from curve_storage.fs.protocol.requests.partitions import ImportPage
-from curve_storage.fs.protocol.snapshots import decode_items
 
 IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.STATE: decode_state, keys.INODE: decode_inode, keys.ENTRY: directories.decode_entry, keys.POSITION: bytes,
@@ -29,9 +29,10 @@ IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.REFERRAL: bytes, keys.ACCEPTED_NAME: bytes, keys.OTHER_PARTITIONS: other_partitions.decode,
     keys.DELETED_DIR: bytes, keys.SPACE: decode_space, keys.CHANGED_CHUNK: slices.decode_chunk_change,
     keys.SNAPSHOT: snapshot_catalog.decode, keys.UNNAMED_SNAPSHOT: snapshot_catalog.decode, keys.CAPTURED: bytes,
-    keys.SNAPSHOT_PAGE: decode_items, keys.SHARED: sharing.decode, keys.RESTORE: restores.decode,
+    keys.SNAPSHOT_PAGE: snapshot_pages.decode, keys.SHARED: sharing.decode, keys.RESTORE: restores.decode,
     keys.TRASH: trash_entries.decode, keys.TRASH_INDEX: bytes, keys.TRASHED_QUOTA_DIR: trash_entries.decode,
     keys.TRASH_NAME: bytes, keys.OLD_VERSION: bytes, keys.PURGED: trash_entries.decode,
+    keys.REMOVED_QUOTA_DIR: decode_quota_dir,
 }  # fmt: skip
 """The kinds of keys that are imported, each with a decoder that validates its values.
 

@@ -23,6 +23,7 @@ its arguments:
     o                          what is known about the object store
     T                          the store table, unless the file system has only ever had one store
     q ino                      a quota directory
+    O ino                      a quota directory that is gone, for as long as space is charged to it
     A partition position       in partition 0, the index of the referrals to other partitions: the name
     B name                     in another partition, the ticket of a referral that it has accepted
     C                          the totals of the other partitions
@@ -31,6 +32,7 @@ its arguments:
     U id                       a snapshot that is incomplete, temporary or deleted
     G id page                  one page of a snapshot's items
     H ino session number ver   the references to the objects of a slice that is shared
+    H ino chunk seq digest     the same for an inline slice; the highest bit of `chunk` is set
     V id H-key                 a slice that was removed or written while the snapshot was being taken
     X id                       a snapshot that has been removed
     F ino                      a quota directory that a restore is filling
@@ -69,6 +71,7 @@ READ_LEASES: Final = b"R"
 UNLINKED: Final = b"u"
 GARBAGE: Final = b"g"
 QUOTA_DIR: Final = b"q"
+REMOVED_QUOTA_DIR: Final = b"O"
 REFERRAL: Final = b"A"
 ACCEPTED_NAME: Final = b"B"
 OTHER_PARTITIONS: Final = b"C"

@@ -98,6 +98,7 @@ class Partition:
         lease: The lease that new inodes belong to, or 0.
         unreturned: Leases that cause a conflict even if they have expired, because their journal is outstanding.
         reserving_session: The session whose quota reservation this request may use, or 0.
+        removes_xattrs: Whether the request has removed an extended attribute.
     """
 
     def __init__(
@@ -113,6 +114,7 @@ class Partition:
         self.number = number
         self.lease = 0
         self.reserving_session = 0
+        self.removes_xattrs = False
         self.unreturned: Mapping[int, InodeLease] = {}
         self.prefix = keys.prefix(filesystem, number)
         self.keys: dict[bytes, bytes | None] = {}
@@ -353,7 +355,7 @@ class Partition:
 
     def _count_space(self, inode: Inode, *, deleted: bool) -> None:
         """Add the change in an inode's space usage to `space_changes`. A deleted inode uses no space."""
-        if inode.last_slice_seq:
+        if inode.last_slice_seq or inode.xattr_bytes or inode.target or self.removes_xattrs:
             change = self.space_change(inode.quota_dir)
             if not deleted:
                 change.add(inode.space)
@@ -365,6 +367,8 @@ class Partition:
         usage.add(change)
         if usage == _NO_SPACE_USED:
             self.delete(_space_key(quota_dir))
+            if quota_dir and self.get(removed := keys.key(keys.REMOVED_QUOTA_DIR, quota_dir)) is not None:
+                self.delete(removed)
         else:
             self.put(_space_key(quota_dir), encode(usage))
 

@@ -21,6 +21,7 @@ from curve_storage.fs.metadata.ops import (
     slices,
     snapshot_catalog,
     snapshot_pages,
+    snapshot_space,
     space,
     stores,
     trash,
@@ -87,6 +88,7 @@ from curve_storage.fs.protocol.requests.slices import (
 from curve_storage.fs.protocol.requests.snapshots import (
     GetSnapshot,
     GetSnapshotPage,
+    GetSnapshotSpace,
     ListSnapshots,
     ReadView,
     SnapshotReply,
@@ -175,7 +177,8 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case GetUsage():
             return UsageReply(
                 usage=quotas.effective_usage(partition, query.ino) if query.ino else partition.state.usage,
-                store_free=space.free_bytes(partition),
+                store_free=space.room(partition),
+                store_free_now=space.free_bytes(partition),
             )
         case DescribePartition():
             return _describe_partition(partition)
@@ -188,7 +191,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
                 return QuotaDirectoryReply(referral=referral)
             return QuotaDirectoryReply(quota_dir=quotas.get_by_name(partition, query.name))
         case ListQuotaDirectories():
-            return ListQuotaDirectoriesReply(quota_dirs=quotas.list_page(partition, query.after))
+            return ListQuotaDirectoriesReply(quota_dirs=quotas.list_page(partition, query))
         case FindUnlinked():
             return UnlinkReply(
                 unlinked=[ino for ino in query.inos if (inode := partition.peek(ino)) and not inode.links]
@@ -222,6 +225,8 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
             return snapshot_catalog.list_page(partition, query)
         case GetSnapshotPage():
             return snapshot_pages.get_page(partition, query)
+        case GetSnapshotSpace():
+            return snapshot_space.describe(partition, query.quota_dir)
         case ListAbandonedRestores():
             return restores.list_abandoned(partition)
         case ExportPage() | ReadView():

@@ -69,6 +69,8 @@ DELETED_BYTES_ALLOWANCE: Final = 16 << 30
 """Bytes of deleted files, in addition to its quota, that a quota directory may have waiting for garbage collection."""
 DELETED_FILES_ALLOWANCE: Final = 4_000_000
 """The number of deleted inodes, beyond its quota, that a quota directory may have awaiting garbage collection."""
+METADATA_BYTES_PER_FILE: Final = 256
+"""The typical size on a metaserver of an inode with its directory entry and the record of one slice."""
 
 
 def partition_ino_of(ino: int) -> int:
@@ -88,7 +90,9 @@ def is_valid_preallocation(ranges: Ranges) -> bool:
 
 
 class SpaceUsage(msgspec.Struct, array_like=True):
-    """The bytes of file data that a file system or a quota directory stores, by the reason for which they are kept.
+    """The bytes that a file system or a quota directory stores, by the reason for which they are kept.
+
+    Data that several directories share is charged to one of them, its owner. See `fs.metadata.ops.sharing`.
 
     Attributes:
         live: Data that applications can read. In a sparse file, overwritten data counts here until it is compacted.
@@ -98,9 +102,13 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         garbage: Objects of removed slices that await deletion.
         inline: The part of all the above that is in the metadata until compaction moves it to the object store.
         trash_entries: The number of removed names in the trash.
-        held: Data that only snapshots refer to.
-        shared: The part of the files' data that snapshots or clones may refer to as well.
-        duplicate: The bytes that are counted more than once above, because several files share them.
+        held: Data that the owner's files no longer have, and that snapshots refer to.
+        shared: The part of the files' data that the directory owns, and that snapshots or clones refer to as well.
+        borrowed: The part of the files' data that another directory owns.
+        lent: Data that the owner's files no longer have, and that only clones refer to.
+        small: The part of the data that stays on the metaservers: small files, and inline data that snapshots hold.
+        metadata: Extended attributes, the targets of symbolic links, and the records of data shared with clones.
+        snapshot_metadata: The pages of snapshots, and the records of the data that they refer to.
     """
 
     live: int = 0
@@ -112,7 +120,11 @@ class SpaceUsage(msgspec.Struct, array_like=True):
     trash_entries: int = 0
     held: int = 0
     shared: int = 0
-    duplicate: int = 0
+    borrowed: int = 0
+    lent: int = 0
+    small: int = 0
+    metadata: int = 0
+    snapshot_metadata: int = 0
 
     @property
     def pending(self) -> int:
@@ -121,7 +133,22 @@ class SpaceUsage(msgspec.Struct, array_like=True):
 
     @property
     def total(self) -> int:
-        return self.live + self.hidden + self.trash + self.pending + self.held - self.duplicate
+        """The bytes of file data that are charged here."""
+        return self.live + self.hidden + self.trash + self.pending + self.held + self.lent - self.borrowed
+
+    @property
+    def held_bytes(self) -> int:
+        """The bytes that only snapshots keep, including their metadata.
+
+        A file keeps a shared slice of which it has truncated or overwritten only a part. Such bytes count from the
+        point at which more is shared than the files can show, so at most `live` bytes of them are missing.
+        """
+        return self.held + max(0, self.shared - self.live) + self.snapshot_metadata
+
+    def allocated_bytes(self, files: int) -> int:
+        """Return all charged bytes other than `held_bytes`, including the metadata of this many files."""
+        charged = self.total + self.metadata + self.snapshot_metadata + files * METADATA_BYTES_PER_FILE
+        return charged - self.held_bytes
 
     def add(self, other: SpaceUsage, sign: int = 1) -> None:
         """Add another usage to this one, or subtract it if `sign` is -1."""
@@ -134,7 +161,11 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         self.trash_entries += sign * other.trash_entries
         self.held += sign * other.held
         self.shared += sign * other.shared
-        self.duplicate += sign * other.duplicate
+        self.borrowed += sign * other.borrowed
+        self.lent += sign * other.lent
+        self.small += sign * other.small
+        self.metadata += sign * other.metadata
+        self.snapshot_metadata += sign * other.snapshot_metadata
 
 
 class Inode(msgspec.Struct, array_like=True):
@@ -245,12 +276,13 @@ class Inode(msgspec.Struct, array_like=True):
 
     @property
     def space(self) -> SpaceUsage:
-        """What the file's slices contribute to the space usage, apart from `SpaceUsage.inline`."""
+        """What the inode contributes to the space usage, apart from the counters that depend on individual slices."""
+        used, metadata = self.used_bytes, self.xattr_bytes + len(self.target)
         if self.links or self.open_unlinked:
-            return SpaceUsage(live=self.used_bytes, hidden=self.stored_bytes - self.used_bytes)
+            return SpaceUsage(live=used, hidden=self.stored_bytes - used, metadata=metadata)
         if self.trash_links:
-            return SpaceUsage(trash=self.used_bytes, hidden=self.stored_bytes - self.used_bytes)
-        return SpaceUsage(unlinked=self.stored_bytes)
+            return SpaceUsage(trash=used, hidden=self.stored_bytes - used, metadata=metadata)
+        return SpaceUsage(unlinked=self.stored_bytes, metadata=metadata)
 
     @property
     def charged_bytes(self) -> int:
@@ -358,24 +390,33 @@ class QuotaUsage(msgspec.Struct, array_like=True):
     max_files: int = 0
 
 
+class TenantTrash(msgspec.Struct, array_like=True, frozen=True):
+    """One tenant's trash in one partition.
+
+    Attributes:
+        oldest: 0 if it has files, and otherwise the `TrashEntry.time` of its oldest quota directory.
+    """
+
+    bytes: int
+    oldest: int
+
+
 class PartitionTotals(msgspec.Struct, array_like=True, frozen=True):
     """What a partition uses of the quota and the object store that it shares with the other partitions.
 
     Attributes:
         bytes, files: Its part of the usage of the file system's quota.
         reclaimable: The bytes that compaction and garbage collection can free.
-        trashed_files: The bytes of the files in its trash.
-        trashed_quota_dirs: The `TrashEntry.time` and `size` of the oldest quota directories with data in its trash.
-        store_full: Whether the store has just refused one of its objects.
+        trash: The trash of the tenants that have most of it.
+        refused_tenants: The tenants whose objects the store has just refused.
         stored: Its `SpaceUsage.total`.
     """
 
     bytes: PartitionTotal = 0
     files: PartitionTotal = 0
     reclaimable: int = 0
-    trashed_files: int = 0
-    trashed_quota_dirs: list[tuple[int, int]] = []
-    store_full: bool = False
+    trash: dict[str, TenantTrash] = {}
+    refused_tenants: list[str] = []
     stored: PartitionTotal = 0
 
 
@@ -396,7 +437,7 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     origin: str = ""
     """Identifies the snapshot, backup or directory from which it was restored or cloned."""
     labels: dict[str, str] = {}
-    """Identifies its PVC in metrics; see `telemetry.claims`."""
+    """Identifies its PVC and sets the limit for its snapshots; see `telemetry.claims` and `snapshot_space`."""
     filled_at: int = 0
     """The wall-clock time at which a restore or a clone began to fill it, or 0. Its files keep their original times."""
 

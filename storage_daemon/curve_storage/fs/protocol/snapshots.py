@@ -6,11 +6,12 @@ counts the `TreeInode` items from 0 for the top directory, so they do not depend
 
 from __future__ import annotations
 
-from typing import Final
+import hashlib
+from typing import Annotated, Final
 
 import msgspec
 
-from curve_storage.fs.protocol.model import Number, QuotaUsage, Ranges, Slice, Time, Uint32
+from curve_storage.fs.protocol.model import CHUNK_SIZE, Number, QuotaUsage, Ranges, Slice, Time, Uint32
 
 
 class TreeInode(msgspec.Struct, array_like=True, tag=1):
@@ -55,7 +56,30 @@ class TreeSlice(msgspec.Struct, array_like=True, tag=4):
     file_slice: Slice
 
 
+class InlineReference(msgspec.Struct, array_like=True, tag=7):
+    """Stands for a `TreeSlice` with inline data in a stored page, so that a snapshot does not copy that data.
+
+    Attributes:
+        seq: The slice's sequence number in the file `ino`.
+        digest: A hash of its offset and data, because compaction reuses sequence numbers.
+    """
+
+    index: Number
+    ino: Number
+    offset: Number
+    length: Annotated[int, msgspec.Meta(gt=0, le=CHUNK_SIZE)]
+    seq: Number
+    digest: Number
+
+    @classmethod
+    def to(cls, ino: int, seq: int, file_slice: Slice, index: int = 0) -> InlineReference:
+        """Return the reference to an inline slice of a file."""
+        digest = hashlib.sha256(file_slice.offset.to_bytes(8) + file_slice.data).digest()
+        return cls(index, ino, file_slice.offset, file_slice.length, seq, int.from_bytes(digest[:8]) >> 1)
+
+
 TreeItem = TreeInode | TreeLink | TreeXattr | TreeSlice
+StoredItem = TreeItem | InlineReference
 decode_items: Final = msgspec.msgpack.Decoder(list[TreeItem]).decode
 
 

@@ -41,7 +41,7 @@ from curve_storage.fs.protocol.requests.snapshots import (
     UnpinSnapshot,
 )
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree
-from curve_storage.fs.snapshots import catalog, cleanup
+from curve_storage.fs.snapshots import admission, catalog, cleanup
 from curve_storage.fs.snapshots.tree_reader import TreeReader
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,254}")
@@ -49,11 +49,20 @@ _MAX_ATTEMPTS: Final = 8
 
 
 async def create(
-    session: MaintenanceSession, name: str, source: str | None, labels: Mapping[str, str] | None = None
+    session: MaintenanceSession,
+    name: str,
+    source: str | None,
+    labels: Mapping[str, str] | None = None,
+    *,
+    limited: bool = True,
 ) -> Snapshot:
     """Take a snapshot of the quota directory `source`, or with None of the file system. An existing one is returned.
 
+    Without `limited`, it is taken whatever the directory's snapshots hold. That is for a backup, which deletes its
+    snapshot when it ends.
+
     Raises:
+        SnapshotSpaceFull: The quota directory's snapshots hold too much.
         NotFound: The quota directory does not exist.
         AlreadyExists: A snapshot of another source has this name.
         CurveError: A name is invalid, or the metaservers are unavailable.
@@ -64,7 +73,7 @@ async def create(
             todo="Use up to 255 letters, digits and the characters _ . : - and begin with a letter or a digit",
         )
     if (snapshot := await catalog.find(session.metadata, name)) is None:
-        async with temporary(session, source) as taken:
+        async with temporary(session, source, limited=limited) as taken:
             taken.name, taken.labels = name, dict(labels or {})
             snapshot = (await session.metadata.execute(ROOT_INO, CommitSnapshot(taken))).snapshot
     assert snapshot is not None
@@ -78,11 +87,15 @@ async def create(
 
 
 @asynccontextmanager
-async def temporary(session: MaintenanceSession, source: str | None) -> AsyncIterator[Snapshot]:
+async def temporary(
+    session: MaintenanceSession, source: str | None, *, limited: bool = True
+) -> AsyncIterator[Snapshot]:
     """Provide a new snapshot that has no name, and abandon it on exit. Raises as `create`."""
     metadata, backoff, cause = session.metadata, Backoff(0.1, 5.0), ""
     for _ in range(_MAX_ATTEMPTS):
         quota_dir = 0 if source is None else (await quotas.get(metadata, session.filesystem.name, source)).ino
+        if quota_dir and limited:
+            await admission.check(metadata, session.filesystem.name, quota_dir)
         partitions = [ino >> INO_BITS for ino in ([quota_dir] if quota_dir else metadata.partition_inos)]
         snapshot = Snapshot(secrets.randbits(63), "", os.fsencode(source or ""), 0, partitions)
         try:

@@ -14,7 +14,16 @@ from curve_storage.fs.metadata.ops.slices import decode_slice
 from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.protocol.model import INO_BITS, Inode
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, encode
-from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeLink, TreeSlice, TreeXattr
+from curve_storage.fs.protocol.snapshots import (
+    InlineReference,
+    SnapshotTree,
+    StoredItem,
+    TreeInode,
+    TreeItem,
+    TreeLink,
+    TreeSlice,
+    TreeXattr,
+)
 from curve_storage.units import KiB
 
 ITEMS_PER_PAGE: Final = 256
@@ -40,9 +49,9 @@ class TreeReader:
         """The inode numbers and indexes of the directories that are yet to be listed."""
         self._linked: dict[int, int] = {}
 
-    async def pages(self) -> AsyncIterator[list[TreeItem]]:
+    async def pages(self) -> AsyncIterator[list[StoredItem]]:
         """Yield the items in pages that each fit into one command. Raises Aborted or Corruption."""
-        page: list[TreeItem] = []
+        page: list[StoredItem] = []
         size = 0
         async for names in self._list_names():
             async for item in self._read_inodes(names):
@@ -50,7 +59,8 @@ class TreeReader:
                     yield page
                     page, size = [], 0
                 page.append(item)
-                size += len(encode(item))
+                # Reading the page returns the inline data in place of the reference.
+                size += len(encode(item)) + (item.length if isinstance(item, InlineReference) else 0)
         yield page
 
     async def _list_names(self) -> AsyncIterator[list[tuple[int, int, bytes]]]:
@@ -65,7 +75,7 @@ class TreeReader:
                 self.partitions.update(ino >> INO_BITS for ino, _, _ in names)
                 yield sorted(each for each in names if each[0] >> INO_BITS == self._view.partition)
 
-    async def _read_inodes(self, names: list[tuple[int, int, bytes]]) -> AsyncIterator[TreeItem]:
+    async def _read_inodes(self, names: list[tuple[int, int, bytes]]) -> AsyncIterator[StoredItem]:
         inodes: dict[int, Inode] = {}
         async for pairs in self._view.read(_ranges(keys.INODE, {ino for ino, _, _ in names})):
             inodes.update((keys.unpack(key, 1)[0], decode_inode(value)) for key, value in pairs)
@@ -83,12 +93,15 @@ class TreeReader:
         # Slices follow their inode directly, so that a restore usually stores each inode only once.
         async for pairs in self._view.read(_ranges(keys.SLICE, indexes)):
             for key, value in pairs:
-                (ino,), file_slice = keys.unpack(key, 1), decode_slice(value)
+                (ino, _, seq), file_slice = keys.unpack(key, 3), decode_slice(value)
                 while pending and pending[0][0] <= ino:
                     yield pending.popleft()[1]
                 if file_slice.objects is not None:
                     self._tree.object_bytes += file_slice.length
-                yield TreeSlice(indexes[ino], ino, file_slice)
+                if file_slice.data:
+                    yield InlineReference.to(ino, seq, file_slice, indexes[ino])
+                else:
+                    yield TreeSlice(indexes[ino], ino, file_slice)
         for _, item in pending:
             yield item
         async for pairs in self._view.read(_ranges(keys.XATTR, (ino for ino in indexes if inodes[ino].xattr_bytes))):

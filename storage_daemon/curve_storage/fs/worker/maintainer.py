@@ -160,7 +160,7 @@ class Maintainer:
             for number, (totals, read_at) in self._readings.totals.items()
             if number != self._number and now - read_at <= _TOTALS_TTL
         }
-        is_due = others != self._reported_totals or any(each.store_full for each in others.values())
+        is_due = others != self._reported_totals or any(each.refused_tenants for each in others.values())
         if is_due and len(metadata.partition_inos) > 1:
             await metadata.execute(self._partition_ino, ReportPartitions(others))
             self._reported_totals = others
@@ -191,7 +191,7 @@ class Maintainer:
 
     async def _measure_directories(self) -> None:
         current = await quotas.list_partition(self._session.metadata, self._partition_ino)
-        await metrics.record_directories(self._name, self._directories, current)
+        await metrics.record_directories(self._name, self._directories, current, self._space)
         self._directories = current
 
     async def _scan_while_urgent(self, quota_dir: int) -> None:

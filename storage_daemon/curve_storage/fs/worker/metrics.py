@@ -6,9 +6,10 @@ import os
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.fs.admin.stores import StoreStatus
-from curve_storage.fs.protocol.model import PartitionTotals, QuotaDirectory
+from curve_storage.fs.protocol.model import PartitionTotals, QuotaDirectory, SpaceUsage
 from curve_storage.fs.protocol.requests.space import SpaceReply
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
+from curve_storage.snapshot_space import limit_of
 from curve_storage.telemetry import claims, metrics
 from curve_storage.telemetry.scraped import printable
 
@@ -38,6 +39,11 @@ _CLAIM_GAUGES = (
     metrics.gauge("curve_fs_claim_quota_bytes", "A quota directory's limit on bytes, or 0 for none", _CLAIM),
     metrics.gauge("curve_fs_claim_used_inodes", "Files and directories in a quota directory", _CLAIM),
     metrics.gauge("curve_fs_claim_quota_inodes", "A quota directory's limit on inodes, or 0 for none", _CLAIM),
+    metrics.gauge("curve_fs_claim_allocated_bytes", "Bytes stored for a quota directory, apart from held ones", _CLAIM),
+    metrics.gauge("curve_fs_claim_held_bytes", "Bytes that only the snapshots of a quota directory keep", _CLAIM),
+    metrics.gauge(
+        "curve_fs_claim_held_limit_bytes", "Held bytes at which snapshots are refused, or 0 for none", _CLAIM
+    ),
 )
 
 
@@ -49,7 +55,7 @@ def record_space(filesystem: str, space: SpaceReply) -> None:
         "hidden": usage.hidden,
         "pending": usage.pending,
         "trash": usage.trash,
-        "held": usage.held,
+        "held": usage.held + usage.lent,
     }
     for state, size in states.items():
         _DATA.labels(filesystem, state).set(size)
@@ -66,17 +72,24 @@ def record_partition(filesystem: str, number: int, totals: PartitionTotals) -> N
     _PARTITION_FILES.labels(filesystem, str(number)).set(totals.files)
 
 
-async def record_directories(filesystem: str, previous: list[QuotaDirectory], current: list[QuotaDirectory]) -> None:
+async def record_directories(
+    filesystem: str, previous: list[QuotaDirectory], current: list[QuotaDirectory], space: SpaceReply
+) -> None:
     """Replace the series of one partition's quota directories."""
 
     def labels_of(directory: QuotaDirectory) -> tuple[str, ...]:
         return filesystem, printable(os.fsdecode(directory.name)), *claims.claim_of(directory.labels)
 
+    stored = {each.quota_dir: each.usage for each in space.directories}
     removed = {labels_of(each) async for each in cooperatively(previous)}
     async for directory in cooperatively(current):
         labels, usage = labels_of(directory), directory.usage
         removed.discard(labels)
-        values = usage.bytes, usage.max_bytes, usage.files, usage.max_files
+        kept = stored.get(directory.ino) or SpaceUsage()
+        values = (
+            *(usage.bytes, usage.max_bytes, usage.files, usage.max_files),
+            *(kept.allocated_bytes(usage.files), kept.held_bytes, limit_of(usage.max_bytes, directory.labels)),
+        )
         for gauge, value in zip(_CLAIM_GAUGES, values, strict=True):
             gauge.labels(*labels).set(value)
     async for labels in cooperatively(removed):

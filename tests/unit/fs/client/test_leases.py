@@ -75,7 +75,9 @@ async def test_space_usage_includes_all_entries_of_a_batch_or_none(mount: Mount,
         await other.make(work, b"conflict")
     one.link.up.set()
     await one.behind.release_leases()
-    assert Partition(world.engine, 1, 0).space() == (SpaceUsage() if rejected else SpaceUsage(live=5, unlinked=3))
+    assert Partition(world.engine, 1, 0).space() == (
+        SpaceUsage() if rejected else SpaceUsage(live=5, unlinked=3, small=8)
+    )
 
 
 async def test_restarted_data_process_replays_journal_once_and_repeats_its_replies(mount: Mount, world: Any) -> None:

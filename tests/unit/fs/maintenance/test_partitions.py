@@ -16,9 +16,16 @@ from curve_storage.fs.admin import dump, partitions, paths, quotas, referrals
 from curve_storage.fs.client.meta.client import ANY_ERRNO
 from curve_storage.fs.maintenance import orphans, trash
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops.space import AMPLE_FREE_BYTES
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol.model import INO_BITS, PIECE_SIZE, ROOT_INO, PartitionTotals, Slice, SliceObjects
+from curve_storage.fs.protocol.model import (
+    INO_BITS,
+    PIECE_SIZE,
+    ROOT_INO,
+    PartitionTotals,
+    Slice,
+    SliceObjects,
+    TenantTrash,
+)
 from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.directories import CreateInode, GetEntry, Link, ListDirectory, Remove, Rename
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, SetQuota
@@ -27,6 +34,7 @@ from curve_storage.fs.protocol.requests.sessions import EvictSession
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.requests.space import ReportPartitions, ReportStore, RequestSpace
 from curve_storage.fs.protocol.requests.trash import ExpireTrash
+from curve_storage.telemetry.claims import labels_for
 from curve_storage.units import GiB, MiB
 from tests.unit.fs.maintenance.trees import Trees
 
@@ -152,7 +160,7 @@ async def test_full_store_purges_the_trash_of_other_partitions_as_a_last_resort(
     others = await partitions.read_totals(metadata, SECOND)
     for first, purged in (
         (PartitionTotals(reclaimable=64 * MiB), 0),
-        (PartitionTotals(trashed_files=1), 0),
+        (PartitionTotals(trash={"larger": TenantTrash(601, 0)}), 0),
         (others[0], 1),
     ):
         await metadata.execute(SECOND, ReportPartitions(others | {0: first}))
@@ -164,6 +172,7 @@ async def trash_claim(metadata: Any, name: str, partition: int, time: int) -> No
     ino = await create_file(metadata, claim := await create(metadata, name, partition), 1)
     objects = SliceObjects(1, time, bytes(4 * (40 * MiB // PIECE_SIZE)))
     await metadata.execute(ino, Write(ino, [Slice(0, 40 * MiB, objects)], 1))
+    await metadata.execute(claim, SetQuota(None, None, name.encode(), labels_for("tenant", name, name)))
     await metadata.execute(claim, DeleteQuotaDirectory(claim, time, True))
 
 
@@ -184,13 +193,26 @@ async def test_partitions_together_purge_only_the_oldest_claims_that_a_shortage_
         await trash_claim(metadata, name, partition, time)
     if missing:
         for ino in metadata.partition_inos:
-            await metadata.execute(ino, ReportStore(100 * GiB, AMPLE_FREE_BYTES - missing))
+            await metadata.execute(ino, ReportStore(400 * MiB, 60 * MiB - missing))
     else:
         await metadata.execute(ROOT_INO, RequestSpace())  # A store of unknown size has refused an object.
+    if len(kept) == 1:
+        assert await exchange_totals_and_expire(metadata) == [b"b", b"c"], "the partitions take turns"
     assert await exchange_totals_and_expire(metadata) == kept
     assert await exchange_totals_and_expire(metadata) == kept, "the purged data is about to be freed"
     await worker.collect()
     assert await exchange_totals_and_expire(metadata) == kept, "it was freed after the store's last report"
+
+
+async def test_own_share_in_another_partition_gives_way_to_a_refused_write(metadata: Any) -> None:
+    await trash_claim(metadata, "old", 1, 1)
+    new = await create(metadata, "new", 2)
+    for ino in metadata.partition_inos:
+        await metadata.execute(ino, ReportStore(GiB, 0))
+    for namespace, kept in (("other", [b"old"]), ("tenant", [])):
+        await metadata.execute(new, SetQuota(None, None, b"new", labels_for(namespace, "new", "new")))
+        await metadata.execute(new, RequestSpace(new))
+        assert await exchange_totals_and_expire(metadata) == kept
 
 
 async def test_writer_waits_while_another_partition_removes_a_purged_claim(metadata: Any) -> None:

@@ -134,7 +134,7 @@ async def test_restore_returns_the_tree_of_the_snapshot_without_copying_objects(
     snapshot = await capture.create(trees.session, "s", "a", {"key": "value"})
     await trees.delete_claim("a")
     await trees.collect()
-    assert (await trees.usage()).held == 3 * BLOCK
+    assert (await trees.usage()).held == 3 * BLOCK + 100
     assert await catalog.list_all(trees.session.metadata) == [snapshot]
     assert await restore.restore(trees.session, "s", Target("b")) == ["b"]
     assert await trees.describe("b") == before and trees.worker.objects() == objects

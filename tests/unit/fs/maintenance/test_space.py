@@ -20,19 +20,32 @@ from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.mount import replies
 from curve_storage.fs.protocol import model
-from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, ROOT_INO, QuotaUsage, Slice
+from curve_storage.fs.protocol.model import (
+    CHUNK_SIZE,
+    INLINE_LIMIT,
+    PIECE_SIZE,
+    ROOT_INO,
+    QuotaUsage,
+    Slice,
+    SliceObjects,
+)
 from curve_storage.fs.protocol.requests.attributes import PeekInode
 from curve_storage.fs.protocol.requests.base import Reply
 from curve_storage.fs.protocol.requests.codec import Query
 from curve_storage.fs.protocol.requests.directories import CreateInode, Remove
 from curve_storage.fs.protocol.requests.gc import CollectGarbage, GetGcWork
-from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, GetQuotaDirectory
+from curve_storage.fs.protocol.requests.quotas import (
+    CreateQuotaDirectory,
+    DeleteQuotaDirectory,
+    GetQuotaDirectory,
+    GetUsage,
+)
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL, RenewSession
 from curve_storage.fs.protocol.requests.slices import GetSlices, Write
 from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, HoldGarbage, ReportStore, RequestSpace
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, SetTrashRetention
 from curve_storage.fuse import abi
-from curve_storage.units import KiB, MiB
+from curve_storage.units import GiB, KiB, MiB
 
 
 async def test_directory_with_too_much_garbage_is_refused_until_it_is_collected(
@@ -144,6 +157,50 @@ async def test_objects_are_held_for_a_dump_beyond_the_retention_period(world: An
 def test_df_shows_no_more_than_the_store_has(quota: int, store_free: int, size: int, available: int) -> None:
     blocks, _, usable, *_ = abi.STATFS_OUT.unpack(replies.statfs(QuotaUsage(MiB, 1, quota * MiB), store_free * MiB))
     assert (blocks * 4096, usable * 4096) == (size * MiB, available * MiB)
+
+
+async def test_df_counts_the_space_to_which_the_store_can_grow(worker: Any) -> None:
+    await worker.do(CreateQuotaDirectory(b"claim", 0o777, 1, 100 * GiB, 0))
+    await worker.do(ReportStore(10 * GiB, 4 * GiB, 100 * GiB))
+    reply = await worker.ask(GetUsage((await worker.ask(GetQuotaDirectory(b"claim"))).quota_dir.ino))
+    assert abi.STATFS_OUT.unpack(replies.statfs(reply.usage, reply.store_free))[2] * 4096 == 94 * GiB
+
+
+async def write_and_remove(worker: Any, claim: int) -> None:
+    """Write a file of one chunk without uploading its objects, and remove it."""
+    ino = (await worker.do(CreateInode(claim, b"dump", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
+    await worker.do(Write(ino, [Slice(0, CHUNK_SIZE, SliceObjects(1, ino, bytes(4 * CHUNK_SIZE // PIECE_SIZE)))], 1))
+    await worker.do(Remove(claim, b"dump", False, 1))
+
+
+@pytest.mark.parametrize("store", [ReportStore(256 * MiB, 256 * MiB), ReportStore(GiB, GiB, 100 * GiB), ReportStore()])
+async def test_lost_node_never_makes_an_empty_claim_refuse_writes(world: Any, worker: Any, store: ReportStore) -> None:
+    lost, healthy = world.mount(1).files.metadata, world.mount(2).files.metadata
+    report = RenewSession(limit=3_600_000, open_files_reported=True)
+    for mount in (lost, healthy):
+        await mount.execute(ROOT_INO, report)
+    await worker.do(store)
+    await worker.do(CreateQuotaDirectory(b"claim", 0o777, 1, 100 * MiB, 0))
+    claim = (await worker.ask(GetQuotaDirectory(b"claim"))).quota_dir.ino
+
+    async def collect_after(seconds: int) -> int:
+        """Return the bytes of deleted files that remain after an early collection."""
+        for _ in range(seconds // 3):
+            world.wait(3)
+            await healthy.execute(ROOT_INO, report)
+        await worker.do(CollectGarbage(early=True))
+        return (await worker.ask(GetSpace())).usage.unlinked
+
+    await write_and_remove(worker, claim)
+    assert (await worker.ask(GetWriteBudget(claim))).bytes >= 20 * MiB
+    assert await collect_after(60) == CHUNK_SIZE, "the node may have the file open, and nobody needs the space"
+    while (await worker.ask(GetWriteBudget(claim))).bytes:
+        await write_and_remove(worker, claim)
+    waiting = await worker.ask(GetSpace())
+    assert waiting.directories[0].urgent
+    assert await collect_after(0) == waiting.usage.unlinked - CHUNK_SIZE, "the other mount has not reported yet"
+    await write_and_remove(worker, claim)
+    assert await collect_after(9) < waiting.usage.unlinked / 2
 
 
 async def test_removal_of_a_large_quota_directory_does_not_delay_its_neighbours(world: Any, worker: Any) -> None:

@@ -140,7 +140,8 @@ async def test_free_space_is_the_sum_of_the_writable_stores(site: Site) -> None:
     for store_id in range(3):
         stores.client(store_id).space = lambda: asyncio.sleep(0, StoreSpace(100, 30, 200))
     await site.worker.session.report_store(ROOT_INO)
-    assert (await site.worker.ask(GetUsage())).store_free == 60
+    usage = await site.worker.ask(GetUsage())
+    assert (usage.store_free_now, usage.store_free) == (60, 260)
     with site.outage(1), pytest.raises(Unavailable):
         await stores.space()
 

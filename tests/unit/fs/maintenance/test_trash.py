@@ -21,6 +21,7 @@ from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.requests.space import GetSpace, ReportStore, RequestSpace
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash, PurgeTrash, SetTrashRetention
 from curve_storage.objectstore.api import StoreSpace
+from curve_storage.telemetry.claims import labels_for
 
 
 @pytest.fixture
@@ -59,7 +60,7 @@ async def restore(worker: Any, path: str, to: str = "", **options: Any) -> trash
 async def test_file_is_kept_outside_the_quota_until_it_expires(worker: Any, claim: int) -> None:
     await create(worker, claim, "a", remove=True)
     assert await maintain(worker, 90) == ["/claim/a"] and (await worker.ask(GetUsage(claim))).usage.bytes == 0
-    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=400, trash_entries=1)
+    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=400, small=400, trash_entries=1)
     assert await maintain(worker, 10) == [] and (await worker.ask(GetSpace())).usage == SpaceUsage()
 
 
@@ -91,7 +92,7 @@ async def test_oldest_entries_are_purged_when_the_trash_exceeds_the_quota(worker
     assert await maintain(worker) == ["/other", "/claim/b", "/claim/c"]
 
 
-async def test_nearly_full_store_purges_only_what_it_needs_and_files_first(worker: Any, claim: int) -> None:
+async def test_nearly_full_store_purges_only_what_it_needs_and_leaves_each_share(worker: Any, claim: int) -> None:
     await create(worker, claim, "kept")
     await worker.do(DeleteQuotaDirectory(claim, 1, to_trash=True))
     for name in "ab":
@@ -101,7 +102,26 @@ async def test_nearly_full_store_purges_only_what_it_needs_and_files_first(worke
     await worker.do(ReportStore(10_000, 1400, 10_000))
     assert await maintain(worker) == await maintain(worker) == ["/claim", "/b"]
     await worker.do(ReportStore(10_000, 0, 10_000))
-    assert await maintain(worker) == []
+    assert await maintain(worker) == ["/claim", "/b"]
+    assert (await worker.do(RequestSpace(ROOT_INO))).expected
+    assert await maintain(worker) == ["/claim"], "a tenant's own share gives way to its own write"
+    assert not (await worker.do(RequestSpace(ROOT_INO))).expected
+
+
+async def add_claim(worker: Any, namespace: str, name: str) -> int:
+    await worker.do(CreateQuotaDirectory(name.encode(), 0o777, 1, 1000, 0))
+    await worker.do(SetQuota(None, None, name.encode(), labels_for(namespace, name, name)))
+    return (await paths.resolve(worker.metadata, name)).ino
+
+
+async def test_tenant_with_many_deleted_claims_loses_its_own_trash_and_its_files_first(worker: Any, claim: int) -> None:
+    await create(worker, claim, "oldest", 600, remove=True)
+    for name in "abcd":
+        await create(worker, ino := await add_claim(worker, "busy", name), "file", 300)
+        await worker.do(DeleteQuotaDirectory(ino, 1, to_trash=True))
+    await create(worker, await add_claim(worker, "busy", "e"), "newest", 300, remove=True)
+    await worker.do(ReportStore(10_000, 1000, 10_000))
+    assert await maintain(worker) == ["/claim/oldest", "/b", "/c", "/d"]
 
 
 async def test_retried_uploads_do_not_purge_more_trash_than_the_first_refusal(
@@ -111,7 +131,7 @@ async def test_retried_uploads_do_not_purge_more_trash_than_the_first_refusal(
     for name in "ab":
         await create(worker, claim, name, remove=True)
     for _ in range(2):
-        await worker.do(RequestSpace())
+        await worker.do(RequestSpace(claim))
         assert await maintain(worker) == ["/claim/b"]
 
 
@@ -153,7 +173,7 @@ async def test_overwritten_data_does_not_push_a_file_out_of_the_trash(worker: An
     await worker.do(Remove(claim, b"database", False, 1))
     assert await maintain(worker) == ["/claim/database"]
     await worker.scanner().scan()
-    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=600, trash_entries=1)
+    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=600, small=600, trash_entries=1)
 
 
 async def test_purged_files_that_await_collection_do_not_empty_the_trash(

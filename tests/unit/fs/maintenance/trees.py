@@ -109,5 +109,9 @@ class Trees:
         assert self.worker.objects() == {}
         kinds = (keys.SNAPSHOT, keys.UNNAMED_SNAPSHOT, keys.SNAPSHOT_PAGE, keys.SHARED, keys.CAPTURED, keys.RESTORE)
         for partition in self.partitions():
-            assert not [kind for kind in (*kinds, keys.QUOTA_DIR, keys.SPACE) if partition.scan_prefix(kind)]
+            assert not [
+                kind
+                for kind in (*kinds, keys.QUOTA_DIR, keys.REMOVED_QUOTA_DIR, keys.SPACE)
+                if partition.scan_prefix(kind)
+            ]
             assert not partition.state.captures

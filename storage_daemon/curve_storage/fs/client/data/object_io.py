@@ -131,7 +131,7 @@ class SliceStore:
                 return await self._upload(attempt)
             now = self._metadata.clock.monotonic()
             deadline = deadline or now + SPACE_WAIT_SECONDS
-            if retry := now < deadline and (await self._metadata.execute(ino, RequestSpace())).expected:
+            if retry := now < deadline and (await self._metadata.execute(ino, RequestSpace(ino))).expected:
                 await asyncio.sleep(backoff.next())
         # The worker may have freed the last garbage since the previous attempt.
         return await self._upload(attempt)

@@ -113,6 +113,7 @@ def store_xattr(partition: Partition, inode: Inode, name: bytes, value: bytes | 
     if inode.xattr_list_size > MAX_XATTR_SIZE or inode.xattr_bytes > MAX_XATTR_BYTES:
         fail(errno.ENOSPC)
     if value is None:
+        partition.removes_xattrs = True
         partition.delete(key)
     else:
         partition.put(key, value)

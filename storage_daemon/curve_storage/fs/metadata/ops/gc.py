@@ -6,7 +6,8 @@ kept for another retention period for readers that have cached them. The mainten
 removes the garbage records.
 
 When space is short, the worker collects early. All garbage is then due, because a reader that misses an object reloads
-the slices. An unlinked inode is due as soon as every mount has reported its open files without it.
+the slices. An unlinked inode is due as soon as every mount has reported its open files without it. If writers are
+waiting for that, a mount that has been out of contact for so long that it has lost its locks is not waited for.
 
 A deleted quota directory has no retention period. It is removed directory by directory, and its garbage is due
 immediately unless it is held for a dump.
@@ -79,10 +80,13 @@ def _due_inodes(partition: Partition, limit: int, early: bool) -> list[tuple[byt
     """Return the keys of up to `limit` unlinked inodes that may be removed."""
     now = partition.state.clock
     before = now - partition.state.retention_ms
-    reported = min([now, *(each.reported_until for each in sessions.list_open(partition).values())])
+    reports = {session: each.reported_until for session, each in sessions.list_open(partition).items()}
+    reported = min([now, *reports.values()])
     # A short retention period can end during a failover, before a mount has been able to report its open files.
     before = min(before, max(reported, now - int(SESSION_TTL * 1000)))
     if early:
+        if reported < now - SESSION_TTL * 1000 and space.writers_wait_for_deleted_files(partition):
+            reported = min([now, *(time for session, time in reports.items() if sessions.is_alive(partition, session))])
         before = max(before, reported - _OPEN_MARGIN_MS)
     return partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, max(0, before)), limit)
 

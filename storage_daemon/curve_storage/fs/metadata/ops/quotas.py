@@ -12,10 +12,16 @@ import stat
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import directories, gc, referrals, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
-from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, QuotaDirectory, QuotaUsage
+from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, QuotaDirectory, QuotaUsage, SpaceUsage
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply
 from curve_storage.fs.protocol.requests.directories import CreateInode
-from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, SetQuota, UsageReply
+from curve_storage.fs.protocol.requests.quotas import (
+    CreateQuotaDirectory,
+    DeleteQuotaDirectory,
+    ListQuotaDirectories,
+    SetQuota,
+    UsageReply,
+)
 from curve_storage.fs.protocol.requests.referrals import AddReferral
 
 
@@ -25,9 +31,10 @@ def get_by_name(partition: Partition, name: bytes) -> QuotaDirectory:
     return partition.get_quota_dir(entry.ino) or fail(errno.ENOENT)
 
 
-def list_page(partition: Partition, after: int) -> list[QuotaDirectory]:
-    """Return one page of the quota directories whose inode number is greater than `after`."""
-    found = partition.scan(keys.key(keys.QUOTA_DIR, after + 1), keys.prefix_end(keys.QUOTA_DIR), MAX_PAGE_ITEMS)
+def list_page(partition: Partition, query: ListQuotaDirectories) -> list[QuotaDirectory]:
+    """Return one page of the quota directories."""
+    kind = keys.REMOVED_QUOTA_DIR if query.removed else keys.QUOTA_DIR
+    found = partition.scan(keys.key(kind, query.after + 1), keys.prefix_end(kind), MAX_PAGE_ITEMS)
     return [decode_quota_dir(value) for _, value in found]
 
 
@@ -71,8 +78,14 @@ def delete(partition: Partition, request: DeleteQuotaDirectory) -> Reply:
 
 
 def destroy(partition: Partition, ino: int) -> None:
-    """Queue the contents of a quota directory that has lost its name for removal."""
-    partition.delete(keys.key(keys.QUOTA_DIR, ino))
+    """Queue the contents of a quota directory that has lost its name for removal.
+
+    The directory remains the owner of the space that is charged to it, which its snapshots may hold for a long time.
+    """
+    key = keys.key(keys.QUOTA_DIR, ino)
+    if (record := partition.get(key)) is not None and partition.space(ino) != SpaceUsage():
+        partition.put(keys.key(keys.REMOVED_QUOTA_DIR, ino), record)
+    partition.delete(key)
     gc.mark_deleted(partition, ino)
 
 

@@ -119,7 +119,7 @@ def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool
         # Nothing would ever read or remove the slice.
         return
     if objects is not None and borrow:
-        sharing.borrow(partition, item.ino, objects)
+        sharing.borrow(partition, inode.quota_dir, item.ino, objects)
         file_slice = replace(file_slice, objects=replace(objects, origin=objects.origin or item.ino))
     elif objects is not None and objects.origin:
         fail(errno.EINVAL)

@@ -291,28 +291,34 @@ def store_slice(partition: Partition, inode: Inode, seq: int, file_slice: Slice)
     if not file_slice.is_hole:
         inode.stored_bytes += file_slice.length
         inode.stored_in_preallocated += overlap(inode.preallocated, file_slice.offset, file_slice.end)
+    if file_slice.data:
+        _count_inline(partition, inode, file_slice, 1)
+    is_borrowed = file_slice.objects is not None and file_slice.objects.origin != 0
+    if partition.state.captures and not (file_slice.is_hole or is_borrowed):
+        sharing.exclude_from_captures(partition, inode, seq, file_slice)
+
+
+def _count_inline(partition: Partition, inode: Inode, file_slice: Slice, sign: int) -> None:
+    change = partition.space_change(inode.quota_dir)
     if file_slice.is_temporarily_inline:
-        partition.space_change(inode.quota_dir).inline += file_slice.length
-    if file_slice.objects is not None and file_slice.objects.origin:
-        partition.space_change(inode.quota_dir).shared += file_slice.length
-    elif file_slice.objects is not None and partition.state.captures:
-        sharing.exclude_from_captures(partition, inode, file_slice.objects)
+        change.inline += sign * file_slice.length
+    else:
+        change.small += sign * file_slice.length
 
 
 def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Slice) -> None:
     """Remove a slice and queue its objects for deletion, unless they are shared."""
     partition.delete(key)
-    if not file_slice.is_hole:
-        inode.stored_bytes -= file_slice.length
-        inode.stored_in_preallocated -= overlap(inode.preallocated, file_slice.offset, file_slice.end)
-    if file_slice.is_temporarily_inline:
-        partition.space_change(inode.quota_dir).inline -= file_slice.length
+    if file_slice.is_hole:
+        return
+    inode.stored_bytes -= file_slice.length
+    inode.stored_in_preallocated -= overlap(inode.preallocated, file_slice.offset, file_slice.end)
+    if file_slice.data:
+        _count_inline(partition, inode, file_slice, -1)
+    seq = keys.unpack(key, 3)[2]
+    if partition.state.has_shared and sharing.remove_from_file(partition, inode, seq, file_slice):
+        return
     if file_slice.objects is not None:
-        if file_slice.objects.origin:
-            partition.space_change(inode.quota_dir).shared -= file_slice.length
-        if partition.state.has_shared and sharing.remove_from_file(partition, inode, file_slice):
-            return
-        seq = keys.unpack(key, 3)[2]
         time = (
             DUE_IMMEDIATELY
             if partition.is_in_deleted_quota_dir(inode) and space.held_since(partition) == MAX_INT64

@@ -6,11 +6,13 @@ import errno
 from collections.abc import Iterator
 from typing import Final
 
+import msgspec
+
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import sharing
+from curve_storage.fs.metadata.ops import sharing, slices
 from curve_storage.fs.metadata.partition import LeaseConflictError, Partition, fail
 from curve_storage.fs.metadata.state import Capture, InodeLease
-from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.model import CHUNK_SIZE, ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.base import Reply, encode
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from curve_storage.fs.protocol.requests.snapshots import (
@@ -22,12 +24,22 @@ from curve_storage.fs.protocol.requests.snapshots import (
     ResumeWriters,
     SnapshotPageReply,
 )
-from curve_storage.fs.protocol.snapshots import TreeSlice, decode_items
+from curve_storage.fs.protocol.snapshots import InlineReference, StoredItem, TreeSlice
 
 MAX_FREEZE_MS: Final = 2000
 """The longest time for which a snapshot of several partitions delays changes."""
 _MAX_LEASE_BAN_MS: Final = int(2 * LEASE_TTL * 1000)
 _REFERENCES_PER_STEP: Final = 256
+
+
+class Page(msgspec.Struct, array_like=True):
+    """A stored page of a snapshot, and the quota directory to which it is charged."""
+
+    quota_dir: int
+    items: list[StoredItem]
+
+
+decode: Final = msgspec.msgpack.Decoder(Page).decode
 
 
 def begin(partition: Partition, request: BeginCapture) -> Reply:
@@ -64,15 +76,15 @@ def check_not_frozen(partition: Partition) -> None:
 
 
 def add_page(partition: Partition, request: AddSnapshotPage) -> Reply:
-    """Store a page of items, and add a reference to each of their objects."""
+    """Store a page of items, and add a reference to each of their slices."""
     _get_capture(partition, request.id)
     key = keys.key(keys.SNAPSHOT_PAGE, request.id, request.page)
     if partition.get(key) is not None:
         fail(errno.EEXIST)
-    partition.put(key, encode(request.items))
-    for item in request.items:
-        if isinstance(item, TreeSlice) and item.file_slice.objects is not None:
-            sharing.hold(partition, request.quota_dir, item.ino, item.file_slice)
+    partition.put(key, page := encode(Page(request.quota_dir, request.items)))
+    partition.space_change(request.quota_dir).snapshot_metadata += len(page)
+    for reference, file_slice in references(request.items):
+        sharing.hold(partition, request.quota_dir, reference, file_slice)
     return Reply()
 
 
@@ -89,24 +101,41 @@ def end(partition: Partition, request: EndCapture) -> Reply:
         # The session that took the snapshot may have ended in partition 0 only, and must not start here afterwards.
         partition.put(keys.key(keys.DROPPED_SNAPSHOT, request.id), b"")
         found = partition.scan_prefix(keys.key(keys.SNAPSHOT_PAGE, request.id), 1)
-        for key, page in found:
-            for reference in references(page):
+        for key, value in found:
+            page = decode(value)
+            for reference, _ in references(page.items):
                 sharing.release(partition, reference)
+            partition.space_change(page.quota_dir).snapshot_metadata -= len(value)
             partition.delete(key)
     return Reply(errno.EINPROGRESS if found else 0)
 
 
-def references(page: bytes) -> Iterator[bytes]:
-    """Yield the key of each `SharedSlice` that a stored page refers to."""
-    for item in decode_items(page):
-        if isinstance(item, TreeSlice) and item.file_slice.objects is not None:
-            yield sharing.key_of(item.ino, item.file_slice.objects)
+def references(items: list[StoredItem]) -> Iterator[tuple[bytes, Slice]]:
+    """Yield the key of each `SharedSlice` that the items of a page refer to, and its slice without inline data."""
+    for item in items:
+        if isinstance(item, InlineReference):
+            yield sharing.key_of_inline(item), Slice(item.offset, item.length)
+        elif isinstance(item, TreeSlice) and item.file_slice.objects is not None:
+            yield sharing.key_of(item.ino, item.file_slice.objects), item.file_slice
 
 
 def get_page(partition: Partition, query: GetSnapshotPage) -> SnapshotPageReply:
-    """Return a stored page. Fails with ESTALE if it does not exist."""
-    key = keys.key(keys.SNAPSHOT_PAGE, query.id, query.page)
-    return SnapshotPageReply(items=partition.get(key) or fail(errno.ESTALE))
+    """Return the items of a page with their inline data. Fails with ESTALE if the page does not exist."""
+    page = decode(partition.get(keys.key(keys.SNAPSHOT_PAGE, query.id, query.page)) or fail(errno.ESTALE))
+    items = [_resolve(partition, item) if isinstance(item, InlineReference) else item for item in page.items]
+    return SnapshotPageReply(items=encode(items))
+
+
+def _resolve(partition: Partition, reference: InlineReference) -> TreeSlice:
+    """Return an inline slice from its record or from its file. Fails with EIO if neither has it."""
+    ino, seq = reference.ino, reference.seq
+    file_slice = (sharing.find(partition, sharing.key_of_inline(reference)) or fail(errno.EIO)).file_slice
+    if not file_slice.data:
+        key = keys.key(keys.SLICE, ino, reference.offset // CHUNK_SIZE, seq)
+        file_slice = slices.decode_slice(partition.get(key) or fail(errno.EIO))
+    if InlineReference.to(ino, seq, file_slice).digest != reference.digest:
+        fail(errno.EIO)
+    return TreeSlice(reference.index, ino, file_slice)
 
 
 def _get_capture(partition: Partition, snapshot_id: int) -> Capture:

@@ -1,9 +1,13 @@
 """Share the free space of the object store between quota directories.
 
 Quotas count only live data. Overwritten and deleted data also occupies the store until the maintenance worker has freed
-it. Each quota directory may have a quarter of the store's free space in such reclaimable data. At half of that
-allowance the worker frees it without the usual delays, and at the full allowance the directory's writes wait. The
-allowance shrinks as the store fills, so any number of directories together leave free space for the others.
+it. Each quota directory may have a quarter of the store's room in such reclaimable data, where the room includes the
+space to which the store can grow. At that allowance the directory's writes wait. Well before, the worker frees the data
+without the usual delays. The allowance shrinks as the store fills, so any number of directories together leave free
+space for the others.
+
+Deleted files cannot be freed while a mount is out of contact. They count only beyond the directory's quota, or beyond
+the store's room if that is less.
 """
 
 from __future__ import annotations
@@ -13,9 +17,10 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import other_partitions, trash_entries
+from curve_storage.fs.metadata.ops import other_partitions, trash_entries, trash_shares
 from curve_storage.fs.metadata.partition import Partition, decode_space
 from curve_storage.fs.protocol.model import (
+    DELETED_BYTES_ALLOWANCE,
     MAX_INT64,
     OBJECT_SIZE,
     TOLERATED_HIDDEN_PERCENT,
@@ -30,6 +35,7 @@ from curve_storage.fs.protocol.requests.space import (
     HoldGarbage,
     ReportPartitions,
     ReportStore,
+    RequestSpace,
     RequestSpaceReply,
     SpaceReply,
     WriteBudgetReply,
@@ -41,6 +47,14 @@ MAX_INLINE_BYTES: Final = 256 * MiB
 """The limit for temporarily inline data in one partition. Beyond it, every write is stored as an object."""
 MAX_DIRECTORY_INLINE_BYTES: Final = 64 * MiB
 """The same limit for one quota directory."""
+MIN_SMALL_FILE_BYTES: Final = GiB
+"""A quota directory may keep this many bytes of small files on the metaservers, or a part of its quota if that is more.
+
+Further small files are stored as objects.
+"""
+_QUOTA_PER_SMALL_FILE_BYTE: Final = 16
+_MAX_EXCESS_DELETED: Final = DELETED_BYTES_ALLOWANCE * 3 // 4
+"""Writes wait at this many bytes of deleted files beyond the quota, before `Partition.charge_quota` refuses them."""
 _UNKNOWN_STORE_ALLOWANCE: Final = 16 * GiB
 """In a store of unknown size, a directory may have this many overwritten bytes more than its files contain."""
 _MIN_ALLOWANCE: Final = MiB
@@ -53,7 +67,7 @@ _FULL_SHORTFALL: Final = 32 * MiB
 AMPLE_FREE_BYTES: Final = 4 * GiB
 """While this many bytes are free, a nearly full store keeps its trash and its retention period."""
 _MAX_HOLDS: Final = 64
-_MAX_REPORTED_QUOTA_DIRS: Final = 256
+_MAX_REFUSED_TENANTS: Final = 64
 
 
 class StoreState(msgspec.Struct, array_like=True):
@@ -68,6 +82,7 @@ class StoreState(msgspec.Struct, array_like=True):
         usage_when_full: The partition's `SpaceUsage.total` at the first of those refusals, adjusted likewise.
         holds: The start and end times of `HoldGarbage` commands.
         refused_until: Like `full_until`, but only for refusals of this partition's own objects.
+        refused_tenants: The tenants whose objects those were.
     """
 
     capacity: int = 0
@@ -81,6 +96,7 @@ class StoreState(msgspec.Struct, array_like=True):
     last_orphan_scan: int = 0
     holds: list[tuple[int, int]] = []
     refused_until: int = 0
+    refused_tenants: list[str] = []
 
 
 _decode: Final = msgspec.msgpack.Decoder(StoreState).decode
@@ -136,6 +152,12 @@ def free_bytes(partition: Partition) -> int | None:
     return max(0, min(store.capacity, store.free + store.usage - partition.space().total))
 
 
+def room(partition: Partition) -> int | None:
+    """Estimate the bytes that the store accepts if it grows to its limit. Return None if they are unknown."""
+    store, free = _load(partition), free_bytes(partition)
+    return None if free is None else free + store.limit - store.capacity
+
+
 def is_nearly_full(partition: Partition) -> bool:
     """Return whether the store has just refused an object, or is nearly full even if it grows to its limit."""
     store, free = _load(partition), free_bytes(partition)
@@ -149,9 +171,9 @@ def shortfall(partition: Partition) -> int:
     # The contents of a deleted quota directory count as live until they have been removed.
     if partition.scan_prefix(keys.DELETED_DIR, 1):
         return 0
-    store, free = _load(partition), free_bytes(partition)
+    store, store_room = _load(partition), room(partition)
     reserve = min(AMPLE_FREE_BYTES, store.limit * (100 - NEARLY_FULL_PERCENT) // 100)
-    needed = 0 if free is None else reserve - (free + store.limit - store.capacity)
+    needed = 0 if store_room is None else reserve - store_room
     usage = partition.space()
     elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
     if partition.state.clock < store.full_until and store.limit == store.capacity:
@@ -173,7 +195,7 @@ def _total_usage(partition: Partition) -> SpaceUsage:
 def _reclaimable(usage: SpaceUsage) -> int:
     """Return the bytes that compaction and garbage collection will free."""
     # The hidden bytes may lie in shared slices, which compaction leaves alone.
-    hidden = usage.hidden - usage.shared
+    hidden = usage.hidden - usage.shared - usage.borrowed
     return usage.pending + max(0, hidden - (usage.live + usage.trash) * TOLERATED_HIDDEN_PERCENT // 100)
 
 
@@ -183,39 +205,98 @@ def _worth_waiting_for(usage: SpaceUsage, free: int | None) -> int:
 
 
 def _allowance(usage: SpaceUsage, free: int | None) -> int:
-    """Return the reclaimable bytes at which a quota directory's writes have to wait."""
+    """Return the reclaimable bytes that a quota directory may have in a store with this much free space."""
     if free is None:
-        # Deleted files do not count, because one unreachable mount delays their removal for longer than a write waits.
-        return usage.live + usage.trash + usage.unlinked + _UNKNOWN_STORE_ALLOWANCE
+        return usage.live + usage.trash + _UNKNOWN_STORE_ALLOWANCE
     return max(_MIN_ALLOWANCE, free // 4)
+
+
+def _excess_deleted(partition: Partition, ino: int, usage: SpaceUsage, store_room: int | None) -> int:
+    """Return the bytes of a quota directory's deleted files that count towards its allowance."""
+    if not usage.unlinked:
+        return 0
+    tolerated = min(_quota_of(partition, ino) or MAX_INT64, MAX_INT64 if store_room is None else store_room)
+    return max(0, usage.unlinked - tolerated)
+
+
+def _quota_of(partition: Partition, ino: int) -> int:
+    quota_dir = partition.get_quota_dir(ino)
+    return 0 if quota_dir is None else quota_dir.usage.max_bytes
+
+
+def _writable(usage: SpaceUsage, excess_deleted: int, free: int | None, store_room: int | None) -> int:
+    """Return the bytes that a quota directory has left of its allowance. Its writes wait unless that is positive."""
+    backlog = _worth_waiting_for(usage, free) - usage.unlinked + excess_deleted
+    return min(_allowance(usage, store_room) - backlog, _MAX_EXCESS_DELETED - excess_deleted)
+
+
+def writers_wait_for_deleted_files(partition: Partition) -> bool:
+    """Return whether the store has just refused an object, or deleted files use up a quota directory's allowance."""
+    if partition.state.clock < _load(partition).full_until:
+        return True
+    free, store_room = free_bytes(partition), room(partition)
+    for key, value in partition.scan(keys.key(keys.SPACE, 0), keys.prefix_end(keys.SPACE)):
+        usage = decode_space(value)
+        excess_deleted = _excess_deleted(partition, keys.unpack(key, 1)[0], usage, store_room)
+        if excess_deleted and _writable(usage, excess_deleted, free, store_room) <= 0:
+            return True
+    return False
 
 
 def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
     """Return how much a mount may write to a quota directory before it asks again."""
-    usage, free = partition.space(quota_dir), free_bytes(partition)
-    room = _allowance(usage, free) - _worth_waiting_for(usage, free)
+    usage, free, store_room = partition.space(quota_dir), free_bytes(partition), room(partition)
+    writable = _writable(usage, _excess_deleted(partition, quota_dir, usage, store_room), free, store_room)
     # Inline data moves to the store later, so the store must have room for it too.
     inline_limit = MAX_INLINE_BYTES if free is None else min(MAX_INLINE_BYTES, free)
     inline_room = min(MAX_DIRECTORY_INLINE_BYTES - usage.inline, inline_limit - partition.space().inline)
+    small_file_limit = (_quota_of(partition, quota_dir) or MAX_INT64) // _QUOTA_PER_SMALL_FILE_BYTE
     return WriteBudgetReply(
-        bytes=max(0, min(room, _MAX_BUDGET)),
+        bytes=max(0, min(writable, _MAX_BUDGET)),
         # Budgets are not recorded, so each mount gets only a small part of what is left.
         inline_bytes=max(0, min(inline_room // 16, _MAX_INLINE_BUDGET)),
         reclaimable=_reclaimable(usage),
+        small_files=usage.small < max(MIN_SMALL_FILE_BYTES, small_file_limit),
     )
 
 
-def request_space(partition: Partition) -> RequestSpaceReply:
+def request_space(partition: Partition, session: int, request: RequestSpace) -> RequestSpaceReply:
     """Record that the store has refused an object, and reply whether waiting for free space is worthwhile."""
-    store, usage, now = _load(partition), _total_usage(partition), partition.state.clock
+    store, now = _load(partition), partition.state.clock
+    if (inode := partition.peek(request.ino)) is not None:
+        inos = [inode.quota_dir]
+    else:
+        # The creation of the file is still in the journal of one of the mount's leases, or is part of a restore.
+        inos = [each.quota_dir for each in partition.state.leases.values() if each.session == session]
+    # The empty name stands for an unknown tenant.
+    tenant = trash_shares.tenant_of(inos[0], partition.get_quota_dir(inos[0])) if len(set(inos)) == 1 else ""
+    refused = list(dict.fromkeys([tenant, *_refused_tenants(partition)]))[:_MAX_REFUSED_TENANTS]
     _mark_full(partition)
-    _update(partition, refused_until=now + _FULL_MS)
+    _update(partition, refused_until=now + _FULL_MS, refused_tenants=refused)
     has_worker = store.reported_at is not None and now - store.reported_at <= SESSION_TTL * 1000
-    freeable = _worth_waiting_for(usage, free_bytes(partition)) + usage.trash
-    for other in other_partitions.load(partition).values():
-        freeable += other.reclaimable + other.trashed_files + sum(size for _, size in other.trashed_quota_dirs)
-    can_free = bool(freeable or partition.scan_prefix(keys.DELETED_DIR, 1))
+    can_free = bool(recoverable_bytes(partition) or partition.scan_prefix(keys.DELETED_DIR, 1))
     return RequestSpaceReply(expected=store.limit > store.capacity or (has_worker and can_free))
+
+
+def _refused_tenants(partition: Partition) -> list[str]:
+    store = _load(partition)
+    return store.refused_tenants if partition.state.clock < store.refused_until else []
+
+
+def excess_trash(partition: Partition) -> list[trash_shares.Excess]:
+    """Return the trash of all partitions that may be purged if the store is short of space."""
+    others = other_partitions.load(partition).values()
+    # A store of unknown size is short of space only when it is full.
+    size = _load(partition).limit or partition.space().total + sum(each.stored for each in others)
+    refused = {*_refused_tenants(partition), *(tenant for each in others for tenant in each.refused_tenants)}
+    return trash_shares.find_excess(partition, size, refused)
+
+
+def recoverable_bytes(partition: Partition) -> int:
+    """Return the bytes that the maintenance worker can free in all partitions if the store is short of space."""
+    elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
+    trash = sum(each.bytes for each in excess_trash(partition))
+    return _worth_waiting_for(partition.space(), free_bytes(partition)) + elsewhere + trash
 
 
 def _mark_full(partition: Partition) -> None:
@@ -230,7 +311,7 @@ def report_partitions(partition: Partition, request: ReportPartitions) -> Reply:
     before, was_full = other_partitions.load(partition), partition.state.clock < _load(partition).full_until
     freed = sum(before[number].stored - each.stored for number, each in request.totals.items() if number in before)
     other_partitions.record(partition, request.totals)
-    if any(each.store_full for each in request.totals.values()):
+    if any(each.refused_tenants for each in request.totals.values()):
         _mark_full(partition)
     # What the others have freed is no longer reclaimable, but the store's last report may be older than that. It counts
     # as free until the next report, or this partition would purge its trash for a shortage that has ended.
@@ -257,14 +338,12 @@ def _bytes_in_deleted_quota_dirs(partition: Partition) -> int:
 def totals(partition: Partition) -> PartitionTotals:
     """Return what the other partitions need to know about this one."""
     own, usage = other_partitions.own_usage(partition), partition.space()
-    trashed = [(each.time, each.size) for each in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR) if each.size]
     return PartitionTotals(
         bytes=own.bytes,
         files=own.files,
         reclaimable=_worth_waiting_for(usage, free_bytes(partition)) + _bytes_in_deleted_quota_dirs(partition),
-        trashed_files=usage.trash,
-        trashed_quota_dirs=trashed[:_MAX_REPORTED_QUOTA_DIRS],
-        store_full=partition.state.clock < _load(partition).refused_until,
+        trash=trash_shares.report(partition),
+        refused_tenants=_refused_tenants(partition),
         stored=usage.total,
     )
 
@@ -272,14 +351,17 @@ def totals(partition: Partition) -> PartitionTotals:
 def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> SpaceReply:
     """Return the space usage of the partition, and of one page of its quota directories."""
     store, free, now = _load(partition), free_bytes(partition), partition.state.clock
+    store_room = room(partition)
     found = partition.scan(keys.key(keys.SPACE, query.first), keys.prefix_end(keys.SPACE), MAX_PAGE_ITEMS)
     directories = []
     for key, value in found:
-        usage = decode_space(value)
-        reclaimable, allowance = _reclaimable(usage), _allowance(usage, free)
-        urgent = reclaimable > (0 if now < store.full_until else allowance // 2)
-        throttled = _worth_waiting_for(usage, free) >= allowance
-        directories.append(DirectorySpace(keys.unpack(key, 1)[0], usage, urgent, throttled))
+        (ino,), usage = keys.unpack(key, 1), decode_space(value)
+        excess_deleted = _excess_deleted(partition, ino, usage, store_room)
+        # This compares with the present size of the store, which should not grow for garbage because it never shrinks.
+        is_urgent = _reclaimable(usage) > (0 if now < store.full_until else _allowance(usage, free) // 2)
+        throttled = _writable(usage, excess_deleted, free, store_room) <= 0
+        is_urgent = is_urgent or throttled or excess_deleted > _MAX_EXCESS_DELETED // 2
+        directories.append(DirectorySpace(ino, usage, is_urgent, throttled))
     return SpaceReply(
         usage=SpaceUsage() if query.first else _total_usage(partition),
         capacity=store.capacity,

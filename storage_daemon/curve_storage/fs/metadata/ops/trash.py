@@ -2,6 +2,7 @@
 
 The trash is not a directory, because that would show one tenant's files to another. It counts towards no quota. Entries
 are purged before their time if a quota directory has more trash than its quota, or if the object store is nearly full.
+`trash_shares` decides whose trash gives way then.
 Old versions of a file go first, so that a program that keeps saving by rename does not push everything else out.
 """
 
@@ -11,7 +12,7 @@ import errno
 from typing import Final
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, gc, other_partitions, quotas, space, trash_entries
+from curve_storage.fs.metadata.ops import directories, gc, quotas, space, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space, fail
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, TrashEntry
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply, encode
@@ -109,16 +110,14 @@ def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
         # Extended attributes count only here, and could otherwise keep the directory from growing until they expire.
         if quota_dir.has_too_much_deleted(usage.unlinked):
             return _least_needed(partition, ino), True
-    # Files go first, so that a tenant who deletes many of them does not push another's whole PVC out of the trash.
-    if partition.space().trash:
-        versions = trash_entries.old_versions(partition, None, _ENTRIES_PER_STEP)
-        return _take(versions or files, space.shortfall(partition), 0), True
-    others = other_partitions.load(partition).values()
-    if not quota_dirs or any(each.trashed_files for each in others):
+    needed = space.shortfall(partition)
+    excess = space.excess_trash(partition) if needed else []
+    if not excess or (trash := excess[0].local) is None:
         return [], True
-    # The other partitions see the same shortage, and purge their older quota directories for it.
-    older = sum(size for each in others for time, size in each.trashed_quota_dirs if time < quota_dirs[0].time)
-    return _take(quota_dirs, space.shortfall(partition) - older, 0), True
+    # Files go first, because a whole quota directory is the greater loss and may free much more than is needed.
+    heads = [entry for ino in trash.with_files for entry in trash_entries.oldest_in(partition, ino, 1)]
+    entries = _least_needed(partition, min(heads, key=lambda entry: entry.id).quota_dir) if heads else trash.quota_dirs
+    return _take(entries[:_ENTRIES_PER_STEP], min(needed, excess[0].bytes), 0), True
 
 
 def _least_needed(partition: Partition, quota_dir: int) -> list[TrashEntry]:

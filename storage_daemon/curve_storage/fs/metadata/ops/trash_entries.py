@@ -78,11 +78,9 @@ def oldest_in(partition: Partition, quota_dir: int, limit: int) -> list[TrashEnt
     return _read_index(partition, keys.key(keys.TRASH_INDEX, quota_dir), limit)
 
 
-def old_versions(partition: Partition, quota_dir: int | None, limit: int) -> list[TrashEntry]:
-    """Return files whose name has been removed again since, within one quota directory or, with None, anywhere."""
-    return _read_index(
-        partition, keys.OLD_VERSION if quota_dir is None else keys.key(keys.OLD_VERSION, quota_dir), limit
-    )
+def old_versions(partition: Partition, quota_dir: int, limit: int) -> list[TrashEntry]:
+    """Return the files of one quota directory whose name has been removed again since."""
+    return _read_index(partition, keys.key(keys.OLD_VERSION, quota_dir), limit)
 
 
 def _read_index(partition: Partition, prefix: bytes, limit: int) -> list[TrashEntry]:

@@ -24,7 +24,7 @@ SnapshotCommand = (
 )  # fmt: skip
 SnapshotQuery = (
     restores.ListAbandonedRestores | snapshots.GetSnapshot | snapshots.ListSnapshots | snapshots.GetSnapshotPage
-    | snapshots.ReadView
+    | snapshots.GetSnapshotSpace | snapshots.ReadView
 )  # fmt: skip
 
 AdminCommand = (

@@ -7,10 +7,16 @@ from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Part
 
 
 class UsageReply(Reply):
-    """The usage and limits of a file system or a quota directory, and the object store's free bytes if known."""
+    """The usage and limits of a file system or a quota directory, and the object store's free space.
+
+    Attributes:
+        store_free: The bytes that the store accepts if it grows to its limit, or None if its size is unknown.
+        store_free_now: The same at its present size.
+    """
 
     usage: QuotaUsage | None = None
     store_free: int | None = None
+    store_free_now: int | None = None
 
 
 class QuotaDirectoryReply(Reply):
@@ -78,6 +84,10 @@ class GetQuotaDirectory(BaseQuery[QuotaDirectoryReply], tag=73):
 
 
 class ListQuotaDirectories(BaseQuery[ListQuotaDirectoriesReply], tag=74):
-    """Return one page of the quota directories whose inode number is greater than `after`."""
+    """Return one page of the quota directories whose inode number is greater than `after`.
+
+    With `removed`, return those that have been deleted for good, but to which space is still charged.
+    """
 
     after: Number = 0
+    removed: bool = False

@@ -6,9 +6,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from curve_storage.fs.protocol.model import Number
+from curve_storage.fs.protocol.model import Number, QuotaDirectory
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, Reply
-from curve_storage.fs.protocol.snapshots import Snapshot, TreeItem
+from curve_storage.fs.protocol.snapshots import Snapshot, StoredItem
 
 
 class SnapshotReply(Reply):
@@ -28,6 +28,24 @@ class SnapshotPageReply(Reply):
     """The encoded items of one page of a snapshot."""
 
     items: bytes = b""
+
+
+class SnapshotSpaceReply(Reply):
+    """What the snapshots of a quota directory and of its tenant hold, and what they may hold, in bytes.
+
+    Attributes:
+        directory: The quota directory, which has the limit for `held`.
+        held: Its `SpaceUsage.held_bytes`.
+        held_by_deleted: What the snapshots of its tenant's deleted quota directories in the partition hold.
+        deleted_limit: The limit for that, or None if there is none or it is far away.
+        store_room: What the store accepts after it has grown and all recoverable space has been freed, if known.
+    """
+
+    directory: QuotaDirectory | None = None
+    held: int = 0
+    held_by_deleted: int = 0
+    deleted_limit: int | None = None
+    store_room: int | None = None
 
 
 class ViewReply(Reply):
@@ -102,7 +120,7 @@ class AddSnapshotPage(BaseCommand[Reply], tag=109):
     id: Number
     page: Number
     quota_dir: Number
-    items: list[TreeItem]
+    items: list[StoredItem]
 
 
 class EndCapture(BaseCommand[Reply], tag=110):
@@ -130,6 +148,12 @@ class GetSnapshotPage(BaseQuery[SnapshotPageReply], tag=117):
 
     id: Number
     page: Number
+
+
+class GetSnapshotSpace(BaseQuery[SnapshotSpaceReply], tag=120):
+    """Return the figures that decide whether a quota directory may get another snapshot. Fails with ENOENT."""
+
+    quota_dir: Number
 
 
 class ReadView(BaseQuery[ViewReply], tag=119):

@@ -29,11 +29,13 @@ class WriteBudgetReply(Reply):
         bytes: The bytes of writes. If it is 0, writes must wait for the maintenance worker.
         inline_bytes: How many of them may be stored inline.
         reclaimable: The bytes that the worker has yet to free in the directory.
+        small_files: Whether the data of small files may be stored inline, where it stays.
     """
 
     bytes: int = 0
     inline_bytes: int = 0
     reclaimable: int = 0
+    small_files: bool = True
 
 
 class RequestSpaceReply(Reply):
@@ -95,7 +97,9 @@ class RecordOrphanScan(BaseCommand[Reply], tag=52):
 
 
 class RequestSpace(BaseCommand[RequestSpaceReply], tag=29):
-    """Report that the object store is full, so that the maintenance worker frees what it can without delay."""
+    """Report that the store has refused an object of a file, so that the worker frees what it can without delay."""
+
+    ino: Number = 0
 
 
 class RefuseGrowth(BaseCommand[Reply], tag=170):

@@ -1,0 +1,47 @@
+"""Add up what the snapshots of a quota directory hold. `fs.snapshots.admission` compares that with the limits."""
+
+from __future__ import annotations
+
+import errno
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import space, trash_entries
+from curve_storage.fs.metadata.ops.trash_shares import tenant_of
+from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
+from curve_storage.fs.protocol.model import QuotaDirectory
+from curve_storage.fs.protocol.requests.snapshots import SnapshotSpaceReply
+from curve_storage.snapshot_space import limit_of
+
+
+def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
+    """Return the figures for one quota directory. Fails with ENOENT if it does not exist."""
+    directory = partition.get_quota_dir(ino) or fail(errno.ENOENT)
+    reply = SnapshotSpaceReply(directory=directory, held=partition.space(ino).held_bytes)
+    if (room := space.room(partition)) is not None:
+        # Adding up the recoverable space reads every quota directory, so it is done only if it can matter.
+        reply.store_room = room if reply.held <= room else room + space.recoverable_bytes(partition)
+    if not directory.usage.max_bytes:
+        return reply
+    tenant = tenant_of(ino, directory)
+    for each in _deleted(partition):
+        if tenant_of(each.ino, each) == tenant:
+            usage = partition.space(each.ino)
+            # What a directory in the trash shares with its snapshots remains when it is purged.
+            reply.held_by_deleted += usage.held + usage.shared + usage.snapshot_metadata
+    if reply.held_by_deleted > _limit_of(directory):
+        existing = (decode_quota_dir(value) for _, value in partition.scan_prefix(keys.QUOTA_DIR))
+        reply.deleted_limit = sum(
+            _limit_of(each) for each in existing if each.is_attached and tenant_of(each.ino, each) == tenant
+        )
+    return reply
+
+
+def _limit_of(directory: QuotaDirectory) -> int:
+    return limit_of(directory.usage.max_bytes, directory.labels)
+
+
+def _deleted(partition: Partition) -> list[QuotaDirectory]:
+    """Return the deleted quota directories, whether they are in the trash or only own space."""
+    trashed = [partition.get_quota_dir(each.ino) for each in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR)]
+    removed = [decode_quota_dir(value) for _, value in partition.scan_prefix(keys.REMOVED_QUOTA_DIR)]
+    return [each for each in trashed if each is not None] + removed

@@ -1,0 +1,100 @@
+"""Divide the trash between tenants, and choose whose trash gives way when the store is short of space.
+
+A tenant is a namespace. A quota directory that belongs to no PVC is a tenant of its own, and so are the files outside
+all quota directories. A tenth of the store is divided equally between the tenants that have trash. A tenant's trash
+within that share is purged early only for that tenant's own writes.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter, defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import other_partitions, trash_entries
+from curve_storage.fs.metadata.partition import Partition, decode_space
+from curve_storage.fs.protocol.model import QuotaDirectory, TenantTrash, TrashEntry
+from curve_storage.telemetry import claims
+
+SHARED_PERCENT: Final = 10
+"""The part of the store that all shares have together."""
+_MAX_REPORTED_TENANTS: Final = 64
+
+
+@dataclass
+class LocalTrash:
+    """One tenant's trash in this partition.
+
+    Attributes:
+        with_files: The quota directories from which it has files.
+        quota_dirs: Its deleted quota directories that have data, oldest first.
+    """
+
+    bytes: int = 0
+    with_files: list[int] = field(default_factory=list)
+    quota_dirs: list[TrashEntry] = field(default_factory=list)
+
+    @property
+    def summary(self) -> TenantTrash:
+        return TenantTrash(self.bytes, 0 if self.with_files else self.quota_dirs[0].time)
+
+
+class Excess(NamedTuple):
+    """The bytes of a tenant's trash that may be purged, and its trash here if this partition is the one to begin."""
+
+    bytes: int
+    local: LocalTrash | None
+
+
+def tenant_of(ino: int, quota_dir: QuotaDirectory | None) -> str:
+    """Return the name of the tenant that owns the quota directory with this inode number and record."""
+    return (claims.claim_of(quota_dir.labels)[0] if quota_dir else "") or f"/{ino}"
+
+
+def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
+    found: defaultdict[str, LocalTrash] = defaultdict(LocalTrash)
+    if partition.space().trash:
+        for key, value in partition.scan(keys.key(keys.SPACE, 0), keys.prefix_end(keys.SPACE)):
+            if size := decode_space(value).trash:
+                (ino,) = keys.unpack(key, 1)
+                trash = found[tenant_of(ino, partition.get_quota_dir(ino))]
+                trash.bytes += size
+                trash.with_files.append(ino)
+    for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR):
+        if entry.size:
+            trash = found[tenant_of(entry.ino, partition.get_quota_dir(entry.ino))]
+            trash.bytes += entry.size
+            trash.quota_dirs.append(entry)
+    return dict(found)
+
+
+def report(partition: Partition) -> dict[str, TenantTrash]:
+    """Return the trash of the tenants that have most of it, for the other partitions."""
+    largest = heapq.nlargest(_MAX_REPORTED_TENANTS, _by_tenant(partition).items(), key=lambda each: each[1].bytes)
+    return {tenant: trash.summary for tenant, trash in largest}
+
+
+def find_excess(partition: Partition, store_size: int, refused: Collection[str]) -> list[Excess]:
+    """Return the trash that may be purged for a shortage, beginning with the tenant that has most.
+
+    `refused` are the tenants whose objects the store has just refused. Their own shares are not protected.
+    """
+    local = _by_tenant(partition)
+    reports = {number: each.trash for number, each in other_partitions.load(partition).items()}
+    reports[partition.number] = {tenant: trash.summary for tenant, trash in local.items()}
+    sizes: Counter[str] = Counter()
+    # All partitions see the same shortage, so only the one with a tenant's least needed entry purges for it.
+    first: dict[str, tuple[int, int]] = {}
+    for number, tenants in reports.items():
+        for tenant, trash in tenants.items():
+            sizes[tenant] += trash.bytes
+            first[tenant] = min(first.get(tenant, (trash.oldest, number)), (trash.oldest, number))
+    share = store_size * SHARED_PERCENT // 100 // max(1, len(sizes))
+    return [
+        Excess(excess, local[tenant] if first[tenant][1] == partition.number else None)
+        for tenant in sorted(sizes, key=lambda tenant: (-sizes[tenant], first[tenant], tenant))
+        if (excess := sizes[tenant] - (0 if tenant in refused else share)) > 0
+    ]

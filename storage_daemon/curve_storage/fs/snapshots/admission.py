@@ -1,0 +1,43 @@
+"""Refuse a snapshot or a clone of a quota directory whose snapshots would take space from other tenants."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+from curve_storage import snapshot_space
+from curve_storage.errors import SnapshotSpaceFull
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.protocol.requests.snapshots import GetSnapshotSpace
+from curve_storage.telemetry import claims
+from curve_storage.units import format_size
+
+
+async def check(metadata: MetadataClient, filesystem: str, quota_dir: int) -> None:
+    """Raise SnapshotSpaceFull unless a quota directory may get another snapshot. Raises CurveError.
+
+    A directory that has just been deleted passes, and the capture then reports that.
+    """
+    space = await metadata.query(quota_dir, GetSnapshotSpace(quota_dir), expected=(errno.ENOENT,))
+    if (directory := space.directory) is None:
+        return
+    name = directory.labels.get(claims.CLAIM_LABEL) or f"{filesystem}/{os.fsdecode(directory.name)}"
+    if directory.usage.max_bytes:
+        snapshot_space.check_limit(name, space.held, directory.usage.max_bytes, directory.labels)
+    # Without this limit, deleting and recreating a PVC would start its account afresh while its snapshots remain.
+    if space.deleted_limit is not None and space.held_by_deleted > space.deleted_limit:
+        raise SnapshotSpaceFull(
+            f"cannot take a snapshot or clone of {name}: the snapshots of deleted PVCs in its namespace hold "
+            f"{format_size(space.held_by_deleted)}, and {snapshot_space.PARAMETER} allows "
+            f"{format_size(space.deleted_limit)} for the existing ones",
+            where=name,
+            todo=f"Delete snapshots of the deleted PVCs, which `curve fs usage {filesystem}` lists",
+        )
+    # Quotas may add up to more than the store holds, so the limit alone does not keep one PVC from filling it.
+    if space.store_room is not None and space.held > space.store_room:
+        raise SnapshotSpaceFull(
+            f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(space.held)}, which is more "
+            f"than the {format_size(space.store_room)} that the object store has left for all PVCs",
+            where=name,
+            todo="Delete some of its snapshots, or enlarge the store",
+        )

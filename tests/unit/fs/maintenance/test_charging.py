@@ -1,0 +1,226 @@
+"""Test to whom the space of files, snapshots and clones is charged, and the limits on it."""
+
+from __future__ import annotations
+
+import random
+import stat
+
+import pytest
+
+from curve_storage import snapshot_space
+from curve_storage.errors import SnapshotSpaceFull
+from curve_storage.fs.admin import paths, quotas
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import space
+from curve_storage.fs.protocol.model import MAX_INT64, SpaceUsage
+from curve_storage.fs.protocol.requests.attributes import SetXattr
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage
+from curve_storage.fs.protocol.requests.space import GetSpace, ReportStore
+from curve_storage.fs.snapshots import capture, restore
+from curve_storage.fs.snapshots.restore import Target
+from curve_storage.telemetry.claims import labels_for
+from curve_storage.units import KiB, MiB
+from tests.unit.fs.maintenance.conftest import Maintenance
+from tests.unit.fs.maintenance.test_snapshots import start_session
+from tests.unit.fs.maintenance.trees import BLOCK, Trees
+
+SMALL = 12 * KiB
+
+
+@pytest.fixture
+async def trees(worker: Maintenance) -> Trees:
+    """Provide the PVC shop/a, whose quota is two blocks."""
+    made = Trees(worker)
+    await add_claim(made, "a")
+    return made
+
+
+async def add_claim(trees: Trees, name: str, namespace: str = "shop", size: int = 2 * BLOCK) -> None:
+    await trees.claim(name, size)
+    await set_labels(trees, name, labels_for(namespace, name, name))
+
+
+async def set_labels(trees: Trees, name: str, labels: dict[str, str]) -> None:
+    await quotas.set_labels(trees.session.metadata, await quotas.get(trees.metadata, "test", name), labels)
+
+
+async def usage_of(trees: Trees, name: str) -> SpaceUsage:
+    return trees.partitions()[0].space(await trees.ino(name))
+
+
+def metaserver_bytes(trees: Trees) -> int:
+    pairs = trees.world.engine.scan(b"", b"\xff", MAX_INT64)
+    return sum(len(key) + len(value) for key, value in pairs if key[8:9] != keys.SESSION)
+
+
+async def snapshots_until_refused(trees: Trees, kept_bytes: int = 0) -> tuple[int, str]:
+    """Write a block, take a snapshot and truncate the file, repeatedly. Return the count and the refusal."""
+    for number in range(12):
+        await trees.write(path := f"a/{number}")
+        try:
+            await capture.create(trees.session, str(number), "a")
+        except SnapshotSpaceFull as error:
+            return number, error.what
+        await trees.truncate(path, kept_bytes)
+    raise AssertionError("no snapshot was refused")
+
+
+@pytest.mark.parametrize(("kept_bytes", "taken"), [(0, 4), (1, 5)])
+async def test_limit_refuses_only_the_next_snapshot_or_clone_of_that_claim(
+    trees: Trees, kept_bytes: int, taken: int
+) -> None:
+    count, refusal = await snapshots_until_refused(trees, kept_bytes)
+    assert count == taken and "shop/a hold" in refusal and snapshot_space.PARAMETER in refusal
+    with pytest.raises(SnapshotSpaceFull):
+        await restore.clone(trees.session, "a", Target("clone"))
+    await trees.truncate(f"a/{count}")
+    await trees.write("a/still-writable")
+    await restore.restore(trees.session, "0", Target("restored"))
+    await capture.create(trees.session, "backup", "a", limited=False)
+    await add_claim(trees, "b")
+    await capture.create(trees.session, "neighbour", "b")
+    for name in ("backup", *map(str, range(1, count))):
+        await trees.delete_snapshot(name)
+    await trees.collect()
+    await capture.create(trees.session, "next", "a")
+
+
+async def test_storage_class_sets_the_limit_and_a_new_claim_name_keeps_it(trees: Trees) -> None:
+    await set_labels(trees, "a", {snapshot_space.PARAMETER: "50"})
+    await set_labels(trees, "a", labels_for("shop", "renamed", "a"))
+    assert (await snapshots_until_refused(trees))[0] == 1
+
+
+async def test_snapshots_of_one_claim_do_not_fill_a_store_that_is_smaller_than_its_limit(trees: Trees) -> None:
+    await set_labels(trees, "a", {snapshot_space.PARAMETER: "10000"})
+    await trees.worker.do(ReportStore(6 * BLOCK, 6 * BLOCK))
+    count, refusal = await snapshots_until_refused(trees)
+    assert count == 3 and "object store has left" in refusal
+
+
+@pytest.mark.parametrize("to_trash", [False, True])
+async def test_recreating_a_claim_does_not_escape_the_limit(trees: Trees, to_trash: bool) -> None:
+    await add_claim(trees, "neighbour", "other")
+    with pytest.raises(SnapshotSpaceFull, match="deleted PVCs in its namespace"):
+        for number in range(12):
+            await trees.write("a/file")
+            await capture.create(trees.session, str(number), "a")
+            await trees.delete_claim("a", to_trash=to_trash)
+            await trees.collect()
+            await add_claim(trees, "a")
+    assert number == 4
+    await capture.create(trees.session, "neighbour", "neighbour")
+    await trees.delete_snapshot("0")
+    await trees.collect()
+    await capture.create(trees.session, "next", "a")
+
+
+async def test_shared_data_is_charged_to_the_source_until_one_clone_is_its_last_user(trees: Trees) -> None:
+    async def charged() -> list[int]:
+        await trees.collect()
+        return [(await usage_of(trees, name)).total // BLOCK for name in "abc"]
+
+    await trees.write("a/file")
+    await restore.clone(trees.session, "a", Target("b"))
+    await restore.clone(trees.session, "b", Target("c"))
+    assert await charged() == [1, 0, 0]
+    await trees.truncate("a/file")
+    assert await charged() == [1, 0, 0] and not (await usage_of(trees, "a")).held_bytes
+    await trees.truncate("b/file")
+    assert await charged() == [0, 0, 1]
+    await capture.create(trees.session, "s", "c")
+    await trees.truncate("c/file")
+    assert await charged() == [0, 0, 1] and (await usage_of(trees, "c")).held == BLOCK
+
+
+async def test_snapshots_do_not_copy_small_files_and_hold_those_that_change(trees: Trees) -> None:
+    await add_claim(trees, "photos", size=MiB)
+    for number in range(10):
+        await trees.write(f"photos/{number}", SMALL)
+    expected, before = await trees.describe("photos"), metaserver_bytes(trees)
+    for number in range(4):
+        await capture.create(trees.session, str(number), "photos")
+    growth = metaserver_bytes(trees) - before
+    assert growth < SMALL / 2 and (await usage_of(trees, "photos")).held_bytes == pytest.approx(growth, rel=0.25)
+    await trees.write("photos/0", SMALL)
+    await trees.write("photos/1", 10)
+    await trees.worker.compactor.compact_tree(await paths.resolve(trees.metadata, "photos"), 1)
+    assert (await usage_of(trees, "photos")).held == 2 * SMALL
+    await restore.restore(trees.session, "0", Target("restored"))
+    assert await trees.describe("restored") == expected
+
+
+async def test_small_files_that_change_while_the_snapshot_is_read_are_kept(trees: Trees) -> None:
+    await trees.write("a/file", SMALL)
+    expected, other = await trees.describe("a"), await start_session(trees.world)
+
+    async def overwrite(command: Command) -> None:
+        if isinstance(command, AddSnapshotPage):
+            for _ in range(3):
+                await trees.write("a/file", SMALL)
+
+    other.metadata.calls.before = overwrite
+    await capture.create(other.session, "s", "a")
+    await restore.restore(trees.session, "s", Target("b"))
+    assert await trees.describe("b") == expected and (await usage_of(trees, "a")).held == SMALL
+
+
+async def test_small_files_beyond_the_limit_go_to_the_store(trees: Trees, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(space, "MIN_SMALL_FILE_BYTES", SMALL)
+    await trees.write("a/first", SMALL)
+    trees.files = trees.world.mount(3).files  # A new mount asks for a budget at once.
+    await trees.write("a/second", SMALL)
+    await trees.write("a/second", 10)
+    expected = await trees.describe("a")
+    await trees.worker.compactor.compact_tree(await paths.resolve(trees.metadata, "a"), 1)
+    await trees.collect()
+    assert (await usage_of(trees, "a")).small == SMALL and list(trees.worker.objects().values()) == [SMALL]
+    assert await trees.describe("a") == expected
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_charged_bytes_equal_the_stored_bytes_and_all_of_them_return(trees: Trees, seed: int) -> None:
+    rng, snapshots, empty = random.Random(seed), {}, metaserver_bytes(trees)
+    await trees.delete_claim("a")
+    await trees.claim("first")
+    claims = ["first"]
+    for name in map(str, range(60)):
+        claim, choice = rng.choice(claims), rng.randrange(10)
+        path = f"{claim}/{rng.choice('xyz')}"
+        if choice < 4:
+            await trees.write(path, rng.choice((SMALL, 5 * BLOCK)), rng.choice((0, 0, 100, BLOCK)))
+        elif choice == 4:
+            await trees.truncate(path, rng.choice((0, 50)))
+        elif choice == 5:
+            await trees.metadata.execute(ino := await trees.make(path), SetXattr(ino, b"user.a", bytes(SMALL), 1))
+            await trees.make(f"{claim}/{name}", stat.S_IFLNK, target=b"x" * 1000)
+            if rng.random() < 0.5:
+                await trees.metadata.execute(ino, SetXattr(ino, b"user.a", None, 1))
+        elif choice == 6:
+            await capture.create(trees.session, name, claim)
+            snapshots[name] = await trees.describe(claim)
+        elif choice == 7:
+            claims += await restore.clone(trees.session, claim, Target(name))
+        elif choice == 8:
+            await trees.worker.compactor.compact_tree(await paths.resolve(trees.metadata, claim), 1)
+        elif len(claims) > 1:
+            await trees.delete_claim(claim)
+            claims.remove(claim)
+        await trees.collect()
+        files = {each.ino: each.usage.files for each in await quotas.list_directories(trees.metadata)}
+        owners = {*files, *(each.ino for each in await quotas.list_records(trees.metadata, 1, removed=True))}
+        directories = (await trees.worker.ask(GetSpace())).directories
+        assert {each.quota_dir for each in directories} <= owners and not trees.worker.problems()
+        charged = sum(
+            each.usage.allocated_bytes(files.get(each.quota_dir, 0)) + each.usage.held_bytes for each in directories
+        )
+        stored = sum(trees.worker.objects().values()) + metaserver_bytes(trees) - empty
+        assert charged == pytest.approx(stored, rel=0.02, abs=KiB)
+    for name, expected in snapshots.items():
+        claims += await restore.restore(trees.session, name, Target(name))
+        await trees.delete_snapshot(name)
+        assert await trees.describe(name) == expected
+    for claim in claims:
+        await trees.delete_claim(claim)
+    await trees.assert_empty()
