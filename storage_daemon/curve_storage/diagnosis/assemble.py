@@ -86,6 +86,9 @@ def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
                 volume = found[path] = _with_claim(replace(parent, path=path), series.labels)
                 if metric == "curve_fs_claim_used_bytes":
                     volume.used, volume.size = int(value), int(series.values.get("curve_fs_claim_quota_bytes", 0))
+                if (allocated := series.values.get("curve_fs_claim_allocated_bytes")) is not None:
+                    volume.allocated = int(allocated)
+                    volume.held = int(series.values.get("curve_fs_claim_held_bytes", 0))
     return found.values()
 
 

@@ -127,6 +127,13 @@ def test_full_store_is_reported_at_the_threshold_of_its_alert(used: float, codes
     assert [each.code for each in derive_findings(state)] == codes
 
 
+def test_shared_claim_has_its_used_allocated_and_held_bytes() -> None:
+    labels = 'filesystem="shared",directory="pv",namespace="shop",persistentvolumeclaim="files",persistentvolume="pv"'
+    lines = [f"curve_fs_claim_{kind}_bytes{{{labels}}} {n}" for n, kind in enumerate(("used", "allocated", "held"), 1)]
+    state = cluster(extra="\n".join(['curve_fs_inflight_requests{filesystem="shared"} 0', *lines]))
+    assert [(each.used, each.allocated, each.held) for each in state.volumes if each.claim == "files"] == [(1, 2, 3)]
+
+
 def test_finding_has_only_the_text_of_the_links_in_its_remedy() -> None:
     assert "[replace it](" in entries()["disk_slow"].remedy
     assert make_finding("disk_slow", "", "").remedy.endswith("If it stays slow, replace it.")
