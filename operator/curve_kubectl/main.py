@@ -12,7 +12,7 @@ from typing import Annotated, NoReturn
 import typer
 from rich.console import Group
 
-from curve_kubectl import bench, dashboard, options, preflight, probe_pod, status, support
+from curve_kubectl import bench, dashboard, options, preflight, probe_pod, status, support, trash
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import open_collector
 from curve_operator import inventory
@@ -188,6 +188,7 @@ def save_support_bundle(
 
 
 app.command("dashboard")(dashboard.open_dashboard)
+app.add_typer(trash.app, name="trash")
 
 
 def find_forwarded(invocation: options.Invocation) -> list[str] | None:
@@ -197,7 +198,7 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
         return rest
     if first == "status" and any(word.startswith(("--wait", "--watch", "-w")) for word in rest):
         return invocation.arguments
-    is_own = first in ("-h", "--help", *(command.name for command in app.registered_commands))
+    is_own = first in ("-h", "--help", "trash", *(command.name for command in app.registered_commands))
     return None if is_own and not invocation.node else invocation.arguments
 
 

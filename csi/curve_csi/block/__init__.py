@@ -5,7 +5,7 @@ epoch, which fences all earlier nodes. The `node` service has the volume host at
 then formats, checks, mounts and resizes its file system (`filesystem`, `mkfs`). A device is formatted only if
 `blank_check` has proven that it holds no data. The package `snapshots` adds snapshots, backups and clones. A raw
 block volume may be shared between nodes, and its pods ask for write ownership through `ownership_api`.
-`device_holder` keeps a raw device open while a pod has it.
+`device_holder` keeps a raw device open while a pod has it. `trash` records what is needed to restore a deleted PVC.
 
 `volume_id`, `parameters`, `io_limits`, `capabilities` and `limits` perform no I/O. `driver` assembles the services.
 """

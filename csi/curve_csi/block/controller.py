@@ -6,7 +6,7 @@ from typing import Any
 
 from google.protobuf.wrappers_pb2 import Int64Value
 
-from curve_csi.block import capabilities, io_limits, parameters, volume_id
+from curve_csi.block import capabilities, io_limits, parameters, trash, volume_id
 from curve_csi.block.backend import FILESYSTEM_LABEL, BlockBackend
 from curve_csi.block.snapshots.backups import BlockBackups
 from curve_csi.block.snapshots.local import LocalSnapshots
@@ -45,7 +45,13 @@ def _published_nodes(volume: mds.Volume) -> list[str]:
 class ControllerService(csi_pb2_grpc.ControllerServicer):
     """Implements the CSI controller service for block volumes, with one operation per volume at a time."""
 
-    def __init__(self, backend: BlockBackend, nodes: NodeDirectory) -> None:
+    def __init__(
+        self,
+        backend: BlockBackend,
+        nodes: NodeDirectory,
+        persistent_volumes: trash.PersistentVolumeReader | None = None,
+    ) -> None:
+        self._persistent_volumes = persistent_volumes
         self._backend = backend
         self._nodes = nodes
         self._locks = OperationLocks()
@@ -97,6 +103,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             except NotFound:
                 return csi.DeleteVolumeResponse()
             purge = volume.labels.get(parameters.PURGE_LABEL) == "purge"
+            if self._persistent_volumes and not purge:
+                await trash.record_persistent_volume(self._backend, volume, request.volume_id, self._persistent_volumes)
             await self._backend.delete(volume, purge=purge)
         return csi.DeleteVolumeResponse()
 

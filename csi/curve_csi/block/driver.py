@@ -14,6 +14,7 @@ from curve_csi.block.node import NodeService
 from curve_csi.block.ownership_api import OwnershipApi
 from curve_csi.block.snapshots.changed_blocks import SnapshotMetadataService
 from curve_csi.block.snapshots.groups import GroupControllerService
+from curve_csi.block.trash import read_persistent_volume
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
@@ -27,7 +28,8 @@ from curve_storage.client.cluster import Cluster
 def _controller(
     options: Options, cluster: Cluster, nodes: NodeDirectory
 ) -> tuple[ControllerService, list[BackgroundTask]]:
-    return ControllerService(BlockBackend(cluster.mds, options.driver, cluster.config.tls), nodes), []
+    backend = BlockBackend(cluster.mds, options.driver, cluster.config.tls)
+    return ControllerService(backend, nodes, read_persistent_volume), []
 
 
 def _add_snapshot_services(server: aio.Server, options: Options, cluster: Cluster) -> None:

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 CLAIM_LABEL = "csi.claim"
 """The label of a volume, quota directory or backup that names its PVC, as NAMESPACE/NAME."""
 PERSISTENT_VOLUME_LABEL = "csi.persistent-volume"
+SPEC_LABEL = "csi.persistent-volume-spec"
+"""The label of a deleted volume that holds the spec of its PersistentVolume, as JSON."""
 
 METRIC_LABELS = ("namespace", "persistentvolumeclaim", "persistentvolume")
 """These are the names that Kubernetes uses in its own metrics, so joins need no relabeling."""

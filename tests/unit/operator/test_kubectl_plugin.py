@@ -34,13 +34,13 @@ for module, names in {
 import curve_kubectl.main
 print(*sys.modules)
 """
-PORTABLE = ("cli", "diagnosis", "errors", "programs", "system.headroom", "system.kernel", "units")
+PORTABLE = ("cli", "diagnosis", "errors", "programs", "system.headroom", "system.kernel", "telemetry.claims", "units")
 
 
 def test_plugin_imports_nothing_that_needs_linux() -> None:
     modules = subprocess.check_output([sys.executable, "-c", AS_ON_MACOS], text=True).split()
     ours = {name.removeprefix("curve_storage.") for name in modules if name.startswith("curve_storage.")}
-    assert {name for name in ours if not name.startswith(PORTABLE)} <= {"system"}
+    assert {name for name in ours if not name.startswith(PORTABLE)} <= {"system", "telemetry"}
 
 
 @pytest.mark.parametrize(
@@ -48,6 +48,7 @@ def test_plugin_imports_nothing_that_needs_linux() -> None:
     [
         ("-n a --context b doctor --nodes", None),
         ("explain pvc/x -n shop --curve-namespace a --context b", None),
+        ("trash restore pvc/x -n shop --curve-namespace a --context b", None),
         ("volume release /v --node n1 -n a --context=b", "volume release /v --node n1"),
         ("metadata restore - -na --context b", "metadata restore -"),
         ("status --wait 5 -n a --context b", "status --wait 5"),

@@ -1,0 +1,48 @@
+"""Record the PersistentVolume of a volume before it goes to the trash, so that its PVC can be restored."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from urllib.parse import quote
+
+from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
+from curve_kube import credentials
+from curve_kube.client import Manifest, RestClient
+from curve_storage.errors import ConfigError, PermissionDenied
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.telemetry import claims, logs
+
+PersistentVolumeReader = Callable[[str], Awaitable[Manifest | None]]
+"""Returns the PersistentVolume with a name, or None if there is none."""
+
+log = logs.get("curve_csi.block.trash")
+
+
+async def read_persistent_volume(name: str) -> Manifest | None:
+    """Read a PersistentVolume from Kubernetes. Raises Unavailable if the API server does not answer."""
+    try:
+        api = RestClient(credentials.in_cluster_or_kubeconfig(), short_lived=True)
+        return await api.get(f"/api/v1/persistentvolumes/{quote(name, safe='')}")
+    # Retrying would not help, and the volume's data can be recovered without its PersistentVolume.
+    except (ConfigError, PermissionDenied) as error:
+        log.warning("cannot read a PersistentVolume, so its PVC cannot be restored", name=name, error=str(error))
+        return None
+
+
+async def record_persistent_volume(
+    backend: BlockBackend, volume: mds.Volume, csi_id: str, read: PersistentVolumeReader
+) -> None:
+    """Store the spec of a volume's PersistentVolume in its labels, if it has one that was bound to a PVC."""
+    name = volume.labels.get(claims.PERSISTENT_VOLUME_LABEL)
+    found = await read(name) if name else None
+    if not name or found is None:
+        return
+    spec = found["spec"]
+    if spec.get("csi", {}).get("volumeHandle") != csi_id or "claimRef" not in spec:
+        return
+    claim = {key: spec["claimRef"][key] for key in ("namespace", "name")}
+    labels = claims.labels_for(claim["namespace"], claim["name"], name)
+    labels[claims.SPEC_LABEL] = json.dumps(spec | {"claimRef": claim}, separators=(",", ":"))
+    request = mds.UpdateVolumeRequest(volume=mds.VolumeRef(id=volume.id), labels=labels)
+    await backend.client.namespace.UpdateVolume(request, timeout=MDS_TIMEOUT)

@@ -1,0 +1,165 @@
+"""`kubectl curve trash`: list deleted block PVCs, and restore one from the spec that its volume has recorded."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import typer
+
+from curve_kubectl.client import Kubectl
+from curve_storage.cli.output import Column, Format, show_rows
+from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, NotFound, Unavailable
+from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
+from curve_storage.units import format_quantity, format_size
+
+Curve = Callable[..., Any]
+"""Runs a `curve` command with these arguments, and returns its JSON output."""
+
+app = typer.Typer(help="List and restore deleted block PVCs.", no_args_is_help=True)
+
+_COLUMNS = (
+    Column("PVC", lambda row: row["name"]),
+    Column("PERSISTENTVOLUME", lambda row: row["persistent_volume"]),
+    Column("SIZE", lambda row: format_size(row["size"]), right=True),
+    Column("DELETED", lambda row: row["deleted"]),
+)
+_CLAIM_FIELDS = ("accessModes", "volumeMode", "volumeAttributesClassName")
+"""The fields that a PVC must have in common with its PersistentVolume, apart from the StorageClass."""
+
+
+@dataclass(frozen=True)
+class DeletedClaim:
+    """A PVC whose volume is in the trash. `spec` is that of its PersistentVolume, and `size` is in bytes."""
+
+    name: str
+    persistent_volume: str
+    volume: int
+    size: int
+    deleted: str
+    spec: dict[str, Any]
+
+
+def list_deleted(curve: Curve, namespace: str) -> list[DeletedClaim]:
+    """Return the deleted PVCs of a namespace that can be restored, oldest first."""
+    found = []
+    for volume in curve("volume", "list", "--deleted"):
+        labels = volume["labels"]
+        if SPEC_LABEL in labels and volume["status"] != "deleting":
+            spec = json.loads(labels[SPEC_LABEL])
+            if spec["claimRef"]["namespace"] == namespace:
+                names = spec["claimRef"]["name"], labels[PERSISTENT_VOLUME_LABEL]
+                found.append(DeletedClaim(*names, volume["id"], volume["size"], volume["deleted"], spec))
+    return found
+
+
+def restoring_manifests(claim: DeletedClaim, name: str) -> list[dict[str, Any]]:
+    """Return the PersistentVolume and the PVC `name` that use the volume of a deleted PVC."""
+    reference, storage = claim.spec["claimRef"] | {"name": name}, {"storage": format_quantity(claim.size)}
+    # The annotation makes the provisioner delete the volume again when the PVC is deleted.
+    annotations = {"pv.kubernetes.io/provisioned-by": claim.spec["csi"]["driver"]}
+    volume = {
+        "metadata": {"name": claim.persistent_volume, "annotations": annotations},
+        "spec": claim.spec | {"claimRef": reference, "capacity": storage},
+    }
+    spec = {key: claim.spec[key] for key in _CLAIM_FIELDS if key in claim.spec} | {
+        "storageClassName": claim.spec.get("storageClassName", ""),
+        "volumeName": claim.persistent_volume,
+        "resources": {"requests": storage},
+    }
+    return [
+        {"apiVersion": "v1", "kind": "PersistentVolume", **volume},
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": reference, "spec": spec},
+    ]
+
+
+def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str:
+    """Restore the deleted `pvc/NAME` or `pv/NAME` in the user's namespace, and return the name of the PVC.
+
+    The volume leaves the trash last, so that an interrupted call can be repeated.
+
+    Raises:
+        NotFound: The trash has no such PVC.
+        AlreadyExists: Another PVC has the name.
+        Unavailable: Kubernetes has not finished deleting the PersistentVolume.
+    """
+    kind, _, wanted = target.partition("/")
+    if kind not in ("pvc", "pv") or not wanted:
+        raise InvalidArgument(f"cannot restore {target!r}", todo="Use the form pvc/NAME or pv/NAME")
+    deleted = list_deleted(curve, user.namespace)
+    matching = [each for each in deleted if wanted == (each.name if kind == "pvc" else each.persistent_volume)]
+    if not matching:
+        raise NotFound(
+            f"cannot restore {target}: the trash has no such block PVC of the namespace {user.namespace}",
+            todo=f"See what can be restored: kubectl curve trash list -n {user.namespace}",
+        )
+    claim = matching[-1]
+    name = new_name or claim.name
+    volume_manifest, claim_manifest = restoring_manifests(claim, name)
+    old_claim, old_volume = _find(user, "pvc", name), _find(user, "pv", claim.persistent_volume)
+    if old_claim and old_claim["spec"].get("volumeName") != claim.persistent_volume:
+        raise AlreadyExists(
+            f"cannot restore {target}: the namespace {user.namespace} has another PVC named {name}",
+            todo="Choose another name with --to",
+        )
+    # While it exists, the provisioner may repeat its request to delete the volume.
+    if old_volume and (
+        "deletionTimestamp" in old_volume["metadata"] or old_volume["status"].get("phase") in ("Released", "Failed")
+    ):
+        raise Unavailable(
+            f"cannot restore {target}: its PersistentVolume {claim.persistent_volume} is still being deleted",
+            todo="Repeat the command when it is gone",
+        )
+    if old_volume and (bound := old_volume["spec"].get("claimRef", {}).get("name")) != name:
+        raise AlreadyExists(
+            f"cannot restore {target} as {name}: an earlier attempt has reserved its volume for the PVC {bound}",
+            todo=f"Repeat the command with --to {bound}",
+        )
+    # The PVC comes first, because only it can be refused, for example by a ResourceQuota.
+    for old, manifest in ((old_claim, claim_manifest), (old_volume, volume_manifest)):
+        if old is None:
+            user.run("create", "--filename=-", stdin=json.dumps(manifest))
+    try:
+        curve("volume", "recover", str(claim.volume))
+    except CurveError as error:
+        raise type(error)(
+            f"the PVC {name} was created, but its volume may still be in the trash: {error.what}",
+            todo="Remove the cause and repeat the command, or delete the PVC",
+        ) from error
+    return name
+
+
+def _find(user: Kubectl, kind: str, name: str) -> dict[str, Any] | None:
+    text = user.run("get", kind, name, "--ignore-not-found", "--output=json")
+    return json.loads(text) if text.strip() else None
+
+
+def _in_controller(kubectl: Kubectl) -> Curve:
+    container = kubectl.choose_container(kubectl.list_driver_pods())
+    return lambda *arguments: json.loads(kubectl.run("exec", *container, "--", "curve", *arguments, "--output=json"))
+
+
+@app.command("list")
+def list_claims(
+    context: typer.Context,
+    output: Annotated[
+        Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)
+    ] = Format.TABLE,
+) -> None:
+    """List the deleted block PVCs of a namespace that can be restored, oldest first."""
+    namespace = context.obj.for_claims().namespace
+    rows = [vars(each) for each in list_deleted(_in_controller(context.obj), namespace)]
+    show_rows(rows, _COLUMNS, output, empty=f"The trash has no block PVC of the namespace {namespace}.")
+
+
+@app.command("restore")
+def restore_claim(
+    context: typer.Context,
+    target: Annotated[str, typer.Argument(help="pvc/NAME for the last PVC that had this name, or pv/NAME.")],
+    to: Annotated[str, typer.Option("--to", help="Give the PVC this name instead of its former one.")] = "",
+) -> None:
+    """Restore a deleted block PVC with its data, its PersistentVolume and its StorageClass."""
+    name = restore(context.obj.for_claims(), _in_controller(context.obj), target, to)
+    print(f"persistentvolumeclaim/{name} restored")
