@@ -97,7 +97,10 @@ def test_deleted_claim_returns_from_the_trash_and_can_be_deleted_again(
 ) -> None:
     monkeypatch.setenv("PATH", str(program("kubectl").parent), prepend=":")
     user = Kubectl([f"--kubeconfig={site.plane.kubeconfig}"], "default")
-    volume, before = site.volume_of("data"), site.get("pvc", "data")["spec"]
+    site.plane.apply(late_binding_class("with-trash", {"onDelete": "trash"}, volumeBindingMode="Immediate"))
+    site.plane.apply(claim("db", storage_class="with-trash"))
+    site.write("db", "first")
+    volume, before = site.volume_of("db"), site.get("pvc", "db")["spec"]
 
     def curve(*arguments: str) -> Any:
         command = [sys.executable, "-m", "curve_storage.cli.main", *arguments, "--output=json"]
@@ -109,20 +112,20 @@ def test_deleted_claim_returns_from_the_trash_and_can_be_deleted_again(
         return curve(*arguments)
 
     def delete() -> None:
-        site.kubectl("delete", "pvc", "data")
+        site.kubectl("delete", "pvc", "db")
         site.until("the PersistentVolume is deleted", lambda: volume not in site.kubectl("get", "pv"))
 
     delete()
     assert not trash.list_deleted(curve, "other")
     with pytest.raises(Unavailable, match="repeat the command"):
-        trash.restore(user, interrupted, "pvc/data")
-    trash.restore(user, curve, "pvc/data")
-    assert (site.volume_of("data"), site.read("data"), site.get("pvc", "data")["spec"]) == (volume, "first", before)
+        trash.restore(user, interrupted, "pvc/db")
+    trash.restore(user, curve, "pvc/db")
+    assert (site.volume_of("db"), site.read("db"), site.get("pvc", "db")["spec"]) == (volume, "first", before)
 
     delete()
-    site.plane.apply(claim("data"))
+    site.plane.apply(claim("db"))
     with pytest.raises(AlreadyExists, match="--to"):
-        trash.restore(user, curve, "pvc/data")
+        trash.restore(user, curve, "pvc/db")
     trash.restore(user, curve, f"pv/{volume}", "rescued")
     assert site.read("rescued") == "first"
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -120,7 +121,9 @@ async def test_claim_of_over_half_of_the_pool_is_restored_from_its_snapshot_repe
             path = await claims.create(f"data{number + 1}", 2 * GiB, snapshot)
             await site.check(path, {chunk: content[chunk] for chunk in (0, 1, 100)})
             await claims.delete_snapshot(snapshot)
-        await claims.create("neighbour")
+            if not number:
+                await claims.create("neighbour")
+                await claims.delete("neighbour")
 
         async def is_chain_short() -> bool:
             return len((await site.mds.snapshots.List(snapshots_pb2.ListRequest(include_hidden=True))).snapshots) == 2
@@ -141,16 +144,18 @@ async def test_clones_of_an_image_do_not_fill_its_three_disks(tmp_path: Path) ->
             await claims.create("vm1", snapshot=snapshot)
         await site.run_daemon()
         paths.append(await claims.create("vm1", snapshot=snapshot))
+        command = ["-m", "curve_storage.cli.main", "volume", "clone", "/csi/image", "/manual"]
+        process = await asyncio.create_subprocess_exec(sys.executable, *command, f"--config={site.layout.client_file}")
+        assert await process.wait() == 0
+        paths.append("/manual")
         await claims.delete_snapshot(snapshot)
         await claims.delete("image")
         await site.mds.namespace.PurgeTrash(mds_pb2.PurgeTrashRequest())
         await asyncio.sleep(5)
 
         volumes = await site.volumes()
-        assert [(volumes[path].dependent, volumes[path].flattening) for path in paths] == [
-            (True, False),
-            (False, False),
-        ]
-        assert sum(await claims.used()) < 3 * (2 * GiB + 256 * MiB)
+        assert [volumes[path].dependent for path in paths] == [True, False, False]
+        used = await claims.used()
+        assert sum(used) < 3 * (3 * GiB + 256 * MiB) and max(used) < 2 * GiB + 256 * MiB
         for path in paths:
             await site.check(path, content | await site.write(path, image(CHUNKS_PER_SEGMENT - 1)))

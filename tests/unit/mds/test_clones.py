@@ -105,6 +105,19 @@ async def test_deleting_a_source_copies_nothing_and_leaves_no_recurring_work(
     assert not (tables.entries or tables.snapshots or tables.changed_layered or +tables.deleted_chunks_on)
 
 
+async def test_200_cycles_of_snapshot_clone_and_delete_fit_next_to_a_third_of_the_pool(cluster: MiniCluster) -> None:
+    await cluster.with_pool(disks=6, capacity=3 * GiB)
+    term, source = cluster.term, await create_allocated(cluster, "/data")
+    await term.namespace.extend("/data", 0, 2 * GiB)
+    for cycle in range(200):
+        snapshot = await take(cluster, source, name=str(cycle))
+        copy = await clone(cluster, snapshot, "/copy")
+        await term.namespace.delete("/copy", 0, force=False)
+        await term.snapshots.delete([snapshot])
+        await term.meter.measure(copy.id)
+    await term.namespace.create_volume("/neighbour", 4 * GiB)
+
+
 async def test_cleaner_retries_the_work_that_has_failed(cluster: MiniCluster, image: SnapshotRecord) -> None:
     await cluster.term.namespace.delete("/image", 0, force=True, keep_snapshots=True)
     for is_up in (False, True):

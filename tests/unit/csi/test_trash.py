@@ -1,0 +1,87 @@
+"""Test the restore of a deleted block PVC, from the CSI controller's record to the plugin's manifests."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from curve_csi.block.controller import ControllerService
+from curve_csi.proto import csi_pb2 as csi
+from curve_kubectl import trash
+from curve_storage.cli.output import message_to_dict
+from curve_storage.errors import AlreadyExists, NotFound, Unavailable
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL
+from curve_storage.units import GiB
+
+HANDLE = "1.c.default.11"
+SPEC = {
+    "accessModes": ["ReadWriteOnce"],
+    "capacity": {"storage": "1Gi"},
+    "claimRef": {"namespace": "shop", "name": "data", "uid": "old"},
+    "csi": {"driver": "block", "volumeHandle": HANDLE, "fsType": "xfs"},
+    "storageClassName": "fast",
+    "volumeMode": "Filesystem",
+}
+
+
+async def delete(read: AsyncMock) -> tuple[mds.Volume, AsyncMock]:
+    """Delete a volume of 2 GiB through the controller, and return it as it is in the trash, with the backend."""
+    volume, backend = mds.Volume(id=17, size=2 * GiB, labels={PERSISTENT_VOLUME_LABEL: "pv1"}), AsyncMock()
+    backend.get.return_value = volume
+    backend.client.namespace.UpdateVolume.side_effect = lambda request, timeout: volume.labels.update(request.labels)
+    await ControllerService(backend, Mock(), read).DeleteVolume(csi.DeleteVolumeRequest(volume_id=HANDLE), None)
+    return volume, backend
+
+
+class Cluster:
+    """Stands for both kubectl in the namespace `shop` and the `curve` command."""
+
+    namespace = "shop"
+
+    def __init__(self, volume: mds.Volume, **objects: Any) -> None:
+        self.volume, self.objects = volume, objects
+        self.changes: list[Any] = []
+
+    def run(self, verb: str, kind: str, *more: str, stdin: str = "") -> str:
+        if verb == "create":
+            self.changes.append(json.loads(stdin))
+        return json.dumps(self.objects[kind]) if kind in self.objects else ""
+
+    def __call__(self, *arguments: str) -> Any:
+        return [message_to_dict(self.volume)] if "list" in arguments else self.changes.append(arguments)
+
+
+async def test_claim_returns_with_its_class_and_its_present_size() -> None:
+    cluster: Any = Cluster((await delete(AsyncMock(return_value={"spec": SPEC})))[0])
+    assert trash.restore(cluster, cluster, "pvc/data") == "data"
+    claim, volume, command = cluster.changes
+    reference = {"namespace": "shop", "name": "data"}
+    assert volume["spec"] == SPEC | {"claimRef": reference, "capacity": {"storage": "2Gi"}}
+    assert claim["metadata"] == reference and command == ("volume", "recover", "17")
+    assert (claim["spec"]["storageClassName"], claim["spec"]["volumeName"]) == ("fast", "pv1")
+
+
+@pytest.mark.parametrize(
+    ("spec", "objects", "error"),
+    [
+        (SPEC | {"claimRef": {"namespace": "other", "name": "data"}}, {}, NotFound),
+        (SPEC | {"csi": {"volumeHandle": "of another volume"}}, {}, NotFound),
+        (SPEC, {"pvc": {"spec": {"volumeName": "pv2"}}}, AlreadyExists),
+        (SPEC, {"pv": {"metadata": {}, "spec": SPEC, "status": {"phase": "Released"}}}, Unavailable),
+    ],
+)
+async def test_refused_restore_changes_nothing(spec: Any, objects: Any, error: type[Exception]) -> None:
+    cluster: Any = Cluster((await delete(AsyncMock(return_value={"spec": spec})))[0], **objects)
+    with pytest.raises(error):
+        trash.restore(cluster, cluster, "pvc/data")
+    assert not cluster.changes
+
+
+async def test_deletion_waits_for_an_api_server_that_is_down_but_needs_no_persistent_volume() -> None:
+    with pytest.raises(Unavailable):
+        await delete(AsyncMock(side_effect=Unavailable("down")))
+    (await delete(AsyncMock(return_value=None)))[1].delete.assert_awaited_once()
