@@ -1,0 +1,159 @@
+"""Let one tenant use its block PVCs at random through the CSI driver, and check that its neighbour notices nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from curve_csi.block.backend import BlockBackend
+from curve_csi.block.controller import ControllerService
+from curve_csi.kube.nodes import FixedNodes
+from curve_csi.proto import csi_pb2 as csi
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.errors import NotFound, SnapshotSpaceFull
+from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.proto import mds_pb2
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
+from tests.integration.playground.backup_harness import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+# The tenant's PVCs and snapshots and the neighbour's two PVCs always fit, but not together with the tenant's trash.
+OPTIONS = PlaygroundOptions(pool_size=8 * GiB, sparse=True, volumehost=False)
+MAX_CLAIMS, MAX_SNAPSHOTS, WRITTEN_CHUNKS = 3, 2, 24
+MAX_WAIT_SECONDS = 5.0
+
+
+class Tenant:
+    """A namespace with PVCs of 1 GiB."""
+
+    def __init__(self, name: str, cluster: Cluster) -> None:
+        self._name = name
+        self._cluster = cluster
+        self._driver = ControllerService(BlockBackend(cluster.mds, "block.csi.curve.io"), FixedNodes({}))
+        self._numbers = itertools.count()
+        self.claims: dict[str, int] = {}
+        """The volume ID of each PVC, by its CSI ID."""
+        self.snapshots: list[str] = []
+        self.volumes: list[int] = []
+        """The IDs of all volumes that it has ever had."""
+
+    async def create(self, source: csi.VolumeContentSource | None = None) -> str:
+        name = f"{self._name}-{next(self._numbers)}"
+        mode = csi.VolumeCapability.AccessMode(mode=csi.VolumeCapability.AccessMode.SINGLE_NODE_WRITER)
+        claim = {"pvc/namespace": self._name, "pvc/name": name, "pv/name": name}
+        request = csi.CreateVolumeRequest(
+            name=name,
+            capacity_range=csi.CapacityRange(required_bytes=GiB),
+            volume_capabilities=[csi.VolumeCapability(block=csi.VolumeCapability.BlockVolume(), access_mode=mode)],
+            parameters={"snapshotSpacePercent": "10", **{f"csi.storage.k8s.io/{key}": claim[key] for key in claim}},
+            volume_content_source=source,
+        )
+        created = (await self._driver.CreateVolume(request, None)).volume.volume_id
+        lookup = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path=f"/csi/{name}"))
+        self.claims[created] = (await self._cluster.mds.namespace.GetVolume(lookup)).volume.id
+        self.volumes.append(self.claims[created])
+        return created
+
+    async def delete(self, claim: str) -> None:
+        await self._driver.DeleteVolume(csi.DeleteVolumeRequest(volume_id=claim), None)
+        del self.claims[claim]
+
+    async def delete_snapshot(self) -> None:
+        await self._driver.DeleteSnapshot(csi.DeleteSnapshotRequest(snapshot_id=self.snapshots.pop(0)), None)
+
+    async def write(self, claim: str, chunks: list[int], data: bytes | None) -> None:
+        """Write to the start of each chunk or, without data, discard it."""
+        device = await BlockVolume.open(self._cluster, volume_id=self.claims[claim], timeout=60)
+        try:
+            for offset in (chunk * CHUNK_SIZE for chunk in chunks):
+                await (device.write(offset, data) if data else device.discard(offset, CHUNK_SIZE))
+        finally:
+            await device.close()
+
+    async def act(self, rng: random.Random) -> None:
+        """Do one of the things that the tenant's ResourceQuota allows."""
+        action = rng.choice(("create", "restore", "clone", "snapshot", "expire", "discard", "delete", "delete"))
+        claim = rng.choice(list(self.claims)) if self.claims else await self.create()
+        await self.write(claim, rng.sample(range(WRITTEN_CHUNKS), 16), rng.randbytes(rng.choice((4, 64)) * KiB))
+        source = csi.VolumeContentSource()
+        if action == "discard":
+            await self.write(claim, rng.sample(range(WRITTEN_CHUNKS), 12), None)
+        elif action == "delete":
+            await self.delete(claim)
+        elif action == "snapshot" and len(self.snapshots) < MAX_SNAPSHOTS:
+            request = csi.CreateSnapshotRequest(source_volume_id=claim, name=f"snapshot-{next(self._numbers)}")
+            self.snapshots.append((await self._driver.CreateSnapshot(request, None)).snapshot.snapshot_id)
+        elif action == "expire" and self.snapshots:
+            await self.delete_snapshot()
+        elif len(self.claims) < MAX_CLAIMS:
+            if action == "restore" and self.snapshots:
+                source.snapshot.snapshot_id = rng.choice(self.snapshots)
+            elif action == "clone":
+                source.volume.volume_id = claim
+            await self.create(source if source.WhichOneof("type") else None)
+
+
+def bytes_on_disk(data: Path) -> int:
+    """Return the space of a chunkserver's files. A chunk file takes all of its size from the pool, even if sparse."""
+    total = 0
+    for file in (data / "copysets").rglob("*"):
+        with suppress(FileNotFoundError):
+            if file.name.startswith(("chunk_", "layer_")):
+                total += CHUNK_SIZE if file.name.startswith("chunk_") else file.stat().st_blocks * 512
+    return total
+
+
+async def is_accounted_for(cluster: Cluster, volumes: list[int], data: Path) -> bool:
+    """Return whether the volumes' figures add up to the files of one replica, and their charges cover them."""
+    stored = charged = 0
+    for volume in volumes:
+        with suppress(NotFound):
+            request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(id=volume))
+            space = (await cluster.mds.namespace.GetVolume(request)).volume.space
+            stored, charged = stored + space.allocated + space.held, charged + space.charged
+    await asyncio.sleep(0.5)
+    return abs(stored - bytes_on_disk(data)) <= 0.05 * stored and charged >= stored
+
+
+async def test_tenant_cannot_take_the_space_of_its_neighbour(playground: Playground) -> None:
+    rng, layout = random.Random(1), playground.layout()
+    cluster, data = Cluster(ClientConfig(mds=layout.mds_addresses), deadline=60.0), layout.chunkserver_data(1)
+
+    async def unprovisioned() -> int:
+        return int((await cluster.mds.topology.ListPools(mds_pb2.Empty())).poolsets[0].left)
+
+    try:
+        await cluster.mds.admin.RaiseFeatureLevel(mds_pb2.Empty())
+        tenant, neighbour, at_start = Tenant("a", cluster), Tenant("b", cluster), await unprovisioned()
+        database = await neighbour.create()
+        for step in range(1, 61):
+            with suppress(SnapshotSpaceFull):
+                await tenant.act(rng)
+            async with asyncio.timeout(MAX_WAIT_SECONDS):
+                await neighbour.write(database, [step % 64], b"x" * BLOCK_SIZE)
+            async with asyncio.timeout(MAX_WAIT_SECONDS):
+                await neighbour.delete(await neighbour.create())
+            if step % 30 == 0:
+                await until(lambda: is_accounted_for(cluster, tenant.volumes + neighbour.volumes, data), 100)
+        trash = {each.id for each in (await cluster.mds.namespace.ListTrash(mds_pb2.ListTrashRequest())).entries}
+        assert trash >= set(neighbour.volumes[1:]), "the neighbour's trash is within its share"
+        assert "volume_purged_for_space" in "".join(log.read_text() for log in playground.directory.glob("logs/mds*"))
+
+        while tenant.snapshots:
+            await tenant.delete_snapshot()
+        for owner in (tenant, neighbour):
+            for claim in list(owner.claims):
+                await owner.delete(claim)
+        await cluster.mds.namespace.PurgeTrash(mds_pb2.PurgeTrashRequest())
+        await until(lambda: not bytes_on_disk(data))
+        assert await unprovisioned() == at_start
+    finally:
+        await cluster.close()
