@@ -1,0 +1,210 @@
+"""Let one tenant do at random whatever its PVCs allow, next to a neighbour in the same small store."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import random
+import shutil
+import subprocess
+import threading
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import SnapshotSpaceFull
+from curve_storage.fs.admin import quotas
+from curve_storage.fs.admin import space as admin_space
+from curve_storage.fs.maintenance import trash
+from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
+from curve_storage.fs.protocol.model import SpaceUsage
+from curve_storage.fs.snapshots import capture, catalog, restore
+from curve_storage.telemetry.claims import labels_for
+from curve_storage.units import KiB, MiB
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until, until_data
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900), pytest.mark.slow]
+
+STORE_SIZE = 160 * MiB
+CLAIM_SIZE = 8 * MiB
+MAX_CLAIMS = 2
+"""The number of PVCs that the tenant's ResourceQuota allows."""
+STEPS = 240
+MAX_WAIT_SECONDS = 5.0
+
+
+class Namespace:
+    """Creates and deletes the PVCs and snapshots of one namespace, as the CSI driver does."""
+
+    def __init__(self, files: FsPlayground, filesystem: str, name: str, mount: Path) -> None:
+        self.mount = mount
+        self.claims: list[str] = []
+        self._files, self._filesystem, self._name = files, filesystem, name
+        self._numbers = itertools.count()
+
+    def new_name(self) -> str:
+        return f"{self._name}-{next(self._numbers)}"
+
+    def in_session(self, work: Callable[[MaintenanceSession], Awaitable[Any]]) -> Any:
+        async def run(cluster: Cluster) -> Any:
+            async with open_session(cluster, self._filesystem) as session:
+                return await work(session)
+
+        return self._files.on_cluster(run)
+
+    def create(self, fill: Callable[[MaintenanceSession, restore.Target], Awaitable[Any]] | None = None) -> Path:
+        name = self.new_name()
+        if fill is None:
+            self._files.on_cluster(lambda cluster: quotas.create(cluster, self._filesystem, name, max_bytes=CLAIM_SIZE))
+
+        async def finish(session: MaintenanceSession) -> None:
+            if fill is not None:
+                await fill(session, restore.Target(name))
+            directory = await quotas.get(session.metadata, self._filesystem, name)
+            await quotas.set_labels(session.metadata, directory, labels_for(self._name, name, name))
+
+        self.in_session(finish)
+        self.claims.append(name)
+        return self.mount / name
+
+    def delete(self, name: str) -> None:
+        self._files.on_cluster(lambda cluster: quotas.delete(cluster, self._filesystem, name))
+        self.claims.remove(name)
+
+
+def write(path: Path, data: bytes, offset: int = 0) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
+    try:
+        os.pwrite(descriptor, data, offset)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def take_step(tenant: Namespace, snapshots: list[str], rng: random.Random) -> None:
+    claim = rng.choice(tenant.claims)
+    path = tenant.mount / claim / rng.choice("ab")
+    match rng.choice(
+        ["write"] * 8 + ["snapshot"] * 5 + ["small", "discard", "truncate", "remove", "replace", "forget"]
+    ):
+        case "write":
+            write(path, rng.randbytes(3 * MiB), rng.choice((0, 0, 1, MiB)))
+        case "small":
+            for number in range(10):
+                write(path.with_name(str(number)), rng.randbytes(12 * KiB))
+        case "discard" if path.exists():
+            subprocess.run(["fallocate", "--punch-hole", "-o", "4096", "-l", str(2 * MiB), path], check=True)
+        case "truncate" if path.exists():
+            os.truncate(path, rng.choice((0, 1)))
+        case "remove":
+            path.unlink(missing_ok=True)
+        case "snapshot":
+            name = tenant.new_name()
+            tenant.in_session(lambda session: capture.create(session, name, claim))
+            snapshots.append(name)
+        case "forget" if snapshots:
+            name = snapshots.pop(rng.randrange(len(snapshots)))
+            tenant.in_session(lambda session: catalog.delete(session.metadata, name))
+        case "replace":
+            if len(tenant.claims) == MAX_CLAIMS:
+                tenant.delete(next(each for each in tenant.claims if each != claim))
+            sources = [None, lambda session, target: restore.clone(session, claim, target)]
+            if snapshots:
+                sources.append(lambda session, target: restore.restore(session, rng.choice(snapshots), target))
+            tenant.create(rng.choice(sources))
+
+
+def work_within_quota(neighbour: Namespace, stop: threading.Event) -> float:
+    """Overwrite a file and create PVCs until `stop` is set, and return the longest wait in seconds."""
+    path, longest = neighbour.create() / "file", 0.0
+    for number in itertools.takewhile(lambda _: not stop.wait(0.5), itertools.count()):
+        started = time.monotonic()
+        write(path, data := os.urandom(MiB))
+        assert path.read_bytes() == data
+        if not number % 10:
+            neighbour.delete(neighbour.create().name)
+        longest = max(longest, time.monotonic() - started)
+    return longest
+
+
+def stored_bytes(mounted: MountedFilesystem) -> int:
+    return shutil.disk_usage(mounted.objects).used
+
+
+def test_tenant_takes_neither_space_nor_trash_from_its_neighbour(files: FsPlayground) -> None:
+    store = files.folder / "tenants-store"
+    store.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={STORE_SIZE}", "store", store], check=True)
+    try:
+        with files.made("tenants", store=str(store)) as mounted:
+            run_tenants(files, mounted)
+    finally:
+        subprocess.run(["umount", "--lazy", store], check=True)
+
+
+def run_tenants(files: FsPlayground, mounted: MountedFilesystem) -> None:
+    def report() -> admin_space.SpaceReport:
+        return files.on_cluster(lambda cluster: admin_space.report(cluster, mounted.name))
+
+    def charges_match_the_store() -> bool:
+        found = report()
+        owners = [*(each.usage for each in found.directories.values()), *(usage for _, usage in found.deleted)]
+        return sum(each.total - each.small - each.inline for each in owners) == pytest.approx(
+            stored_bytes(mounted), rel=0.05
+        )
+
+    async def empty_trash(session: MaintenanceSession) -> None:
+        await trash.purge(session.metadata, await trash.list_items(session.metadata))
+
+    files.curve("fs", "trash", "enable", mounted.name)
+    tenant = Namespace(files, mounted.name, "tenant", mounted.one)
+    neighbour = Namespace(files, mounted.name, "neighbour", mounted.other)
+    write(thesis := neighbour.create() / "thesis", os.urandom(MiB))
+    thesis.unlink()
+    write(contracts := neighbour.create() / "contracts", os.urandom(MiB))
+    neighbour.delete(contracts.parent.name)
+    tenant.create()
+    until(lambda: report().limit)
+
+    rng, snapshots, refusals, stop = random.Random(1), list[str](), Counter[str](), threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        longest_wait = pool.submit(work_within_quota, neighbour, stop)
+        try:
+            for step in range(STEPS):
+                try:
+                    take_step(tenant, snapshots, rng)
+                except SnapshotSpaceFull:
+                    refusals["snapshot"] += 1
+                except OSError as error:
+                    assert error.errno == errno.ENOSPC
+                    refusals["write"] += 1
+                if not step % 20:
+                    until_data(charges_match_the_store)
+        finally:
+            stop.set()
+    print(f"refusals: {dict(refusals)}; longest wait: {longest_wait.result():.1f} s; {report().usage}")
+    assert longest_wait.result() <= MAX_WAIT_SECONDS and refusals["snapshot"]
+    in_trash = {each["path"] for each in files.data("fs", "trash", "list", mounted.name)}
+    assert {f"/{thesis.parent.name}/thesis", f"/{contracts.parent.name}"} <= in_trash
+    shown = files.data("fs", "usage", mounted.name)
+    assert shown["held_bytes"] > CLAIM_SIZE and any(each["held_bytes"] for each in shown["deleted_trees"])
+    assert "DELETED TREE" in files.curve("fs", "usage", mounted.name).stdout
+    files.curve("fs", "quota", mounted.name, "--tree", tenant.claims[0], "--snapshot-space-percent", 0)
+    with pytest.raises(SnapshotSpaceFull, match="allows 0"):
+        tenant.in_session(lambda session: capture.create(session, "refused", tenant.claims[0]))
+    files.curve("fs", "fsck", mounted.name, "--data")
+
+    for name in snapshots:
+        tenant.in_session(lambda session, name=name: catalog.delete(session.metadata, name))
+    for namespace in (tenant, neighbour):
+        for name in list(namespace.claims):
+            namespace.delete(name)
+    tenant.in_session(empty_trash)
+    until_data(lambda: report().usage == SpaceUsage() and not list(mounted.objects.glob("*/*")))
