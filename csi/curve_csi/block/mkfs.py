@@ -8,11 +8,12 @@ import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 
 from curve_csi.host.commands import run
-from curve_storage.errors import Internal
-from curve_storage.system import syscalls
-from curve_storage.units import format_size
+from curve_storage.errors import Internal, Unavailable
+from curve_storage.system import headroom, syscalls
+from curve_storage.units import GiB, MiB, format_size
 
 # mkfs takes time in proportion to the volume's size, and starts over after an interruption. It is therefore killed only
 # after this many seconds without progress.
@@ -64,8 +65,10 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
 async def written_ranges(kind: str, words: Sequence[str], size: int) -> list[tuple[int, int]]:
     """Return the (start, end) ranges, aligned to 4 KiB, that mkfs writes on a device of `size` bytes.
 
-    They are found by running mkfs on a sparse file. Raises Internal if that fails.
+    They are found by running mkfs on a sparse file. Raises Unavailable if the node's disk lacks room for that, and
+    Internal if it fails.
     """
+    _check_headroom(size)
     with _sparse_file(size) as image:
         path = f"/proc/{os.getpid()}/fd/{image}"
         try:
@@ -87,6 +90,20 @@ async def written_ranges(kind: str, words: Sequence[str], size: int) -> list[tup
             end = os.lseek(image, start, os.SEEK_HOLE)
             found.append((start & -4096, end + 4095 & -4096))
         return found
+
+
+def _check_headroom(size: int) -> None:
+    """Raise Unavailable if a trial run of mkfs for a device of `size` bytes could make the kubelet evict pods."""
+    directory = Path(tempfile.gettempdir())
+    # The most that mkfs writes by default is the log of XFS.
+    needed = min(max(size // 2048, 64 * MiB), 2 * GiB)
+    if headroom.is_node_disk(directory) and headroom.room_for_database(directory, 0) < needed:
+        raise Unavailable(
+            "cannot check the volume for the remains of an interrupted mkfs: the node's disk has no room for a trial "
+            "run of mkfs",
+            where=str(directory),
+            todo=f"Free {format_size(needed)} beyond {headroom.MIN_FREE:.0%} of that disk, or move the pod",
+        )
 
 
 @contextmanager

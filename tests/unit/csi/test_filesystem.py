@@ -159,6 +159,16 @@ async def test_mkfs_write_ranges_are_found_for_volumes_over_16_tib() -> None:
     assert parts[-1][0] > 16 * TiB
 
 
+async def test_trial_run_of_mkfs_leaves_headroom_on_node_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    blocks = 32 * GiB // 4096
+    nearly_full = os.statvfs_result((4096, 4096, blocks, blocks // 6, blocks // 6, 1000, 1000, 1000, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda path: nearly_full)
+    monkeypatch.setattr("curve_storage.system.headroom.is_node_disk", lambda path: True)
+    assert await mkfs.written_ranges("xfs", [], 10 * GiB)
+    with pytest.raises(Unavailable, match="no room for a trial run"):
+        await mkfs.written_ranges("xfs", [], 4 * TiB)
+
+
 async def test_blank_check_accepts_more_ranges_than_fit_on_command_line(device: Path) -> None:
     os.truncate(device, GiB)
     parts = [(start, start + 4 * KiB) for start in range(0, GiB, 8 * KiB)]
