@@ -240,11 +240,9 @@ class Comparison:
         }
 
     def _rename(self, old: Path, new: Path) -> None:
-        # Linux fails with ESTALE if it learns during this call that a directory has a new parent. See
-        # `test_directory_that_another_mount_has_moved_can_be_moved_again_after_a_stat`.
-        for path in (old, new) if old.parent != new.parent else ():
-            if os.path.isdir(self.local / path):
-                os.path.lexists(path)
+        # Linux fails with ESTALE if it learns during one rename that both directories have new parents.
+        if old.parent != new.parent and all(os.path.isdir(self.local / path) for path in (old, new)):
+            os.path.lexists(new)
         os.rename(old, new)
 
     def _remove_tree(self, path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import signal
 import struct
@@ -297,17 +296,21 @@ def test_rename_is_seen_although_a_thread_processes_its_lookup_late(
     assert current.stat().st_ino != old
 
 
-def test_directory_that_another_mount_has_moved_can_be_moved_again_after_a_stat(here: Path, there: Path) -> None:
+@pytest.mark.parametrize("by_descriptor", [False, True])
+def test_directory_that_another_mount_has_moved_can_be_moved_on(here: Path, there: Path, by_descriptor: bool) -> None:
     """Linux cannot move its old entry for the directory during a rename, because both need the same lock."""
     for name in ("a", "a/job", "b", "c"):
         (here / name).mkdir()
     (there / "a/job").stat()
     (here / "a/job").rename(here / "b/job")
-    try:
-        (there / "b/job").rename(there / "c/job")
-    except OSError as error:
-        assert error.errno == errno.ESTALE
-        (there / "b/job").stat()
+    if by_descriptor:
+        source, target = (os.open(there / name, os.O_DIRECTORY) for name in "bc")
+        try:
+            os.rename("job", "job", src_dir_fd=source, dst_dir_fd=target)
+        finally:
+            os.close(source)
+            os.close(target)
+    else:
         (there / "b/job").rename(there / "c/job")
     assert [os.listdir(here / name) for name in "abc"] == [[], [], ["job"]]
 

@@ -146,6 +146,8 @@ class FilesystemOperations(Operations):
             return errno.ENOENT
         inode = self._files.local_view(reply.inode)
         await self._files.invalidate_stale_pages(inode)
+        if inode.is_directory:
+            self._moved.on_lookup(request.pid, inode)
         return self._entry(ino, name, inode, answer)
 
     async def _create_inode(
@@ -278,8 +280,8 @@ class FilesystemOperations(Operations):
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         answer, cached = self._cache.begin(request), self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not cached))
-        if inode.is_directory and self._moved.may_have_moved(inode):
-            await self._moved.follow(inode)
+        if inode.is_directory:
+            await self._moved.before_attributes(request.pid, inode)
         await self._files.invalidate_stale_pages(inode)
         # If an invalidation overtakes this reply, the kernel discards it and reads on with its old size and pages. A
         # reply that reports a change of an open file is therefore not cached, so that nothing invalidates it.

@@ -4,6 +4,9 @@ The kernel resolves `..` from its own tree without asking the mount, and moves a
 looked up under its new path. A working directory may never be. The kernel does check the permissions of the directory
 that a path leaves, however, and so requests its attributes after the move. The mount delays that reply until it has
 looked up the new path itself.
+
+The kernel cannot move the directory at all during a rename between two directories, because both need the same lock. It
+then repeats the call once, beginning with the permissions of the parents. The mount delays that reply in the same way.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from curve_storage.telemetry import logs
 
 _POLL_SECONDS: Final = 0.002
+_MAX_THREADS: Final = 1024
 
 _log = logs.get("files")
 
@@ -36,13 +40,30 @@ class MovedDirectories:
         self._files = filesystem
         self._mount_point = os.fsencode(mount_point or "")
         self._lookups: dict[int, asyncio.Task[None]] = {}
+        self._found: dict[int, Inode] = {}
+        """For each thread, the moved directory that its last lookup has found."""
+
+    def on_lookup(self, thread: int, directory: Inode) -> None:
+        """Record that a thread has looked up a directory. Call this before `parents` is updated."""
+        if self._mount_point and self.parents.get(directory.ino, directory.parent) != directory.parent:
+            if len(self._found) >= _MAX_THREADS:
+                del self._found[next(iter(self._found))]
+            self._found[thread] = directory
+            self._files.kernel.invalidate_attributes(directory.parent)
+
+    async def before_attributes(self, thread: int, directory: Inode) -> None:
+        """Update the location of a directory, and of the child that the thread has found in it, if they have moved."""
+        if self.may_have_moved(directory):
+            await self._follow(directory)
+        if thread in self._found and self._found[thread].parent == directory.ino:
+            await self._follow(self._found.pop(thread))
 
     def may_have_moved(self, directory: Inode) -> bool:
         """Return whether the kernel may have a directory under another parent. After a takeover, that is not known."""
         is_movable = directory.links > 0 and directory.ino not in (ROOT_INO, directory.quota_dir)
         return bool(self._mount_point) and is_movable and self.parents.get(directory.ino) != directory.parent
 
-    async def follow(self, directory: Inode) -> None:
+    async def _follow(self, directory: Inode) -> None:
         """Make the kernel move a directory to its present path.
 
         The wait is limited, because the call that needs the directory's attributes may hold a lock on that path.
