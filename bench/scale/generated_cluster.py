@@ -6,6 +6,7 @@ import asyncio
 import math
 import random
 from array import array
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -23,7 +24,7 @@ from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, TiB
 from curve_storage.wire.inventory import Inventory, InventoryRequest, VolumeWriter
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
-from curve_storage.wire.snapshots import LayerStatus
+from curve_storage.wire.snapshots import LayerStatus, VolumeRequest, VolumeUsage
 from curve_storage.wire.token import CLUSTER_SCOPE, Keyring, TokenVerifier
 
 POOL = 1
@@ -92,6 +93,10 @@ class GeneratedCluster:
                 copysets = records.pack_ids([copyset]) * CHUNKS_PER_SEGMENT
                 yield records.SegmentRecord(volume=volume, index=index, pool=POOL, first_chunk=first, copysets=copysets)
 
+    def usage(self, copyset: int) -> dict[int, VolumeUsage]:
+        segments = Counter(self._owners[copyset - 1 :: len(self.copysets)])
+        return {volume: VolumeUsage(*[count * SEGMENT_SIZE] * 3) for volume, count in segments.items()}
+
     def inventory(self, copyset: int) -> Inventory:
         chunks, owners = array("Q"), array("Q")
         for number in range(copyset - 1, len(self._owners), len(self.copysets)):
@@ -124,13 +129,17 @@ class SimulatedChunkserver:
             handle(MessageType[kind], lambda request: request.reply())
         for kind in ("LAYER_STATUS", "FLATTEN"):
             handle(MessageType[kind], lambda request: request.reply(b"", msgspec.msgpack.encode(LayerStatus())))
-        handle(MessageType.USAGE, lambda request: request.reply(b"", msgspec.msgpack.encode({})))
+        handle(MessageType.USAGE, self._send_usage)
         handle(MessageType.INVENTORY, self._send_inventory)
         handle(MessageType.REPORT, self._report_now)
 
     def _send_inventory(self, request: Request) -> None:
         _, copyset = split_group(msgspec.msgpack.decode(request.meta, type=InventoryRequest).group)
         request.reply(b"", msgspec.msgpack.encode(self._cluster.inventory(copyset)))
+
+    def _send_usage(self, request: Request) -> None:
+        _, copyset = split_group(msgspec.msgpack.decode(request.meta, type=VolumeRequest).group)
+        request.reply(b"", msgspec.msgpack.encode(self._cluster.usage(copyset)))
 
     def _report_now(self, request: Request) -> None:
         self._asked.set()

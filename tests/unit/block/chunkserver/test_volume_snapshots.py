@@ -176,6 +176,17 @@ async def test_writer_can_raise_the_number_only_once_between_two_cuts(port: Port
     await port.write(1, 0, 5, sn=21)
 
 
+async def test_unchanged_chunk_is_shared_while_a_snapshot_or_a_clone_includes_it(port: Port) -> None:
+    shared = VolumeUsage(CHUNK_SIZE, CHUNK_SIZE, 0)
+    assert await port.usage(VOLUME) == {VOLUME: shared}
+    await port.clone(6, 100, 10)
+    await port.cut()
+    assert await port.usage(VOLUME) == {VOLUME: shared}
+    await port.send(MessageType.FLATTEN, 6)
+    await port.compact()
+    assert await port.usage(VOLUME) == {VOLUME: VolumeUsage(CHUNK_SIZE, CHUNK_SIZE, CHUNK_SIZE)}
+
+
 async def test_usage_counts_each_file_once_for_its_owner(port: Port) -> None:
     layer = DATA_START + BLOCK_SIZE
     await port.write(1, 1, 3)

@@ -43,26 +43,24 @@ class Layer:
         owned: The blocks that this layer decides. A base owns all blocks, except while its clone is being flattened.
         data: The owned blocks that are read from the file. The others are zeros.
         stored: The blocks that take space in a layer file. It is 0 for a base, which is preallocated.
+        size: The bytes that a layer file takes on the disk.
     """
 
-    __slots__ = ("birth", "data", "file", "owned", "stored")
+    __slots__ = ("birth", "data", "file", "owned", "size", "stored")
 
     def __init__(self, file: int, birth: int, owned: int = 0) -> None:
         self.file = file
         self.birth = birth
         self.owned = self.data = owned
         self.stored = 0
+        self.size = 0
 
     def assign(self, owned: int, data: int, stored: int) -> None:
         """Set the masks. They are usually equal, and then share their memory."""
         self.owned = ALL_BLOCKS if owned == ALL_BLOCKS else owned
         self.data = self.owned if data == owned else data
         self.stored = self.data if stored == data else stored
-
-    @property
-    def size(self) -> int:
-        """The bytes that a layer file takes on the disk."""
-        return DATA_START + self.stored.bit_count() * BLOCK_SIZE if self.stored else 0
+        self.size = DATA_START + stored.bit_count() * BLOCK_SIZE if stored else 0
 
 
 class Origin(NamedTuple):

@@ -102,6 +102,9 @@ class LayerTable:
             for stack in self.stacks.values()
         )
 
+    def has_clones(self, chunk: int) -> bool:
+        return chunk in self._clones
+
     def is_flattening(self, chunk: int) -> bool:
         """Return whether a chunk is to be filled with the blocks that it still reads from its origin."""
         stack = self.stacks.get(chunk)

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.pacing import pause
 from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT, LayerStack
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.wire.snapshots import VolumeUsage
+
+_WORK_PER_STEP = 4000
+"""Takes a few milliseconds. The unit is the work for a chunk without layers."""
 
 
 async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
@@ -17,22 +20,28 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
     owners, layers = copyset.allocations.volumes, copyset.layers
     chunks = [chunk for chunk, owner in owners.items() if owner == volume] if volume else list(owners)
     found: defaultdict[int, VolumeUsage] = defaultdict(VolumeUsage)
-    async for chunk in cooperatively(chunks):
+    work = 0
+    for chunk in chunks:
         owner = owners[chunk]
-        if owner in layers.volumes:
-            _add_layered_chunk(found[owner], copyset, layers.stack(chunk, owner))
+        if (stack := layers.stacks.get(chunk)) is not None:
+            work += _add_layered_chunk(found[owner], copyset, stack)
         elif copyset.chunks.exists(chunk):
-            usage = found[owner]
+            usage, cuts = found[owner], layers.volumes.get(owner)
             usage.stored += CHUNK_SIZE
             usage.allocated += CHUNK_SIZE
-            usage.unshared += CHUNK_SIZE
+            if cuts is None or (not cuts.live and not layers.has_clones(chunk)):
+                usage.unshared += CHUNK_SIZE
+        if (work := work + 1) >= _WORK_PER_STEP:
+            work = 0
+            await pause()
     for owner, usage in found.items():
         if (cuts := layers.volumes.get(owner)) is not None and cuts.is_unannounced:
             usage.unannounced_sn = cuts.sn
     return found
 
 
-def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) -> None:
+def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) -> int:
+    """Add a chunk's files to the usage of its volume, and return how much work that was."""
     base = CHUNK_SIZE if copyset.chunks.exists(stack.chunk) else 0
     last_snapshot, unshared = copyset.layers.last_snapshot(stack), 0
     for layer in stack.layers:
@@ -40,17 +49,22 @@ def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) 
         usage.stored += size
         if layer.birth > last_snapshot:
             unshared += size
-    owners, own = _owners_of_source_files(copyset, stack), 0
+    usage.unshared += unshared
+    work = 4 + len(stack.layers) // 3
+    # Without snapshots, all layers would be merged into the base.
+    if base and stack.origin is None and stack.layers and stack.layers[-1].data:
+        usage.allocated += base
+        return work
+    owners = _owners_of_source_files(copyset, stack)
+    visible: defaultdict[int, int] = defaultdict(int)
     for file, blocks in copyset.layers.locate(stack.chunk, stack.volume, PRESENT, ALL_BLOCKS):
         if copyset.chunks.exists(file):
-            owner, size = owners.get(file, stack.volume), blocks.bit_count() * BLOCK_SIZE
-            if owner == stack.volume:
-                own += size
-            else:
-                usage.shared[owner] = usage.shared.get(owner, 0) + size
-    usage.unshared += unshared
-    # Without snapshots, all layers would be merged into the base.
+            visible[owners.get(file, stack.volume)] |= blocks
+    own = visible.pop(stack.volume, 0).bit_count() * BLOCK_SIZE
+    for owner, blocks in visible.items():
+        usage.shared[owner] = usage.shared.get(owner, 0) + blocks.bit_count() * BLOCK_SIZE
     usage.allocated += base if base and own else min(CHUNK_SIZE, max(own, unshared))
+    return 4 * work + 2 * len(owners)
 
 
 def _owners_of_source_files(copyset: Copyset, stack: LayerStack) -> dict[int, int]:
