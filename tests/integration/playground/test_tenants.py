@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import random
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,20 +16,22 @@ from curve_csi.block.backend import BlockBackend
 from curve_csi.block.controller import ControllerService
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
+from curve_storage.aio.tasks import gather_all
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.errors import NotFound, SnapshotSpaceFull
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.proto import mds_pb2
-from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, GiB, KiB
 from tests.integration.playground.backup_harness import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-# The tenant's PVCs and snapshots and the neighbour's two PVCs always fit, but not together with the tenant's trash.
+# What the limits allow the tenant and the neighbour's two PVCs fit, but not together with the tenant's trash.
 OPTIONS = PlaygroundOptions(pool_size=8 * GiB, sparse=True, volumehost=False)
-MAX_CLAIMS, MAX_SNAPSHOTS, WRITTEN_CHUNKS = 3, 2, 24
+MAX_CLAIMS, WRITTEN_CHUNKS = 3, 24
+STEPS = int(os.environ.get("CURVE_TEST_ROUNDS", "90"))
 MAX_WAIT_SECONDS = 5.0
 
 
@@ -79,8 +83,8 @@ class Tenant:
             await device.close()
 
     async def act(self, rng: random.Random) -> None:
-        """Do one of the things that the tenant's ResourceQuota allows."""
-        action = rng.choice(("create", "restore", "clone", "snapshot", "expire", "discard", "delete", "delete"))
+        """Do one of the things that a ResourceQuota on PVCs allows. The number of snapshots has no quota."""
+        action = rng.choice(("create", "restore", "clone", "expire", "discard", *("snapshot", "delete") * 3))
         claim = rng.choice(list(self.claims)) if self.claims else await self.create()
         await self.write(claim, rng.sample(range(WRITTEN_CHUNKS), 16), rng.randbytes(rng.choice((4, 64)) * KiB))
         source = csi.VolumeContentSource()
@@ -88,7 +92,7 @@ class Tenant:
             await self.write(claim, rng.sample(range(WRITTEN_CHUNKS), 12), None)
         elif action == "delete":
             await self.delete(claim)
-        elif action == "snapshot" and len(self.snapshots) < MAX_SNAPSHOTS:
+        elif action == "snapshot":
             request = csi.CreateSnapshotRequest(source_volume_id=claim, name=f"snapshot-{next(self._numbers)}")
             self.snapshots.append((await self._driver.CreateSnapshot(request, None)).snapshot.snapshot_id)
         elif action == "expire" and self.snapshots:
@@ -134,15 +138,29 @@ async def test_tenant_cannot_take_the_space_of_its_neighbour(playground: Playgro
         await cluster.mds.admin.RaiseFeatureLevel(mds_pb2.Empty())
         tenant, neighbour, at_start = Tenant("a", cluster), Tenant("b", cluster), await unprovisioned()
         database = await neighbour.create()
-        for step in range(1, 61):
-            with suppress(SnapshotSpaceFull):
+        waits, refusals = list[float](), list[str]()
+
+        async def act() -> None:
+            try:
                 await tenant.act(rng)
-            async with asyncio.timeout(MAX_WAIT_SECONDS):
-                await neighbour.write(database, [step % 64], b"x" * BLOCK_SIZE)
-            async with asyncio.timeout(MAX_WAIT_SECONDS):
-                await neighbour.delete(await neighbour.create())
-            if step % 30 == 0:
+            except SnapshotSpaceFull as error:
+                refusals.append(error.what)
+
+        async def serve_neighbour(step: int) -> None:
+            began = time.monotonic()
+            await neighbour.write(database, [step % CHUNKS_PER_SEGMENT], b"x" * BLOCK_SIZE)
+            written = time.monotonic()
+            await neighbour.delete(await neighbour.create())
+            waits.extend((written - began, time.monotonic() - written))
+
+        for step in range(1, STEPS + 1):
+            await gather_all([act(), serve_neighbour(step)])
+            assert max(waits) <= MAX_WAIT_SECONDS
+            # Each comparison has to wait for the MDS's next measurement.
+            if step % 18 == 0:
                 await until(lambda: is_accounted_for(cluster, tenant.volumes + neighbour.volumes, data), 100)
+        print(f"{STEPS} steps, {len(refusals)} refusals for the tenant, longest wait next to it {max(waits):.2f} s")
+        assert any("deleted volumes" in each for each in refusals), "the tenant reaches its limits"
         trash = {each.id for each in (await cluster.mds.namespace.ListTrash(mds_pb2.ListTrashRequest())).entries}
         assert trash >= set(neighbour.volumes[1:]), "the neighbour's trash is within its share"
         assert "volume_purged_for_space" in "".join(log.read_text() for log in playground.directory.glob("logs/mds*"))
