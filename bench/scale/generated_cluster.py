@@ -95,7 +95,8 @@ class GeneratedCluster:
 
     def usage(self, copyset: int) -> dict[int, VolumeUsage]:
         segments = Counter(self._owners[copyset - 1 :: len(self.copysets)])
-        return {volume: VolumeUsage(*[count * SEGMENT_SIZE] * 3) for volume, count in segments.items()}
+        sizes = {volume: count * SEGMENT_SIZE for volume, count in segments.items()}
+        return {volume: VolumeUsage(size, size, size) for volume, size in sizes.items()}
 
     def inventory(self, copyset: int) -> Inventory:
         chunks, owners = array("Q"), array("Q")

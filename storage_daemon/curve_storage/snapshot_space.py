@@ -32,9 +32,14 @@ def limit_of(size: int, labels: Mapping[str, str]) -> int:
     return size * (int(value) if _PERCENT.fullmatch(value) else DEFAULT_PERCENT) // 100
 
 
-def check_limit(name: str, held: int, size: int, labels: Mapping[str, str]) -> None:
-    """Raise SnapshotSpaceFull if the snapshots of the PVC, volume or directory `name` have reached their limit."""
-    if held >= (limit := limit_of(size, labels)):
+def check_limit(name: str, held: int, size: int, labels: Mapping[str, str], *, for_backup: bool = False) -> None:
+    """Raise SnapshotSpaceFull if the snapshots of the PVC, volume or directory `name` have reached their limit.
+
+    A backup deletes its snapshot when it ends, and may exceed the limit by `size`, as overwriting can. Only backups
+    that pile up are therefore refused.
+    """
+    limit = limit_of(size, labels)
+    if held >= limit + (size if for_backup else 0):
         raise SnapshotSpaceFull(
             f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(held)}, and {PARAMETER} "
             f"allows {format_size(limit)} for its size of {format_size(size)}",

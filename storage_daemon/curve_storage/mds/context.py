@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from curve_storage.clock import Clock
-from curve_storage.errors import FailedPrecondition
+from curve_storage.errors import FailedPrecondition, Unavailable
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.state.locks import KeyedLocks
 from curve_storage.mds.state.records import BLOCK, PoolRecord
@@ -22,6 +22,7 @@ from curve_storage.mds.view.cluster_time import ClusterClock
 from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.mds.view.operations import Operations
 from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts, OnlineState
+from curve_storage.units import format_size
 from curve_storage.wire.token import TokenClaims
 
 DEFAULT_POOLSET = "default"
@@ -285,18 +286,28 @@ class MdsContext:
 
         Raises:
             PoolsetFull: The bytes do not fit.
+            Unavailable: That depends on deleted volumes which have not been measured yet.
             FailedPrecondition: The poolset has no pool.
         """
         usable, factor = self.poolset_capacity(poolset), self.config.over_provisioning
         provisioned, freed = self.provisioned_bytes(poolset) - inherited, 0
         displaced: list[int] = []
         if size and (missing := provisioned + size - int(usable * factor)) > 0:
+            # An estimate can be far too high, and must neither purge a volume nor refuse a request for good.
+            if estimates := self.ledger.totals(poolset).estimates:
+                raise Unavailable(
+                    f"cannot tell yet whether {format_size(size)} fit: the space of {estimates} deleted volumes is "
+                    "still being measured",
+                    where=f"poolset {poolset}",
+                    todo="Retry. If `curve status` reports chunkservers as down, start them",
+                )
             displaced, freed = trash.choose_to_purge(
                 self.ledger, poolset, usable, missing, tenant=tenant, may_purge=lambda volumes: recovered not in volumes
             )
         capacity.check_provisioning(
-            poolset=poolset, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor
-        )
+            poolset=poolset, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor,
+            protected=self.ledger.totals(poolset).reclaimable - freed,
+        )  # fmt: skip
         self.ledger.count_as_purged(displaced)
         self.reserved_bytes[poolset] = self.reserved_bytes.get(poolset, 0) + size - inherited
         try:

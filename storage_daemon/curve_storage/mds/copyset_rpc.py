@@ -115,10 +115,13 @@ class CopysetCaller:
         async with self._slots:
             await self.call(copyset, MessageType.DELETE_VOLUME, meta, self._clock.monotonic() + timeout)
 
-    async def request(self, key: CopysetKey, type: int, meta: bytes, timeout: float) -> bytes:
-        """Send a request to the copyset's leader, subject to the concurrency limit, and return the reply's payload."""
+    async def request(self, key: CopysetKey, type: int, meta: bytes, timeout: float, *, work: float = 0.0) -> bytes:
+        """Send a request to the copyset's leader, subject to the concurrency limit, and return the reply's payload.
+
+        `work` is how many more seconds than usual the leader may need for it, and extends all timeouts.
+        """
         async with self._slots:
-            return await self.call(key, type, meta, self._clock.monotonic() + timeout)
+            return await self.call(key, type, meta, self._clock.monotonic() + timeout + work, work)
 
     async def request_all(
         self, type: int, requests: Mapping[CopysetKey, msgspec.Struct], timeout: float
@@ -132,7 +135,7 @@ class CopysetCaller:
 
         return await gather_all([send(key) for key in requests])
 
-    async def call(self, key: CopysetKey, type: int, meta: bytes, deadline: float) -> bytes:
+    async def call(self, key: CopysetKey, type: int, meta: bytes, deadline: float, work: float = 0.0) -> bytes:
         """Send a request to the copyset's leader, following NotLeader redirects and skipping unresponsive members.
 
         Raises:
@@ -154,7 +157,7 @@ class CopysetCaller:
                     continue
                 began = self._clock.monotonic()
                 try:
-                    reply = await self._transport.call(address, type, meta, min(left, ATTEMPT_TIMEOUT))
+                    reply = await self._transport.call(address, type, meta, min(left, ATTEMPT_TIMEOUT + work))
                     self._outages.pop(address, None)
                     return reply
                 except NotLeader as error:

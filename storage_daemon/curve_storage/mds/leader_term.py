@@ -36,7 +36,7 @@ from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.broken_volumes import BrokenVolumes
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
-from curve_storage.mds.volumes.gc import FULL_DISK_INTERVAL, VolumeGarbageCollector
+from curve_storage.mds.volumes.gc import FULL_DISK_INTERVAL, SEGMENT_LIMIT_INTERVAL, VolumeGarbageCollector
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.node_liveness import NodeLiveness
 from curve_storage.mds.volumes.segments import Segments
@@ -138,7 +138,7 @@ class LeaderTerm:
             CurveError: The records are corrupt or too new, etcd is unavailable, or leadership was lost.
         """
         count = await self.context.state.load()
-        self.context.ledger.refresh()
+        await self.context.ledger.load()
         self.feature_levels.check_supported()
         await self._check_cluster_record()
         await self.version_guard.begin()
@@ -164,6 +164,7 @@ class LeaderTerm:
             self._spawn(self._loop("snapshots", cleaner.INTERVAL_SECONDS, self.snapshot_cleaner.run_once))
             self._spawn(self._loop("usage", usage.INTERVAL_SECONDS, self.meter.run_once))
             self._spawn(self._loop("full disks", FULL_DISK_INTERVAL, self.garbage_collector.relieve_full_disks))
+            self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.garbage_collector.limit_trashed_segments))
             self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
             self._spawn(
                 self._loop(

@@ -152,6 +152,7 @@ class TaskRun:
             volumes=[mds_pb2.VolumeRef(id=source.volume_id)],
             name=self.temporary_snapshot_name,
             labels={TASK_LABEL: self.task.id},
+            for_backup=self.task.kind == "backup",
         )
         snapshot = (await self.context.mds.snapshots.Create(request)).snapshots[0]
         await self.save(source=replace(source, sn=snapshot.sn, size=snapshot.size, created_ms=snapshot.created_ms))

@@ -129,7 +129,7 @@ async def take_snapshot(run: TaskRun) -> None:
     async with _open_session(run.context, source.volume_path) as session:
         directory = _split(source.volume_path)[1]
         snapshot = await capture.create(
-            session, run.temporary_snapshot_name, directory, {TASK_LABEL: run.task.id}, limited=False
+            session, run.temporary_snapshot_name, directory, {TASK_LABEL: run.task.id}, for_backup=True
         )
     await run.save(source=_with_snapshot(source, snapshot))
 

@@ -8,15 +8,16 @@ from dataclasses import replace
 
 import pytest
 
-from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolsetFull, SnapshotSpaceFull
+from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolsetFull, SnapshotSpaceFull, Unavailable
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, SnapshotRecord
+from curve_storage.mds.view import trash
 from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.mds.view.reports import DiskState
 from curve_storage.snapshot_space import PARAMETER
 from curve_storage.telemetry.claims import CLAIM_LABEL
-from curve_storage.units import GiB, MiB
+from curve_storage.units import CHUNK_SIZE, GiB, MiB, TiB
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.snapshots import VolumeUsage
 from tests.unit.mds.conftest import MiniCluster
@@ -130,6 +131,147 @@ async def test_snapshot_is_refused_at_the_limit_but_can_still_be_restored(pool: 
     await pool.snapshot("a-data", "next")
 
 
+async def test_backup_is_taken_at_the_limit_unless_backups_pile_up(pool: Pool) -> None:
+    await pool.create("a-data", 10, 10)
+    await pool.create("b-data", 70)
+    await pool.snapshot("a-data")
+    await pool.stores("a-data", 10, held=29)
+    await pool.term.snapshots.create([pool.id("a-data")], "first", timeout=1, for_backup=True)
+    await pool.stores("a-data", 10, held=30)
+    with pytest.raises(SnapshotSpaceFull):
+        await pool.term.snapshots.create([pool.id("a-data")], "second", timeout=1, for_backup=True)
+
+
+async def test_snapshots_stop_before_they_take_the_space_that_a_neighbour_was_promised(pool: Pool) -> None:
+    await pool.create("a-data", 20, 20)
+    await pool.create("b-data", 50)
+    await pool.snapshot("a-data")
+    await pool.stores("a-data", 20, held=20)
+    with pytest.raises(SnapshotSpaceFull, match="hold 20 GiB, which is more than the 10 GiB that poolset default has"):
+        await pool.snapshot("a-data", "next")
+    await pool.snapshot("b-data")
+
+
+@pytest.mark.parametrize("through_clone", [False, True])
+async def test_snapshots_of_deleted_volumes_are_limited_for_each_tenant(pool: Pool, through_clone: bool) -> None:
+    async def keep_data(number: int) -> SnapshotRecord:
+        name = f"a-{number}"
+        await pool.create(name, 10, 10)
+        if through_clone:
+            await pool.clone(name, 0, f"{name}c")
+            await pool.stores(name, 10)
+            await pool.delete(name)
+            name += "c"
+            await pool.stores(name, 0, **{f"a_{number}": 10})
+        snapshot = await pool.snapshot(name)
+        if not through_clone:
+            await pool.stores(name, 10)
+        await pool.delete(name)
+        return snapshot
+
+    snapshots = [await keep_data(number) for number in range(3)]
+    with pytest.raises(SnapshotSpaceFull, match=r"deleted volumes of its namespace hold 30 GiB, .* allows 20 GiB"):
+        await keep_data(3)
+    await pool.create("b-data", 10)
+    await pool.snapshot("b-data")
+    await pool.delete_snapshot(snapshots[0])
+    await pool.snapshot("a-3")
+
+
+async def test_deleted_volume_is_not_flattened_beyond_the_limit_of_its_tenant(pool: Pool) -> None:
+    await pool.create("a-0", 1, 1)
+    for number in range(4):
+        await pool.clone(f"a-{number}", 0, f"a-{number + 1}")
+    snapshot = await pool.snapshot("a-4")
+    await pool.stores("a-4", 0)
+    await pool.create("a-large", 30, 30)
+    await pool.snapshot("a-large")
+    await pool.stores("a-large", 30)
+    for name in ("a-4", "a-large"):
+        await pool.delete(name)
+    await pool.clone("a-4", snapshot.sn, "a-5")
+    assert not pool.tables.entries[snapshot.volume].flattening
+
+
+async def test_large_volume_that_was_restored_from_its_snapshot_returns_from_the_trash(pool: Pool) -> None:
+    await pool.create("a-old", 70, 70)
+    snapshot = await pool.snapshot("a-old")
+    await pool.stores("a-old", 70)
+    await pool.delete("a-old")
+    await pool.clone("a-old", snapshot.sn, "a-new")
+    await pool.delete_snapshot(snapshot)
+    await pool.stores("a-new", 1, unshared=1, a_old=69)
+    await pool.delete("a-new")
+    await pool.term.namespace.recover("/a-new", 0, target_path="")
+    assert pool.charged == 71
+
+
+async def test_new_leader_neither_purges_nor_refuses_on_an_estimate(pool: Pool) -> None:
+    await pool.create("a-data", 1, 1)
+    for run in range(12):
+        await pool.clone("a-data", 0, f"a-{run}")
+        await pool.stores(f"a-{run}", 1 / 64, unshared=1 / 64)
+        await pool.delete(f"a-{run}")
+    await pool.cluster.lead()
+    pool = Pool(pool.cluster)
+    pool.cluster.disks[0].state = replace(pool.cluster.disks[0].state, disk=DiskState.FULL)
+    await pool.cluster.beats()
+    await pool.term.garbage_collector.relieve_full_disks()
+    with pytest.raises(Unavailable, match="12 deleted volumes is still being measured"):
+        await pool.term.namespace.create_volume("/b-data", 98 * GiB)
+    await pool.term.meter.run_once()
+    await pool.term.namespace.create_volume("/b-data", 98 * GiB)
+    assert len(await pool.trash()) == 12
+
+
+async def test_volume_that_was_just_deleted_does_not_have_the_age_of_its_deleted_source(pool: Pool) -> None:
+    await pool.create("a-first", 30, 30)
+    await pool.clone("a-first", 0, "a-restored")
+    await pool.stores("a-first", 30)
+    await pool.delete("a-first", purge=True)
+    await pool.create("a-older", 30, 30)
+    await pool.delete("a-older")
+    await pool.delete("a-restored")
+    await pool.create("a-new", 50)
+    assert await pool.trash() == ["a-restored"]
+
+
+@pytest.mark.parametrize("cause", ["limit", "request"])
+async def test_owner_of_a_source_cannot_purge_the_share_of_the_owner_of_its_clone(pool: Pool, cause: str) -> None:
+    await pool.create("a-image", 2, 2)
+    await pool.clone("a-image", 0, "b-vm")
+    await pool.delete("b-vm")
+    await pool.stores("a-image", 2, held=2, unshared=2)
+    with suppress(PoolsetFull):
+        await (pool.snapshot("a-image") if cause == "limit" else pool.create("a-new", 98))
+    assert await pool.trash() == ["b-vm"]
+
+
+async def test_empty_clones_do_not_pile_up_in_the_trash(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trash, "_MIN_SEGMENTS_BYTES", 0)
+    for name, written in (("a-real", 0.1), ("b-empty", 0)):
+        await pool.create(name, 1, written)
+        await pool.delete(name)
+    await pool.create("a-data", 1, 1)
+    snapshot = await pool.snapshot("a-data")
+    for run in range(200):
+        await pool.clone("a-data", snapshot.sn, f"a-{run}")
+        await pool.delete(f"a-{run}")
+    await pool.term.garbage_collector.limit_trashed_segments()
+    assert set(await pool.trash()) == {"a-real", "b-empty", *(f"a-{run}" for run in range(2, 200))}
+
+
+async def test_large_disks_are_measured_less_often(pool: Pool) -> None:
+    await pool.create("a-data", 1, 0)
+    pool.tables.chunks_on[pool.cluster.disks[0].id] += 15 * TiB // CHUNK_SIZE
+    await pool.term.meter.run_once()
+    pool.cluster.usage[pool.id("a-data")] = VolumeUsage(stored=GiB)
+    for seconds, charged in ((440, 1), (20, 2)):
+        await pool.cluster.beats(seconds)
+        await pool.term.meter.run_once()
+        assert pool.charged == charged
+
+
 async def test_invalid_limit_is_rejected(pool: Pool) -> None:
     with pytest.raises(InvalidArgument, match="without a percent sign"):
         await pool.create("a-data", 1, **{PARAMETER: "50%"})
@@ -167,7 +309,7 @@ async def test_own_trash_gives_way_first_and_then_what_exceeds_the_share_of_othe
     assert await pool.trash() == ["b-newest", "b-older", "b-oldest", "c-small"]
     await pool.term.namespace.extend("/a-1", 0, 60 * GiB)
     assert await pool.trash() == ["b-newest", "b-older", "c-small"]
-    with pytest.raises(PoolsetFull):
+    with pytest.raises(PoolsetFull, match="trash of other tenants takes 6 GiB"):
         await pool.create("a-2", 35)
     assert await pool.trash() == ["b-newest", "b-older", "c-small"]
     await pool.create("a-2", 34)

@@ -13,7 +13,7 @@ from curve_storage.telemetry import claims
 from curve_storage.units import format_size
 
 
-async def check(metadata: MetadataClient, filesystem: str, quota_dir: int) -> None:
+async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, for_backup: bool = False) -> None:
     """Raise SnapshotSpaceFull unless a quota directory may get another snapshot. Raises CurveError.
 
     A directory that has just been deleted passes, and the capture then reports that.
@@ -23,7 +23,9 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int) -> No
         return
     name = directory.labels.get(claims.CLAIM_LABEL) or f"{filesystem}/{os.fsdecode(directory.name)}"
     if directory.usage.max_bytes:
-        snapshot_space.check_limit(name, space.held, directory.usage.max_bytes, directory.labels)
+        snapshot_space.check_limit(name, space.held, directory.usage.max_bytes, directory.labels, for_backup=for_backup)
+    if for_backup:
+        return
     # Without this limit, deleting and recreating a PVC would start its account afresh while its snapshots remain.
     if space.deleted_limit is not None and space.held_by_deleted > space.deleted_limit:
         raise SnapshotSpaceFull(

@@ -54,12 +54,11 @@ async def create(
     source: str | None,
     labels: Mapping[str, str] | None = None,
     *,
-    limited: bool = True,
+    for_backup: bool = False,
 ) -> Snapshot:
     """Take a snapshot of the quota directory `source`, or with None of the file system. An existing one is returned.
 
-    Without `limited`, it is taken whatever the directory's snapshots hold. That is for a backup, which deletes its
-    snapshot when it ends.
+    With `for_backup`, it is taken even at the limit; see `snapshot_space.check_limit`.
 
     Raises:
         SnapshotSpaceFull: The quota directory's snapshots hold too much.
@@ -73,7 +72,7 @@ async def create(
             todo="Use up to 255 letters, digits and the characters _ . : - and begin with a letter or a digit",
         )
     if (snapshot := await catalog.find(session.metadata, name)) is None:
-        async with temporary(session, source, limited=limited) as taken:
+        async with temporary(session, source, for_backup=for_backup) as taken:
             taken.name, taken.labels = name, dict(labels or {})
             snapshot = (await session.metadata.execute(ROOT_INO, CommitSnapshot(taken))).snapshot
     assert snapshot is not None
@@ -88,14 +87,14 @@ async def create(
 
 @asynccontextmanager
 async def temporary(
-    session: MaintenanceSession, source: str | None, *, limited: bool = True
+    session: MaintenanceSession, source: str | None, *, for_backup: bool = False
 ) -> AsyncIterator[Snapshot]:
     """Provide a new snapshot that has no name, and abandon it on exit. Raises as `create`."""
     metadata, backoff, cause = session.metadata, Backoff(0.1, 5.0), ""
     for _ in range(_MAX_ATTEMPTS):
         quota_dir = 0 if source is None else (await quotas.get(metadata, session.filesystem.name, source)).ino
-        if quota_dir and limited:
-            await admission.check(metadata, session.filesystem.name, quota_dir)
+        if quota_dir:
+            await admission.check(metadata, session.filesystem.name, quota_dir, for_backup=for_backup)
         partitions = [ino >> INO_BITS for ino in ([quota_dir] if quota_dir else metadata.partition_inos)]
         snapshot = Snapshot(secrets.randbits(63), "", os.fsencode(source or ""), 0, partitions)
         try:

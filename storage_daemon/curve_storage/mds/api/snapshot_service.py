@@ -76,6 +76,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
                 group=request.group,
                 unique_name=request.unique_name,
                 skip_flush=request.skip_flush,
+                for_backup=request.for_backup,
                 labels=dict(request.labels),
                 timeout=time_left(context),
             )

@@ -14,6 +14,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import TRASH_ID, EntryRecord
 from curve_storage.mds.state.segment_table import VolumeSegments
 from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.units import CHUNK_SIZE, format_size
 
 LONG_CHAIN = 4
@@ -43,6 +44,12 @@ def needs_flattening(tables: Tables, entry: EntryRecord) -> bool:
         if reader.flattening or length == LONG_CHAIN:
             return not reader.flattening
     return False
+
+
+def may_grow(context: MdsContext, entry: EntryRecord) -> bool:
+    """Return whether flattening may add to a volume. A deleted one has no size that would pay for the copy."""
+    totals = context.ledger.totals(entry.poolset, tenant_of(entry.owner, entry.labels))
+    return entry.parent != TRASH_ID or totals.kept <= totals.limit
 
 
 def check_chain(tables: Tables, source: EntryRecord, where: str) -> None:

@@ -152,7 +152,7 @@ class Clones:
             await self._namespace.insert(entry, parent, target.path)
         context.on_event("volume_cloned", {"volume": entry.id, "path": target.path, "origin": origin.name})
         # Flattening the source instead of the clone serves all of its clones, and frees the deleted volumes before it.
-        if admission.needs_flattening(tables, source := tables.entries[volume]):
+        if admission.needs_flattening(tables, source := tables.entries[volume]) and admission.may_grow(context, source):
             await context.state.commit(replace(source, flattening=True))
         return entry
 

@@ -100,6 +100,7 @@ class Snapshots:
         group: bool = False,
         unique_name: bool = False,
         skip_flush: bool = False,
+        for_backup: bool = False,
         labels: dict[str, str] | None = None,
     ) -> list[SnapshotRecord]:
         """Take a snapshot of each volume at the same instant, or return the snapshots that have this name already.
@@ -120,7 +121,9 @@ class Snapshots:
         unique_name = unique_name or bool(group_name)
         if existing := self._find_existing(volumes, name, group_name, unique_name):
             return existing
-        flushed = await gather_all([self.prepare(volume, skip_flush=skip_flush) for volume in volumes])
+        flushed = await gather_all(
+            [self.prepare(volume, skip_flush=skip_flush, for_backup=for_backup) for volume in volumes]
+        )
         drafts = [
             SnapshotRecord(volume=volume, name=name, group=group_name, flushed=done, labels=labels or {})
             for volume, done in zip(volumes, flushed, strict=True)
@@ -150,12 +153,12 @@ class Snapshots:
             )
         return sorted(found, key=lambda each: volumes.index(each.volume))
 
-    async def prepare(self, volume: int, *, skip_flush: bool = False) -> bool:
+    async def prepare(self, volume: int, *, skip_flush: bool = False, for_backup: bool = False) -> bool:
         """Check that the volume may have another snapshot, and have its cache written back.
 
         Return whether no earlier write can still be in a cache.
         """
-        await self._meter.check_limit(self._check_ready(volume))
+        await self._meter.check_limit(self._check_ready(volume), for_backup=for_backup)
         entry = self._check_ready(volume)
         if not self._sessions.live_writers(volume) and (entry.read_only_attach or not entry.attached_node):
             return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from contextlib import suppress
 
@@ -11,19 +12,25 @@ from msgspec.structs import replace
 from curve_storage import snapshot_space
 from curve_storage.aio.pacing import batches
 from curve_storage.aio.tasks import gather_all
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, SnapshotSpaceFull
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
-from curve_storage.mds.view.ledger import Need
+from curve_storage.mds.view.ledger import Need, tenant_of
 from curve_storage.telemetry.claims import CLAIM_LABEL
+from curve_storage.units import CHUNK_SIZE, TiB, format_size
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import LayerStatus, VolumeRequest, VolumeUsage
 
 INTERVAL_SECONDS = 3.0
 _MEASURE_EVERY_SECONDS = 30.0
+_BYTES_PER_DISK_AND_INTERVAL = TiB
+_BYTES_PER_INTERVAL = 64 * TiB
+"""With more allocated on one disk or in the cluster, the interval grows so that the share of CPU time does not."""
 _TIMEOUT_SECONDS = 2.0
+_SECONDS_PER_CHUNK = 0.0005
+"""How long a busy chunkserver may take to measure a chunk that has many layers."""
 _CONCURRENT_COPYSETS = 8
 _decode_usage = msgspec.msgpack.Decoder(dict[int, VolumeUsage]).decode
 
@@ -46,16 +53,25 @@ class SpaceMeter:
         self._caller = caller
         # The volumes that the running `measure_all` has yet to record, as they were when it began.
         self._unrecorded: dict[int, EntryRecord] = {}
-        self._next_measurement = 0.0
+        self._last_measurement = -math.inf
 
     async def run_once(self) -> None:
         """Measure all volumes if that is due. A new leader tries again at once while the copysets are reporting in."""
         context = self._context
         now = context.clock.monotonic()
-        if now >= self._next_measurement:
+        if now - self._last_measurement >= self._interval():
             is_complete = await self.measure_all()
             if is_complete or now - context.monitor.started >= _MEASURE_EVERY_SECONDS:
-                self._next_measurement = now + _MEASURE_EVERY_SECONDS
+                self._last_measurement = now
+
+    def _interval(self) -> float:
+        """Return the seconds between two measurements of all volumes."""
+        context, tables = self._context, self._tables
+        if any(context.ledger.totals(pool.poolset).estimates for pool in context.block_pools()):
+            return _MEASURE_EVERY_SECONDS
+        on_one_disk = max(tables.chunks_on.values(), default=0) * CHUNK_SIZE / _BYTES_PER_DISK_AND_INTERVAL
+        in_cluster = sum(tables.chunks_in.values()) * CHUNK_SIZE / _BYTES_PER_INTERVAL
+        return _MEASURE_EVERY_SECONDS * max(1, on_one_disk, in_cluster)
 
     async def measure(self, volume: int) -> None:
         """Measure one volume now."""
@@ -102,8 +118,9 @@ class SpaceMeter:
         record, context = self._tables.copysets.get(key), self._context
         if record is not None and context.monitor.is_available(record, context.clock.monotonic()):
             meta = msgspec.msgpack.encode(VolumeRequest(group_id(*key), 0))
+            work = self._tables.chunks_in[key] * _SECONDS_PER_CHUNK
             with suppress(CurveError):
-                return await self._caller.request(key, MessageType.USAGE, meta, _TIMEOUT_SECONDS)
+                return await self._caller.request(key, MessageType.USAGE, meta, _TIMEOUT_SECONDS, work=work)
         return None
 
     async def _remove_forged_snapshot(self, volume: int, usage: VolumeUsage) -> None:
@@ -129,10 +146,10 @@ class SpaceMeter:
                 total.update(reply.layer_bytes)
         return total
 
-    async def check_limit(self, entry: EntryRecord) -> None:
+    async def check_limit(self, entry: EntryRecord, *, for_backup: bool = False) -> None:
         """Raise SnapshotSpaceFull if a volume's snapshots hold too much for another one to be taken.
 
-        From half of the limit on, its clones in the trash give way if they keep snapshots that have been deleted. If it
+        From half of the limit on, its tenant's clones in the trash give way if they keep its deleted snapshots. If it
         is at the limit because of its deleted sources, it is flattened, so that a later request succeeds.
         """
         if entry.sn:
@@ -142,12 +159,38 @@ class SpaceMeter:
         # Otherwise a volume that is cloned and deleted again and again could keep any amount of data.
         held = own + ledger.held_by_deleted_sources(entry.id)
         if 2 * held >= limit:
-            self._displace_trashed_clones(entry.id)
+            self._displace_trashed_clones(entry)
         if own < limit <= held:
             await self._start_flattening(entry.id)
         claim = entry.labels.get(CLAIM_LABEL)
         name = f"PVC {claim}" if claim else f"volume {self._tables.path(entry)}"
-        snapshot_space.check_limit(name, held, entry.size, entry.labels)
+        snapshot_space.check_limit(name, held, entry.size, entry.labels, for_backup=for_backup)
+        if not for_backup:
+            self._check_deleted_volumes(entry, name)
+            self._check_poolset(entry, name, own)
+
+    def _check_deleted_volumes(self, entry: EntryRecord, name: str) -> None:
+        """Keep a tenant from starting afresh by deleting and recreating a volume while its snapshots remain."""
+        tenant = tenant_of(entry.owner, entry.labels)
+        totals = self._context.ledger.totals(entry.poolset, tenant)
+        if totals.kept > totals.limit:
+            raise SnapshotSpaceFull(
+                f"cannot take a snapshot or clone of {name}: the snapshots of the deleted volumes of its "
+                f"{tenant.split()[0]} hold {format_size(totals.kept)}, and {snapshot_space.PARAMETER} allows "
+                f"{format_size(totals.limit)} for the existing ones",
+                where=name,
+                todo="Delete snapshots of the deleted PVCs or volumes. `curve snapshot list --all` lists them",
+            )
+
+    def _check_poolset(self, entry: EntryRecord, name: str, held: int) -> None:
+        """Stop the growth of a volume's snapshots before they take space that other volumes have been promised."""
+        if held and held > (left := self._context.unprovisioned_bytes(entry.poolset)):
+            raise SnapshotSpaceFull(
+                f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(held)}, which is more "
+                f"than the {format_size(left)} that poolset {entry.poolset} has left for all volumes",
+                where=name,
+                todo="Delete some of its snapshots and their clones, add chunkservers, or raise over_provisioning",
+            )
 
     async def _start_flattening(self, volume: int) -> None:
         async with self._context.locks.hold(volume):
@@ -155,12 +198,14 @@ class SpaceMeter:
             if entry is not None and entry.sources and not entry.flattening:
                 await self._context.state.commit(replace(entry, flattening=True))
 
-    def _displace_trashed_clones(self, volume: int) -> None:
-        ledger = self._context.ledger
+    def _displace_trashed_clones(self, entry: EntryRecord) -> None:
+        ledger, tenant = self._context.ledger, tenant_of(entry.owner, entry.labels)
         displaced: set[int] = set()
-        for snapshot in self._tables.snapshots_of(volume):
+        for snapshot in self._tables.snapshots_of(entry.id):
             clones = self._tables.dependants_of(snapshot) if snapshot.hidden else []
             accounts = (ledger.account(clone.id) for clone in clones)
             if all(account is not None and account.need is not Need.IN_USE for account in accounts):
-                displaced.update(*(ledger.purged_with(clone.id) for clone in clones))
+                together = {each for clone in clones for each in ledger.purged_with(clone.id)}
+                if ledger.tenants_of(together) == {tenant}:
+                    displaced |= together
         self._context.displace(sorted(displaced))

@@ -109,19 +109,25 @@ def unprovisioned_bytes(*, capacity: int, provisioned: int, over_provisioning: f
 
 
 def check_provisioning(
-    *, poolset: str, capacity: int, provisioned: int, requested: int, over_provisioning: float
+    *, poolset: str, capacity: int, provisioned: int, requested: int, over_provisioning: float, protected: int = 0
 ) -> None:
-    """Raise PoolsetFull if the poolset has too little unprovisioned space for the requested number of bytes."""
+    """Raise PoolsetFull if the poolset has too little unprovisioned space for the requested number of bytes.
+
+    `protected` is the part of `provisioned` that is in the trash, but does not give way to this request.
+    """
     remaining = unprovisioned_bytes(capacity=capacity, provisioned=provisioned, over_provisioning=over_provisioning)
     if requested <= remaining:
         return
+    todo = "Add chunkservers, delete volumes or snapshots, or raise over_provisioning of the MDS"
+    if provisioned - protected + requested <= capacity * over_provisioning:
+        todo += f". The trash of other tenants takes {format_size(protected)}; to empty it: curve volume purge"
     raise PoolsetFull(
         f"cannot provision {format_size(requested)}: poolset {poolset} has a usable capacity of "
         f"{format_size(capacity)}, of which {format_size(provisioned)} is provisioned to volumes and "
         f"{format_size(remaining)} is left"
         + (f" (over-provisioning {over_provisioning:g})" if over_provisioning != 1 else ""),
         where=f"poolset {poolset}",
-        todo="Add chunkservers, delete volumes or snapshots, or raise over_provisioning of the MDS",
+        todo=todo,
     )
 
 

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
+from curve_storage import snapshot_space
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, TRASH_ID, EntryRecord
 from curve_storage.mds.state.tables import Tables
@@ -34,9 +37,12 @@ class Account(NamedTuple):
         snapshot_need: Why the data of its snapshots is kept.
         held: What it stores only for its snapshots.
         reclaimable: By how much `charged` falls when the volumes that `SpaceLedger.purged_with` returns are purged.
-        deleted_ms: When the volume or else the last of its clones was deleted.
+        deleted_ms: When the volume or the last of the deleted clones that need its data was deleted.
         sources: The volumes whose snapshots it depends on.
         shared: What a volume that is not deleted reads from other volumes, by their IDs.
+        limit: What a volume that is not deleted may hold.
+        kept: What a deleted volume has been measured to store for snapshots and clones that are in use.
+        is_estimate: It is deleted and charged for all its segments, because its measurement is outstanding.
     """
 
     poolset: str
@@ -49,14 +55,22 @@ class Account(NamedTuple):
     deleted_ms: int
     sources: frozenset[int]
     shared: dict[int, int]
+    limit: int
+    kept: int
+    is_estimate: bool
 
 
-class Totals(NamedTuple):
-    """The sums of the accounts in a poolset."""
+@dataclass(slots=True)
+class Totals:
+    """The sums of the accounts in a poolset, or of those of one tenant there. The first two are counts."""
 
+    accounts: int = 0
+    estimates: int = 0
     charged: int = 0
     held: int = 0
     reclaimable: int = 0
+    limit: int = 0
+    kept: int = 0
 
 
 def tenant_of(owner: str, labels: dict[str, str]) -> str:
@@ -72,7 +86,8 @@ class SpaceLedger:
         self._tables = tables
         self._changed = tables.changed_volumes = set(tables.entries)
         self._accounts: dict[int, Account] = {}
-        self._totals: dict[str, Totals] = {}
+        # By poolset and tenant. The tenant "" stands for all.
+        self._totals: dict[tuple[str, str], Totals] = {}
         # The usage of each volume, with the `deleted_ms` that it had when the measurement began.
         self._measured: dict[int, tuple[VolumeUsage, int]] = {}
         # For each volume, the bytes that each of its clones reads from it.
@@ -115,12 +130,12 @@ class SpaceLedger:
         self.refresh()
         return self._accounts.get(volume)
 
-    def totals(self, poolset: str) -> Totals:
+    def totals(self, poolset: str, tenant: str = "") -> Totals:
         self.refresh()
-        return self._totals.get(poolset, Totals())
+        return self._totals.get((poolset, tenant), Totals())
 
     def reclaimable_accounts(self, poolset: str) -> dict[int, Account]:
-        """Return the accounts in a poolset whose charge would fall if the trash were purged, by volume ID."""
+        """Return the accounts in a poolset whose charge is known to fall if the trash is purged, by volume ID."""
         self.refresh()
         return {each: self._accounts[each] for each in self._reclaimable if self._accounts[each].poolset == poolset}
 
@@ -136,6 +151,10 @@ class SpaceLedger:
                 waiting += {clone.id for clone in self._clones_of(entry.id)} - found
         return found
 
+    def tenants_of(self, volumes: Iterable[int]) -> set[str]:
+        self.refresh()
+        return {self._accounts[each].tenant for each in volumes}
+
     def held_by_deleted_sources(self, volume: int) -> int:
         """Return the charges of the deleted volumes that remain only for clones, and from which this one descends."""
         self.refresh()
@@ -148,18 +167,32 @@ class SpaceLedger:
                 if entry is not None and entry.parent == TRASH_ID and not self._tables.count_snapshots(source):
                     found.add(source)
                     waiting.append(source)
-        return sum(self._accounts[each].charged - self._accounts[each].reclaimable for each in found)
+        return sum(self._accounts[each].kept for each in found)
 
     def inheritance(self, source: int, size: int) -> int:
         """Return by how much the charges of deleted volumes fall if a snapshot of `source` of this size is cloned."""
         self.refresh()
+        return self._inheritance(self._estimate_shared([source], size))
+
+    def inheritance_on_recovery(self, entry: EntryRecord) -> int:
+        """Return by how much the charges of a clone's deleted sources fall if it is recovered from the trash."""
+        self.refresh()
+        return self._inheritance(self._shared(entry))
+
+    def _inheritance(self, shared: dict[int, int]) -> int:
         return sum(
-            max(0, shared - self._inherited(volume))
-            for volume, shared in self._estimate_shared([source], size).items()
-            if self._tables.entries[volume].parent == TRASH_ID
+            max(0, size - self._inherited(volume))
+            for volume, size in shared.items()
+            if volume in self._tables.entries and self._tables.entries[volume].parent == TRASH_ID
         )
 
     # ---- Accounting
+
+    async def load(self) -> None:
+        """Compute all accounts for the first time. Other tasks run in between."""
+        async for volume in cooperatively(sorted(self._changed, reverse=True)):
+            self._changed.discard(volume)
+            self._update(volume)
 
     def refresh(self) -> None:
         """Bring the accounts up to date. All queries do this."""
@@ -190,44 +223,66 @@ class SpaceLedger:
                     del self._readers[source]
         if new is not None:
             self._accounts[volume] = new
-            if new.reclaimable:
+            if new.reclaimable and not new.is_estimate:
                 self._reclaimable.add(volume)
             self._book(new, 1)
             for source, size in new.shared.items():
                 self._readers.setdefault(source, {})[volume] = size
 
     def _book(self, account: Account, sign: int) -> None:
-        charged, held, reclaimable = self._totals.get(account.poolset, Totals())
-        self._totals[account.poolset] = Totals(
-            charged + sign * account.charged, held + sign * account.held, reclaimable + sign * account.reclaimable
-        )
+        for key in ((account.poolset, ""), (account.poolset, account.tenant)):
+            totals = self._totals[key] = self._totals.get(key) or Totals()
+            totals.accounts += sign
+            totals.estimates += sign * account.is_estimate
+            totals.charged += sign * account.charged
+            totals.held += sign * account.held
+            totals.reclaimable += sign * account.reclaimable
+            totals.limit += sign * account.limit
+            totals.kept += sign * account.kept
+            if not totals.accounts:
+                del self._totals[key]
         self._changed.update(account.sources, account.shared)
 
     def _compute(self, entry: EntryRecord) -> Account:
         usage, snapshot_need = self._usage_or_estimate(entry), self._snapshot_need(entry)
         sources = frozenset(source for source, _ in entry.sources) - {entry.id}
         need, deleted_ms, shared = Need.IN_USE, entry.deleted_ms, {}
-        charged = reclaimable = 0
+        charged = reclaimable = limit = kept = 0
+        if snapshot_need is Need.TRASH:
+            deleted_ms = max(deleted_ms, *(self._accounts[each.id].deleted_ms for each in self._clones_of(entry.id)))
         if entry.parent != TRASH_ID:
-            charged = entry.size + usage.held
+            charged, limit = entry.size + usage.held, snapshot_space.limit_of(entry.size, entry.labels)
             if snapshot_need is Need.TRASH:
-                reclaimable, deleted_ms = usage.held, max(each.deleted_ms for each in self._clones_of(entry.id))
+                reclaimable = usage.held
             elif snapshot_need is Need.NONE and any(self._clones_of(entry.id)):
                 charged = entry.size
-            shared = usage.shared if entry.id in self._measured else self._estimate_shared(sources, entry.size)
+            shared = self._shared(entry)
         elif (restore_findings.TRASHED, entry.id) in self._tables.findings:
             charged = usage.stored
         elif snapshot_need is Need.IN_USE:
             reclaimable = 0 if self.is_purged(entry) else usage.unshared
-            charged = max(0, usage.stored - usage.unshared - self._inherited(entry.id)) + reclaimable
+            kept = max(0, usage.stored - usage.unshared - self._inherited(entry.id))
+            charged = kept + reclaimable
         elif snapshot_need is Need.TRASH or not self.is_purged(entry):
             need, charged, reclaimable = Need.TRASH, usage.stored, usage.stored
         else:
             need = Need.NONE
-        tenant = tenant_of(entry.owner, entry.labels)
+        is_estimate = entry.parent == TRASH_ID and charged > 0 and self._awaits_measurement(entry)
         return Account(
-            entry.poolset, tenant, need, snapshot_need, charged, usage.held, reclaimable, deleted_ms, sources, shared
-        )
+            entry.poolset, tenant_of(entry.owner, entry.labels), need, snapshot_need, charged, usage.held, reclaimable,
+            deleted_ms, sources, shared, limit, 0 if is_estimate else kept, is_estimate,
+        )  # fmt: skip
+
+    def _awaits_measurement(self, entry: EntryRecord) -> bool:
+        # A volume that is purged during a rollback stays incomplete, and is never measured.
+        if entry.pending_clone and entry.status == DELETING:
+            return False
+        return entry.id not in self._measured or self._measured[entry.id][1] != entry.deleted_ms
+
+    def _shared(self, entry: EntryRecord) -> dict[int, int]:
+        if entry.id in self._measured:
+            return self._measured[entry.id][0].shared
+        return self._estimate_shared({source for source, _ in entry.sources} - {entry.id}, entry.size)
 
     def _snapshot_need(self, entry: EntryRecord) -> Need:
         if any(not each.hidden for each in self._tables.snapshots.get(entry.id, {}).values()):

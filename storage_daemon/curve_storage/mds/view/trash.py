@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
-from curve_storage.mds.view.ledger import SpaceLedger
+from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.view.ledger import Need, SpaceLedger
+from curve_storage.units import TiB
 
 PROTECTED_FRACTION = 0.1
 """The part of a poolset's capacity that the tenants with volumes in the trash divide equally into their shares."""
+_MIN_SEGMENTS_BYTES = TiB
+"""The size of the segments that even the smallest poolset keeps in its trash."""
 
 
 def choose_to_purge(
@@ -26,23 +30,52 @@ def choose_to_purge(
     Both are taken oldest first. `may_purge` can exclude a set of volumes that would have to be purged together.
     """
     accounts = ledger.reclaimable_accounts(poolset)
-    share = capacity * PROTECTED_FRACTION / max(1, len({each.tenant for each in accounts.values()}))
+    groups = {volume: ledger.purged_with(volume) for volume in accounts}
+    # Data counts towards the share of a tenant that would lose a volume with it, which may be the owner of a clone.
+    losers = {volume: ledger.tenants_of(together) for volume, together in groups.items()}
+    share = capacity * PROTECTED_FRACTION / max(1, len(set().union(*losers.values())))
     protected: Counter[str] = Counter()
     candidates = []
     for volume in sorted(accounts, key=lambda each: (accounts[each].deleted_ms, each), reverse=True):
-        account = accounts[volume]
-        if account.tenant != tenant and protected[account.tenant] + account.reclaimable <= share:
-            protected[account.tenant] += account.reclaimable
+        account, others = accounts[volume], sorted(losers[volume] - {tenant})
+        if with_room := [each for each in others if protected[each] + account.reclaimable <= share]:
+            protected[with_room[0]] += account.reclaimable
         else:
-            candidates.append((account.tenant != tenant, account.deleted_ms, volume))
+            candidates.append((bool(others), account.deleted_ms, volume))
     chosen: set[int] = set()
     counted: set[int] = set()
     freed = 0
     for _, _, volume in sorted(candidates):
         if freed >= wanted:
             break
-        if may_purge(together := ledger.purged_with(volume)):
+        if may_purge(together := groups[volume]):
             chosen |= together
             freed += sum(accounts[each].reclaimable for each in {volume, *together} - counted if each in accounts)
             counted |= {volume, *together}
     return sorted(chosen), freed
+
+
+def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, poolset: str, provisionable: int) -> list[int]:
+    """Return the volumes to purge so that the trash has at most twice as many segments as a full poolset.
+
+    A deleted clone is charged next to nothing, but its chunks take memory on the MDS and on the chunkservers. The
+    tenant with the most segments in the trash loses its emptiest volumes.
+    """
+    sizes: Counter[str] = Counter()
+    volumes: dict[str, list[tuple[float, int, int]]] = {}
+    for entry in tables.trashed():
+        if entry.poolset == poolset and not ledger.is_purged(entry) and (size := tables.allocated(entry.id)):
+            account = ledger.account(entry.id)
+            if account is not None and account.need is Need.TRASH and not account.is_estimate:
+                sizes[account.tenant] += size
+                volumes.setdefault(account.tenant, []).append((account.charged / size, entry.deleted_ms, entry.id))
+    excess = sizes.total() - max(_MIN_SEGMENTS_BYTES, 2 * provisionable)
+    for each in volumes.values() if excess > 0 else ():
+        each.sort(reverse=True)
+    chosen = []
+    while excess > 0:
+        tenant = max(sizes, key=sizes.__getitem__)
+        chosen.append(volume := volumes[tenant].pop()[2])
+        sizes[tenant] -= tables.allocated(volume)
+        excess -= tables.allocated(volume)
+    return chosen

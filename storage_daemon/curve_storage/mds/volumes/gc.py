@@ -32,6 +32,7 @@ MAX_RECENTLY_REMOVED = 1000
 """The number of recently removed volume IDs that are included in heartbeat replies."""
 FULL_DISK_INTERVAL = 10.0
 """Seconds between two purges for full disks, in which the heartbeats come to show the effect of the first."""
+SEGMENT_LIMIT_INTERVAL = 30.0
 _MIN_FREE_FRACTION = 0.02
 
 
@@ -71,6 +72,14 @@ class VolumeGarbageCollector:
             wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * _MIN_FREE_FRACTION)
             capacity, helps = context.poolset_capacity(pool.poolset), partial(self._have_data_in, copysets)
             context.displace(trash.choose_to_purge(context.ledger, pool.poolset, capacity, wanted, may_purge=helps)[0])
+        await self._purge_displaced()
+
+    async def limit_trashed_segments(self) -> None:
+        """Purge nearly empty volumes, such as temporary clones, if the metadata of the trash has grown too large."""
+        context = self._context
+        for poolset in sorted({pool.poolset for pool in context.block_pools()}):
+            provisionable = int(context.poolset_capacity(poolset) * context.config.over_provisioning)
+            context.displace(trash.choose_to_limit_segments(context.ledger, context.tables, poolset, provisionable))
         await self._purge_displaced()
 
     def _is_about_to_be_full(self, disk: int) -> bool:

@@ -379,7 +379,10 @@ class Namespace:
             account = self._context.ledger.account(entry.id)
             assert account is not None
             growth = max(0, entry.size + account.held - account.charged)
-            with self._context.reserve_space(entry.poolset, growth, account.tenant, recovered=entry.id):
+            inherited = self._context.ledger.inheritance_on_recovery(entry)
+            with self._context.reserve_space(
+                entry.poolset, growth, account.tenant, inherited=inherited, recovered=entry.id
+            ):
                 changed = msgspec.structs.replace(
                     entry, parent=parent.id, name=names[-1], original_path="", deleted_ms=0
                 )

@@ -77,7 +77,7 @@ async def test_limit_refuses_only_the_next_snapshot_or_clone_of_that_claim(
     await trees.truncate(f"a/{count}")
     await trees.write("a/still-writable")
     await restore.restore(trees.session, "0", Target("restored"))
-    await capture.create(trees.session, "backup", "a", limited=False)
+    await capture.create(trees.session, "backup", "a", for_backup=True)
     await add_claim(trees, "b")
     await capture.create(trees.session, "neighbour", "b")
     for name in ("backup", *map(str, range(1, count))):
