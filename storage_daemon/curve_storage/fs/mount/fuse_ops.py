@@ -147,7 +147,7 @@ class FilesystemOperations(Operations):
         inode = self._files.local_view(reply.inode)
         await self._files.invalidate_stale_pages(inode)
         if inode.is_directory:
-            self._moved.on_lookup(request.pid, inode)
+            await self._moved.before_entry(request.pid, inode)
         return self._entry(ino, name, inode, answer)
 
     async def _create_inode(

@@ -6,7 +6,8 @@ that a path leaves, however, and so requests its attributes after the move. The 
 looked up the new path itself.
 
 The kernel cannot move the directory at all during a rename between two directories, because both need the same lock. It
-then repeats the call once, beginning with the permissions of the parents. The mount delays that reply in the same way.
+then repeats the call once, and first looks up the parents or requests their attributes. The mount delays those replies
+in the same way.
 """
 
 from __future__ import annotations
@@ -43,8 +44,9 @@ class MovedDirectories:
         self._found: dict[int, Inode] = {}
         """For each thread, the moved directory that its last lookup has found."""
 
-    def on_lookup(self, thread: int, directory: Inode) -> None:
-        """Record that a thread has looked up a directory. Call this before `parents` is updated."""
+    async def before_entry(self, thread: int, directory: Inode) -> None:
+        """Prepare the reply to a thread's lookup of a directory. Call this before `parents` is updated."""
+        await self._follow_child(thread, directory)
         if self._mount_point and self.parents.get(directory.ino, directory.parent) != directory.parent:
             if len(self._found) >= _MAX_THREADS:
                 del self._found[next(iter(self._found))]
@@ -52,9 +54,12 @@ class MovedDirectories:
             self._files.kernel.invalidate_attributes(directory.parent)
 
     async def before_attributes(self, thread: int, directory: Inode) -> None:
-        """Update the location of a directory, and of the child that the thread has found in it, if they have moved."""
+        """Prepare the reply to a thread's request for the attributes of a directory."""
         if self.may_have_moved(directory):
             await self._follow(directory)
+        await self._follow_child(thread, directory)
+
+    async def _follow_child(self, thread: int, directory: Inode) -> None:
         if thread in self._found and self._found[thread].parent == directory.ino:
             await self._follow(self._found.pop(thread))
 
