@@ -9,7 +9,9 @@ import pytest
 
 from curve_csi.block.volume_id import DIRECTORY as CSI_DIRECTORY
 from curve_operator.names import STORE_DIRECTORY
+from curve_storage import snapshot_space
 from curve_storage.client.copyset_client import CopysetClient
+from curve_storage.errors import SnapshotSpaceFull
 from curve_storage.mds.snapshots import admission
 from curve_storage.mds.state.restore_findings import LOST_AND_FOUND
 from curve_storage.proto import mds_pb2
@@ -164,3 +166,15 @@ def test_lazy_clone_that_cannot_share_its_source_becomes_a_full_copy(monkeypatch
         assert not admin.world.term().namespace.lookup(["d"]).sources and await admin.snapshots() == []
 
     run_scenario(scenario)
+
+
+@simulated
+async def test_volume_at_its_limit_is_still_backed_up(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "abc.")
+    request = mds_pb2.UpdateVolumeRequest(volume=mds_pb2.VolumeRef(path="/v"), labels={snapshot_space.PARAMETER: "0"})
+    await admin.call(admin.mds.namespace.UpdateVolume, request)
+    with pytest.raises(SnapshotSpaceFull):
+        await admin.snapshot("/v@s")
+    await service.restore(await service.back_up("/v"), "/restored")
+    await admin.expect({"/restored": "abc."})
