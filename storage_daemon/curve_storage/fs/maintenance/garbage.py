@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from curve_storage.aio.tasks import gather_or_cancel
@@ -11,7 +11,7 @@ from curve_storage.errors import CurveError, Unavailable
 from curve_storage.fs.client.data.object_io import object_names
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol.requests.gc import CollectGarbage, GarbageSlice, GetGcWork
-from curve_storage.fs.protocol.requests.space import GetSpace
+from curve_storage.fs.protocol.requests.space import GetSpace, SpaceReply
 from curve_storage.objectstore.api import MARKER_NAME
 
 MAX_CONCURRENT_DELETIONS: Final = 8
@@ -21,6 +21,14 @@ _PACED_BATCH_SLICES: Final = 64
 _PAUSE_PER_DELETION: Final = 2
 """The length of the pause between two slowed-down delete requests, as a multiple of the first one's duration."""
 _MAX_PAUSE_SECONDS: Final = 0.2
+_MAX_WAITING: Final = 64
+
+
+def find_waiting(space: SpaceReply) -> list[int]:
+    """Return the quota directories for `CollectGarbage.waiting`."""
+    found = [each for each in space.directories if each.urgent and each.usage.unlinked]
+    found.sort(key=lambda each: (each.throttled, each.usage.unlinked), reverse=True)
+    return [each.quota_dir for each in found[:_MAX_WAITING]]
 
 
 async def collect(session: MaintenanceSession, *, early: bool = False) -> int:
@@ -35,17 +43,22 @@ async def collect(session: MaintenanceSession, *, early: bool = False) -> int:
 
 
 async def collect_batch(
-    session: MaintenanceSession, partition_ino: int, *, early: bool, is_paced: Callable[[], bool] = lambda: False
+    session: MaintenanceSession,
+    partition_ino: int,
+    *,
+    early: bool,
+    waiting: Sequence[int] = (),
+    is_paced: Callable[[], bool] = lambda: False,
 ) -> int | None:
     """Collect one batch of a partition's garbage, and return the bytes deleted, or None if nothing was due.
 
-    With `early`, the retention period is not awaited. While `is_paced` returns True, objects are deleted a few at a
+    `early` and `waiting` are as in `CollectGarbage`. While `is_paced` returns True, objects are deleted a few at a
     time, so that the requests of applications do not queue behind them.
 
     Raises CurveError if the store or the metaservers are unavailable, or if the store refuses to delete some objects.
     Those are postponed, so they do not block the others.
     """
-    due = await session.metadata.query(partition_ino, GetGcWork(early))
+    due = await session.metadata.query(partition_ino, GetGcWork(early, list(waiting)))
     if not (due.garbage or due.inodes_due):
         return None
     if is_paced():
@@ -54,7 +67,7 @@ async def collect_batch(
         due.garbage = due.garbage[:batch_size]
     failures = await _delete_objects(session, due.garbage, is_paced)
     deleted = [entry.key for entry in due.garbage if entry.key not in failures]
-    await session.metadata.execute(partition_ino, CollectGarbage(deleted, list(failures), early))
+    await session.metadata.execute(partition_ino, CollectGarbage(deleted, list(failures), early, list(waiting)))
     if (failure := next(iter(failures.values()), None)) is not None:
         raise Unavailable(
             f"some objects could not be deleted and were postponed: {failure.what}",

@@ -381,7 +381,7 @@ def _execute_mount_command(
             return Reply()
         case CloseUnlinked():
             if (inode := partition.peek(command.ino)) is not None and inode.open_unlinked:
-                slices.uncharge_unlinked(partition, partition.inode(command.ino))
+                gc.record_close(partition, partition.inode(command.ino))
             return Reply()
         case EndSession():
             # The read leases of an evicted mount must expire instead, because it may still be using them.

@@ -142,7 +142,7 @@ class _ConsistencyCheck:
     def run(self) -> Iterator[Problem]:
         steps: tuple[tuple[bytes, Callable[[bytes, bytes], Iterator[Problem]]], ...] = (
             (keys.ENTRY, self._check_entry), (keys.POSITION, self._check_position),
-            (keys.UNLINKED, self._check_unlinked),
+            (keys.UNLINKED, self._check_unlinked), (keys.UNLINKED_INDEX, self._check_unlinked_index),
             (keys.TRASH, self._check_trash), (keys.TRASHED_QUOTA_DIR, self._check_trash),
             (keys.SLICE, self._check_slice), (keys.XATTR, self._check_inode_exists),
             (keys.DELETED_DIR, self._check_inode_exists),
@@ -214,6 +214,11 @@ class _ConsistencyCheck:
         self._unlinked.add(ino)
         if (inode := _read_inode(self._partition, ino)) is None or inode.links:
             yield ino, "the inode is queued for removal, but is missing or still has links"
+
+    def _check_unlinked_index(self, key: bytes, _: bytes) -> Iterator[Problem]:
+        time, ino = keys.unpack(key, 3)[1:]
+        if self._partition.get(keys.key(keys.UNLINKED, time, ino)) != key:
+            yield ino, "the inode is in the index of deleted files, but not in their queue"
 
     def _check_trash(self, _: bytes, value: bytes) -> Iterator[Problem]:
         entry = trash_entries.decode(value)

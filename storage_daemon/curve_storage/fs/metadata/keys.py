@@ -13,7 +13,8 @@ its arguments:
     k ino                      the locks of a file
     s session                  a mount's session and its cached replies
     R                          the read leases, and the ranges of inode numbers that are not leased for now
-    u last_open_time ino       an unlinked inode that awaits removal
+    u last_open_time ino       an unlinked inode that awaits removal: its W key, if it has one
+    W dir last_open_time ino   the index by quota directory of those that are not small files
     m session                  a session that has not ended: its reports of open files
     g time ino seq layout dir  a removed slice of the quota directory `dir` whose objects await deletion
     f dir ino chunk            a chunk that may need compaction: the version and time of its last change
@@ -69,6 +70,7 @@ LOCKS: Final = b"k"
 SESSION: Final = b"s"
 READ_LEASES: Final = b"R"
 UNLINKED: Final = b"u"
+UNLINKED_INDEX: Final = b"W"
 GARBAGE: Final = b"g"
 QUOTA_DIR: Final = b"q"
 REMOVED_QUOTA_DIR: Final = b"O"

@@ -199,7 +199,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case GetGcWork():
             return GcWorkReply(
                 garbage=gc.due_garbage(partition, early=query.early),
-                inodes_due=gc.has_work(partition, early=query.early),
+                inodes_due=gc.has_work(partition, query),
             )
         case GetWriteBudget():
             return space.write_budget(partition, query.quota_dir)

@@ -94,6 +94,7 @@ class Maintainer:
         self._scanner = ChunkScanner(session, compactor, config, partition_ino)
         self._stores = StoreTasks(cluster, session, compactor)
         self._space = SpaceReply()
+        self._waiting: list[int] = []
         self._changed_at = cluster.clock.monotonic()
         self._urgent_scans: dict[int, asyncio.Task[None]] = {}
         self._tasks = TaskSet()
@@ -183,6 +184,7 @@ class Maintainer:
         if self._space.usage != previous.usage:
             self._changed_at = self._cluster.clock.monotonic()
         self._scanner.update_space(self._space)
+        self._waiting = garbage.find_waiting(self._space)
         self._readings.space[self._number] = self._space
         metrics.record_space(self._name, combine(list(self._readings.space.values())))
         self._urgent_scans = {quota_dir: task for quota_dir, task in self._urgent_scans.items() if not task.done()}
@@ -205,7 +207,7 @@ class Maintainer:
             is_short = self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
             early = is_short or bool(self._scanner.urgent)
             deleted = await garbage.collect_batch(
-                self._session, self._partition_ino, early=early, is_paced=self._is_deletion_paced
+                self._session, self._partition_ino, early=early, waiting=self._waiting, is_paced=self._is_deletion_paced
             )
             if deleted is not None:
                 metrics.DELETED.labels(self._name, "garbage").inc(deleted)

@@ -33,7 +33,7 @@ from curve_storage.fs.protocol.requests.attributes import PeekInode
 from curve_storage.fs.protocol.requests.base import Reply
 from curve_storage.fs.protocol.requests.codec import Query
 from curve_storage.fs.protocol.requests.directories import CreateInode, Remove
-from curve_storage.fs.protocol.requests.gc import CollectGarbage, GetGcWork
+from curve_storage.fs.protocol.requests.gc import CloseUnlinked, CollectGarbage, GetGcWork
 from curve_storage.fs.protocol.requests.quotas import (
     CreateQuotaDirectory,
     DeleteQuotaDirectory,
@@ -166,11 +166,17 @@ async def test_df_counts_the_space_to_which_the_store_can_grow(worker: Any) -> N
     assert abi.STATFS_OUT.unpack(replies.statfs(reply.usage, reply.store_free))[2] * 4096 == 94 * GiB
 
 
-async def write_and_remove(worker: Any, claim: int) -> None:
-    """Write a file of one chunk without uploading its objects, and remove it."""
-    ino = (await worker.do(CreateInode(claim, b"dump", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
-    await worker.do(Write(ino, [Slice(0, CHUNK_SIZE, SliceObjects(1, ino, bytes(4 * CHUNK_SIZE // PIECE_SIZE)))], 1))
-    await worker.do(Remove(claim, b"dump", False, 1))
+async def write_and_remove(worker: Any, claim: int, size: int = CHUNK_SIZE, name: bytes | None = b"dump") -> int:
+    """Write a file without uploading its objects, remove it if it has a name, and return its inode number."""
+    ino = (await worker.do(CreateInode(claim, name, stat.S_IFREG, 0, 0, 0, 1))).inode.ino
+    await worker.do(Write(ino, [Slice(0, size, SliceObjects(1, ino, bytes(4 * size // PIECE_SIZE)))], 1))
+    if name is not None:
+        await worker.do(Remove(claim, name, False, 1))
+    return ino
+
+
+async def collect_early(worker: Any) -> None:
+    await worker.do(CollectGarbage(early=True, waiting=garbage.find_waiting(await worker.ask(GetSpace()))))
 
 
 @pytest.mark.parametrize("store", [ReportStore(256 * MiB, 256 * MiB), ReportStore(GiB, GiB, 100 * GiB), ReportStore()])
@@ -188,7 +194,7 @@ async def test_lost_node_never_makes_an_empty_claim_refuse_writes(world: Any, wo
         for _ in range(seconds // 3):
             world.wait(3)
             await healthy.execute(ROOT_INO, report)
-        await worker.do(CollectGarbage(early=True))
+        await collect_early(worker)
         return (await worker.ask(GetSpace())).usage.unlinked
 
     await write_and_remove(worker, claim)
@@ -201,6 +207,32 @@ async def test_lost_node_never_makes_an_empty_claim_refuse_writes(world: Any, wo
     assert await collect_after(0) == waiting.usage.unlinked - CHUNK_SIZE, "the other mount has not reported yet"
     await write_and_remove(worker, claim)
     assert await collect_after(9) < waiting.usage.unlinked / 2
+
+
+async def test_busy_claim_takes_no_open_file_from_a_mount_that_is_out_of_contact(world: Any, worker: Any) -> None:
+    silent, healthy = world.mount(1).files.metadata, world.mount(2).files.metadata
+    report = RenewSession(limit=3_600_000, open_files_reported=True)
+    for mount in (silent, healthy):
+        await mount.execute(ROOT_INO, report)
+    await worker.do(ReportStore(256 * MiB, 256 * MiB))
+    for name in (b"busy", b"neighbour"):
+        await worker.do(CreateQuotaDirectory(name, 0o777, 1, 100 * MiB, 0))
+    busy, neighbour = [(await worker.ask(GetQuotaDirectory(name))).quota_dir.ino for name in (b"busy", b"neighbour")]
+    replaced = await write_and_remove(worker, neighbour, MiB)
+    temporary = [await write_and_remove(worker, claim, MiB, None) for claim in (busy, neighbour)]
+    closed = await write_and_remove(worker, busy, MiB, None)
+    await healthy.execute(ROOT_INO, CloseUnlinked(closed))
+    rotated = [await write_and_remove(worker, busy) for _ in range(3)]
+
+    async def remaining_after(seconds: int) -> list[int]:
+        for _ in range(seconds // 3):
+            world.wait(3)
+            await healthy.execute(ROOT_INO, report)
+        await collect_early(worker)
+        return [ino for ino in (replaced, *temporary, closed, *rotated) if (await worker.ask(PeekInode(ino))).inode]
+
+    assert await remaining_after(24) == [replaced, *temporary, closed, *rotated]
+    assert await remaining_after(12) == [replaced, *temporary]
 
 
 async def test_removal_of_a_large_quota_directory_does_not_delay_its_neighbours(world: Any, worker: Any) -> None:

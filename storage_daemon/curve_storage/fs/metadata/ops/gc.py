@@ -6,8 +6,10 @@ kept for another retention period for readers that have cached them. The mainten
 removes the garbage records.
 
 When space is short, the worker collects early. All garbage is then due, because a reader that misses an object reloads
-the slices. An unlinked inode is due as soon as every mount has reported its open files without it. If writers are
-waiting for that, a mount that has been out of contact for so long that it has lost its locks is not waited for.
+the slices. An unlinked inode is due as soon as every mount has reported its open files without it.
+
+A mount may be out of contact for so long that it has lost its locks. A quota directory whose deleted files hold up
+writes does not wait for its report, except for the files that it is known to have open. All other directories do.
 
 A deleted quota directory has no retention period. It is removed directory by directory, and its garbage is due
 immediately unless it is held for a dump.
@@ -16,18 +18,23 @@ immediately unless it is held for a dump.
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
+from itertools import chain, islice
 from typing import Final
 
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import locks, slices, space
 from curve_storage.fs.metadata.partition import Partition, fail
-from curve_storage.fs.protocol.model import OBJECT_SIZE, Inode
+from curve_storage.fs.protocol.dump_format import Pair
+from curve_storage.fs.protocol.model import INLINE_LIMIT, OBJECT_SIZE, Inode
 from curve_storage.fs.protocol.requests.base import Reply
-from curve_storage.fs.protocol.requests.gc import CollectGarbage, DeletionBacklog, GarbageSlice
+from curve_storage.fs.protocol.requests.gc import CollectGarbage, DeletionBacklog, GarbageSlice, GetGcWork
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 
 _MAX_INODES_PER_STEP: Final = 128
 """The maximum number of unlinked inodes that one step removes, and of inodes in deleted directories."""
+_MAX_INDEXED_PER_STEP: Final = 512
+"""The maximum number of one quota directory's deleted files among which one step looks for closed ones."""
 _MAX_GARBAGE_PER_REPLY: Final = 512
 """The maximum number of garbage slices in one reply."""
 _XATTR_BYTES_PER_SLICE: Final = 256
@@ -53,10 +60,27 @@ def retain(partition: Partition, inode: Inode) -> None:
     """
     if inode.last_open_time == _REMOVING:
         return
-    partition.delete(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino))
-    inode.last_open_time, inode.lease = partition.state.clock, 0
-    partition.put(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino), b"")
+    _dequeue(partition, inode)
+    inode.last_open_time, inode.lease = max(1, partition.state.clock), 0
+    _enqueue(partition, inode)
     partition.mark_changed(inode)
+
+
+def _enqueue(partition: Partition, inode: Inode) -> None:
+    index_key = _index_key(inode) if inode.stored_bytes > INLINE_LIMIT else b""
+    partition.put(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino), index_key)
+    if index_key:
+        partition.put(index_key, b"")
+
+
+def _dequeue(partition: Partition, inode: Inode) -> None:
+    if inode.last_open_time:
+        partition.delete(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino))
+        partition.delete(_index_key(inode))
+
+
+def _index_key(inode: Inode) -> bytes:
+    return keys.key(keys.UNLINKED_INDEX, inode.quota_dir, inode.last_open_time, inode.ino)
 
 
 def retain_open(partition: Partition, inode: Inode) -> None:
@@ -69,31 +93,56 @@ def retain_open(partition: Partition, inode: Inode) -> None:
         slices.charge_unlinked(partition, inode, checked=False)
 
 
+def record_close(partition: Partition, inode: Inode) -> None:
+    """Stop counting an unlinked file towards its quota, because a mount has closed it."""
+    slices.uncharge_unlinked(partition, inode)
+    # The file may have grown or shrunk since it was queued.
+    if inode.last_open_time != _REMOVING:
+        _dequeue(partition, inode)
+        _enqueue(partition, inode)
+
+
 def cancel_removal(partition: Partition, inode: Inode) -> None:
     """Cancel the removal of an unlinked inode that gets a name. Fails with ENOENT if removal has begun."""
     if inode.last_open_time == _REMOVING:
         fail(errno.ENOENT)
-    partition.delete(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino))
+    _dequeue(partition, inode)
 
 
-def _due_inodes(partition: Partition, limit: int, early: bool) -> list[tuple[bytes, bytes]]:
-    """Return the keys of up to `limit` unlinked inodes that may be removed."""
+def _due_inodes(partition: Partition, limit: int, request: CollectGarbage | GetGcWork) -> list[Pair]:
+    """Return the UNLINKED keys and values of up to `limit` inodes that may be removed."""
     now = partition.state.clock
     before = now - partition.state.retention_ms
     reports = {session: each.reported_until for session, each in sessions.list_open(partition).items()}
     reported = min([now, *reports.values()])
     # A short retention period can end during a failover, before a mount has been able to report its open files.
     before = min(before, max(reported, now - int(SESSION_TTL * 1000)))
-    if early:
-        if reported < now - SESSION_TTL * 1000 and space.writers_wait_for_deleted_files(partition):
-            reported = min([now, *(time for session, time in reports.items() if sessions.is_alive(partition, session))])
-        before = max(before, reported - _OPEN_MARGIN_MS)
-    return partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, max(0, before)), limit)
+    before = max(0, before, reported - _OPEN_MARGIN_MS if request.early else 0)
+    due = partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, before), limit)
+    if not (request.early and request.waiting) or reported >= now - SESSION_TTL * 1000:
+        return due
+    reported = min([now, *(time for session, time in reports.items() if sessions.is_alive(partition, session))])
+    needed = (
+        pair
+        for quota_dir in sorted(set(request.waiting))
+        if space.waits_for_deleted_files(partition, quota_dir)
+        for pair in _closed_files(partition, quota_dir, before, max(0, reported - _OPEN_MARGIN_MS))
+    )
+    return list(islice(chain(needed, due), limit))
 
 
-def has_work(partition: Partition, *, early: bool = False) -> bool:
+def _closed_files(partition: Partition, quota_dir: int, start: int, end: int) -> Iterator[Pair]:
+    """Yield the UNLINKED pairs of a directory's indexed files between two times, except those known to be open."""
+    first, last = (keys.key(keys.UNLINKED_INDEX, quota_dir, time) for time in (start, end))
+    for key, _ in partition.scan(first, last, _MAX_INDEXED_PER_STEP):
+        _, time, ino = keys.unpack(key, 3)
+        if (inode := partition.peek(ino)) is not None and not inode.open_unlinked:
+            yield keys.key(keys.UNLINKED, time, ino), key
+
+
+def has_work(partition: Partition, query: GetGcWork) -> bool:
     """Return whether a `CollectGarbage` command would find inodes to remove."""
-    return bool(_due_inodes(partition, 1, early) or partition.scan_prefix(keys.DELETED_DIR, 1))
+    return bool(_due_inodes(partition, 1, query) or partition.scan_prefix(keys.DELETED_DIR, 1))
 
 
 def due_garbage(partition: Partition, *, early: bool = False) -> list[GarbageSlice]:
@@ -157,20 +206,21 @@ def collect(partition: Partition, request: CollectGarbage) -> Reply:
     # Each step does both kinds of work, because other directories' writes may be waiting for their unlinked files.
     _remove_deleted_dirs(partition, partition.scan_prefix(keys.DELETED_DIR, _MAX_INODES_PER_STEP))
     work = 0
-    for key, _ in _due_inodes(partition, _MAX_INODES_PER_STEP, request.early):
+    for key, index_key in _due_inodes(partition, _MAX_INODES_PER_STEP, request):
         inode = partition.inode(keys.unpack(key, 2)[1])
         if work >= slices.MAX_SLICES_PER_STEP:
             break
         if inode.trash_links:
             # Purging its last trash entry queues the inode again.
             slices.uncharge_unlinked(partition, inode)
-            partition.delete(key)
-            continue
-        work += _weight(inode)
-        if not _destroy(partition, inode):
-            inode.last_open_time = _REMOVING
-            break
+        else:
+            work += _weight(inode)
+            if not _destroy(partition, inode):
+                inode.last_open_time = _REMOVING
+                break
         partition.delete(key)
+        if index_key:
+            partition.delete(index_key)
     return Reply()
 
 

@@ -230,17 +230,13 @@ def _writable(usage: SpaceUsage, excess_deleted: int, free: int | None, store_ro
     return min(_allowance(usage, store_room) - backlog, _MAX_EXCESS_DELETED - excess_deleted)
 
 
-def writers_wait_for_deleted_files(partition: Partition) -> bool:
+def waits_for_deleted_files(partition: Partition, quota_dir: int) -> bool:
     """Return whether the store has just refused an object, or deleted files use up a quota directory's allowance."""
     if partition.state.clock < _load(partition).full_until:
         return True
-    free, store_room = free_bytes(partition), room(partition)
-    for key, value in partition.scan(keys.key(keys.SPACE, 0), keys.prefix_end(keys.SPACE)):
-        usage = decode_space(value)
-        excess_deleted = _excess_deleted(partition, keys.unpack(key, 1)[0], usage, store_room)
-        if excess_deleted and _writable(usage, excess_deleted, free, store_room) <= 0:
-            return True
-    return False
+    usage, store_room = partition.space(quota_dir), room(partition)
+    excess_deleted = _excess_deleted(partition, quota_dir, usage, store_room)
+    return excess_deleted > 0 and _writable(usage, excess_deleted, free_bytes(partition), store_room) <= 0
 
 
 def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:

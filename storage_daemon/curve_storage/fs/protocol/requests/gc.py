@@ -68,17 +68,20 @@ class CollectGarbage(BaseCommand[Reply], tag=17):
         deleted: The keys of garbage slices whose objects have been deleted.
         postponed: The keys of garbage slices whose objects the object store refused to delete.
         early: Do not wait for the end of the retention period. See `fs.metadata.ops.gc`.
+        waiting: With `early`, the quota directories whose deleted files may be holding up writes.
     """
 
     deleted: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
     postponed: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
     early: bool = False
+    waiting: InoList = []
 
 
 class GetGcWork(BaseQuery[GcWorkReply], tag=72):
-    """Return the garbage collection work that is due. `early` is as in `CollectGarbage`."""
+    """Return the garbage collection work that is due. The attributes are as in `CollectGarbage`."""
 
     early: bool = False
+    waiting: InoList = []
 
 
 class FindUnlinked(BaseQuery[UnlinkReply], tag=77):
