@@ -79,7 +79,8 @@ def choose(
     `slices` are all slices of the chunk or its oldest ones. The plan rewrites at most `max_bytes`.
 
     `shared` has the sequence numbers of the slices that snapshots or clones refer to. Rewriting those frees nothing, so
-    it is avoided unless the chunk then takes less space overall.
+    it is avoided unless the chunk then takes less space overall, or most of its data is hidden. Each new snapshot or
+    clone would otherwise share that hidden data again, and it would never be freed.
     """
     extents = _overlay(slices).within(0, MAX_INT64)
     visible = sum(end - start for start, end, (_, each) in extents if not each.is_hole)
@@ -88,7 +89,7 @@ def choose(
     unused = [numbered for numbered in slices if numbered[0] not in in_use]
     drop_unused = Plan(unused[:_USUAL_WINDOW], [], ExtentMap()) if unused else None
     shared_bytes = sum(each.length for seq, each in slices if seq in shared)
-    if shared_bytes and hidden <= shared_bytes and len(slices) <= _MAX_SLICES_WHILE_SHARED:
+    if shared_bytes and hidden <= min(shared_bytes, visible) and len(slices) <= _MAX_SLICES_WHILE_SHARED:
         runs = groupby(slices, key=lambda numbered: numbered[0] in shared or numbered[1].is_hole)
         plans = (choose(list(run), conditions, max_bytes) for is_kept, run in runs if not is_kept)
         return drop_unused or next(filter(None, plans), None)

@@ -134,6 +134,34 @@ async def test_shared_data_is_charged_to_the_source_until_one_clone_is_its_last_
     assert await charged() == [0, 0, 1] and (await usage_of(trees, "c")).held == BLOCK
 
 
+async def compact_and_collect(trees: Trees) -> None:
+    await trees.worker.scanner().scan()
+    await trees.collect()
+
+
+async def test_truncated_data_leaves_with_the_last_snapshot_from_before_the_truncation(trees: Trees) -> None:
+    await trees.write("a/file")
+    await capture.create(trees.session, "0", "a")
+    await trees.truncate("a/file", 1)
+    await compact_and_collect(trees)
+    assert (await usage_of(trees, "a")).held == BLOCK
+    await capture.create(trees.session, "1", "a")
+    await trees.delete_snapshot("0")
+    await compact_and_collect(trees)
+    assert not trees.worker.objects()
+
+
+async def test_clones_in_the_trash_do_not_keep_data_that_nothing_can_read(trees: Trees) -> None:
+    await trees.write("a/file")
+    for name in "bc":
+        await restore.clone(trees.session, "a", Target(name))
+        await trees.truncate(f"{name}/file", 1)
+        await trees.delete_claim(name, to_trash=True)
+    await trees.truncate("a/file")
+    await compact_and_collect(trees)
+    assert not trees.worker.objects()
+
+
 async def test_snapshots_do_not_copy_small_files_and_hold_those_that_change(trees: Trees) -> None:
     await add_claim(trees, "photos", size=MiB)
     for number in range(10):

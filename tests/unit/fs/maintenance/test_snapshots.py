@@ -383,8 +383,8 @@ async def test_compaction_rewrites_shared_slices_only_after_the_snapshot_is_dele
 
 
 async def test_writer_that_waits_for_space_continues_soon_after_a_snapshot_is_deleted(trees: Trees) -> None:
-    for offset in range(3):
-        await trees.write("a/large", MiB, offset)
+    for offset in range(2):
+        await trees.write("a/large", 2 * MiB, offset)
     await capture.create(trees.session, "s", "a")
     await trees.worker.do(ReportStore(100 * MiB, 4 * MiB, 100 * MiB))
     claim, scanner = await trees.ino("a"), trees.worker.scanner()
