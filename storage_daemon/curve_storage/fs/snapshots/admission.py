@@ -36,10 +36,13 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, fo
             todo=f"Delete snapshots of the deleted PVCs, which `curve fs usage {filesystem}` lists",
         )
     # Quotas may add up to more than the store holds, so the limit alone does not keep one PVC from filling it.
-    if space.store_room is not None and space.held > space.store_room:
+    # What it holds shows how much it overwrites, so a large PVC that changes little can still have snapshots.
+    expected = space.held + min(space.held, space.unshared)
+    if space.store_room is not None and expected > space.store_room:
         raise SnapshotSpaceFull(
-            f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(space.held)}, which is more "
-            f"than the {format_size(space.store_room)} that the object store has left for all PVCs",
+            f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(space.held)}, and may hold "
+            f"{format_size(expected)} with another one. The object store has left only {format_size(space.store_room)} "
+            "for all PVCs",
             where=name,
             todo="Delete some of its snapshots, or enlarge the store",
         )

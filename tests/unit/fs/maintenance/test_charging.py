@@ -96,7 +96,20 @@ async def test_snapshots_of_one_claim_do_not_fill_a_store_that_is_smaller_than_i
     await set_labels(trees, "a", {snapshot_space.PARAMETER: "10000"})
     await trees.worker.do(ReportStore(6 * BLOCK, 6 * BLOCK))
     count, refusal = await snapshots_until_refused(trees)
-    assert count == 3 and "object store has left" in refusal
+    assert count == 2 and "object store has left" in refusal
+
+
+async def test_snapshot_is_refused_if_the_next_overwrite_would_fill_the_store(trees: Trees) -> None:
+    await trees.worker.do(ReportStore(7 * BLOCK // 2, 7 * BLOCK // 2))
+    assert (await snapshots_until_refused(trees))[0] == 1
+    assert space.room(trees.partitions()[0]) > BLOCK
+
+
+async def test_claim_that_fills_most_of_the_store_can_have_snapshots(trees: Trees) -> None:
+    await trees.worker.do(ReportStore(5 * BLOCK // 2, 5 * BLOCK // 2))
+    await trees.write("a/file", 2 * BLOCK)
+    for name in "123":
+        await capture.create(trees.session, name, "a")
 
 
 @pytest.mark.parametrize("to_trash", [False, True])

@@ -16,10 +16,12 @@ from curve_storage.snapshot_space import limit_of
 def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     """Return the figures for one quota directory. Fails with ENOENT if it does not exist."""
     directory = partition.get_quota_dir(ino) or fail(errno.ENOENT)
-    reply = SnapshotSpaceReply(directory=directory, held=partition.space(ino).held_bytes)
+    own = partition.space(ino)
+    unshared = max(0, own.live - own.shared - own.borrowed)
+    reply = SnapshotSpaceReply(directory=directory, held=own.held_bytes, unshared=unshared)
     if (room := space.room(partition)) is not None:
         # Adding up the recoverable space reads every quota directory, so it is done only if it can matter.
-        reply.store_room = room if reply.held <= room else room + space.recoverable_bytes(partition)
+        reply.store_room = room if 2 * reply.held <= room else room + space.recoverable_bytes(partition)
     if not directory.usage.max_bytes:
         return reply
     tenant = tenant_of(ino, directory)

@@ -36,6 +36,7 @@ class SnapshotSpaceReply(Reply):
     Attributes:
         directory: The quota directory, which has the limit for `held`.
         held: Its `SpaceUsage.held_bytes`.
+        unshared: The data of its files that no snapshot or clone refers to yet.
         held_by_deleted: What the snapshots of its tenant's deleted quota directories in the partition hold.
         deleted_limit: The limit for that, or None if there is none or it is far away.
         store_room: What the store accepts after it has grown and all recoverable space has been freed, if known.
@@ -43,6 +44,7 @@ class SnapshotSpaceReply(Reply):
 
     directory: QuotaDirectory | None = None
     held: int = 0
+    unshared: int = 0
     held_by_deleted: int = 0
     deleted_limit: int | None = None
     store_room: int | None = None
