@@ -43,13 +43,15 @@ def reader_of(session: MaintenanceSession) -> ObjectReader:
 class ObjectCopier:
     """Verifies and uploads objects for the restored directory `top`.
 
-    Each object becomes a slice of its own, so that only a few objects are in memory at a time.
+    Each object becomes a slice of its own, so that only a few objects are in memory at a time. Inline data
+    beyond the first `inline_bytes` becomes objects too.
     """
 
-    def __init__(self, session: MaintenanceSession, top: int, read: ObjectReader) -> None:
+    def __init__(self, session: MaintenanceSession, top: int, read: ObjectReader, inline_bytes: int) -> None:
         self._objects = _open_slice_store(session)
         self._top = top
         self._read = read
+        self._inline_bytes = inline_bytes
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_COPIES)
 
     async def copy(self, items: list[TreeItem]) -> list[TreeItem]:
@@ -57,7 +59,10 @@ class ObjectCopier:
         return [each for copied in await gather_or_cancel(map(self._copy_item, items)) for each in copied]
 
     async def _copy_item(self, item: TreeItem) -> list[TreeItem]:
-        if not isinstance(item, TreeSlice) or item.file_slice.objects is None:
+        if not isinstance(item, TreeSlice) or item.file_slice.is_hole:
+            return [item]
+        if 0 < len(item.file_slice.data) <= self._inline_bytes:
+            self._inline_bytes -= len(item.file_slice.data)
             return [item]
         starts = range(0, item.file_slice.length, OBJECT_SIZE)
         try:
@@ -70,17 +75,17 @@ class ObjectCopier:
 
     async def _copy_block(self, item: TreeSlice, start: int) -> TreeItem:
         source, ino, block = item.file_slice, self._top + item.index, start // OBJECT_SIZE
-        assert source.objects is not None
         offset, length = source.offset + start, min(OBJECT_SIZE, source.length - start)
         async with self._slots, asyncio.timeout(_STORE_TIMEOUT):
-            data = await self._read(item, block)
-            checksums = source.objects.checksums[start // PIECE_SIZE * 4 :]
-            if len(data) != length or not checksums.startswith(encode_checksums(data)):
-                raise Corruption(
-                    "cannot restore an object: its length or checksum does not match",
-                    where=source.objects.name(item.ino, block),
-                    todo="Restore another snapshot or backup",
-                )
+            data = source.data or await self._read(item, block)
+            if source.objects is not None:
+                checksums = source.objects.checksums[start // PIECE_SIZE * 4 :]
+                if len(data) != length or not checksums.startswith(encode_checksums(data)):
+                    raise Corruption(
+                        "cannot restore an object: its length or checksum does not match",
+                        where=source.objects.name(item.ino, block),
+                        todo="Restore another snapshot or backup",
+                    )
             copy = await self._objects.write(ino, offset, length, lambda at, n: data[at - offset : at - offset + n])
         # The session of a restore does not report its oldest uncommitted object, so all stay until it ends.
         self._objects.release([copy])

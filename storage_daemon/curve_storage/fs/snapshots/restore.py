@@ -25,6 +25,7 @@ from curve_storage.errors import (
 from curve_storage.fs.admin import partitions, quotas, referrals
 from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.metadata.ops.space import small_file_limit
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
 from curve_storage.fs.protocol.requests.base import Reply, ReplyT
 from curve_storage.fs.protocol.requests.directories import Lookup
@@ -193,6 +194,7 @@ async def _build(
 ) -> None:
     """Create one directory. Without `read`, it borrows the objects of a snapshot, in that snapshot's partition."""
     metadata = session.metadata
+    max_bytes = tree.usage.max_bytes if target.max_bytes is None else target.max_bytes
 
     def check(reply: ReplyT) -> ReplyT:
         if reply.errno:
@@ -207,7 +209,7 @@ async def _build(
         await session.stores.check_all(session.stores.table.writable)
     (top,) = check(await metadata.execute(partition_ino, BeginRestore(tree.inodes), expected=ANY_ERRNO)).inos
     try:
-        copier = None if read is None else ObjectCopier(session, top, read)
+        copier = None if read is None else ObjectCopier(session, top, read, small_file_limit(max_bytes))
         async for page in pages:
             command = AddRestoredItems(top, await copier.copy(page) if copier else page, borrow=copier is None)
             check(await metadata.execute(top, command, expected=ANY_ERRNO))
@@ -215,7 +217,7 @@ async def _build(
             top,
             quotas.encode_name(target.name),
             int(metadata.clock.wall() * 1e9),
-            tree.usage.max_bytes if target.max_bytes is None else target.max_bytes,
+            max_bytes,
             tree.usage.max_files if target.max_files is None else target.max_files,
             _printable(origin),
         )

@@ -220,6 +220,17 @@ async def test_small_files_beyond_the_limit_go_to_the_store(trees: Trees, monkey
     assert await trees.describe("a") == expected
 
 
+async def test_restore_of_a_backup_keeps_the_limit_on_small_files(
+    trees: Trees, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "xyz":
+        await trees.write(f"a/{name}", SMALL)
+    monkeypatch.setattr(space, "MIN_SMALL_FILE_BYTES", SMALL)
+    await trees.copy("a", "b")
+    assert (await usage_of(trees, "b")).small == SMALL and list(trees.worker.objects().values()) == [SMALL, SMALL]
+    assert await trees.describe("b") == await trees.describe("a")
+
+
 @pytest.mark.parametrize("seed", range(3))
 async def test_charged_bytes_equal_the_stored_bytes_and_all_of_them_return(trees: Trees, seed: int) -> None:
     rng, snapshots, empty = random.Random(seed), {}, metaserver_bytes(trees)

@@ -239,6 +239,11 @@ def waits_for_deleted_files(partition: Partition, quota_dir: int) -> bool:
     return excess_deleted > 0 and _writable(usage, excess_deleted, free_bytes(partition), store_room) <= 0
 
 
+def small_file_limit(quota: int) -> int:
+    """Return the bytes of small files that the metaservers keep for a directory with this quota, or with 0 for none."""
+    return max(MIN_SMALL_FILE_BYTES, (quota or MAX_INT64) // _QUOTA_PER_SMALL_FILE_BYTE)
+
+
 def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
     """Return how much a mount may write to a quota directory before it asks again."""
     usage, free, store_room = partition.space(quota_dir), free_bytes(partition), room(partition)
@@ -246,13 +251,12 @@ def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
     # Inline data moves to the store later, so the store must have room for it too.
     inline_limit = MAX_INLINE_BYTES if free is None else min(MAX_INLINE_BYTES, free)
     inline_room = min(MAX_DIRECTORY_INLINE_BYTES - usage.inline, inline_limit - partition.space().inline)
-    small_file_limit = (_quota_of(partition, quota_dir) or MAX_INT64) // _QUOTA_PER_SMALL_FILE_BYTE
     return WriteBudgetReply(
         bytes=max(0, min(writable, _MAX_BUDGET)),
         # Budgets are not recorded, so each mount gets only a small part of what is left.
         inline_bytes=max(0, min(inline_room // 16, _MAX_INLINE_BUDGET)),
         reclaimable=_reclaimable(usage),
-        small_files=usage.small < max(MIN_SMALL_FILE_BYTES, small_file_limit),
+        small_files=usage.small < small_file_limit(_quota_of(partition, quota_dir)),
     )
 
 
