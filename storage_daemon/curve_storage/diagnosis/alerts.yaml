@@ -229,16 +229,24 @@ CurvePoolFillingUp:
       > curve_pool_capacity_bytes
     )
     or max by (curve_cluster) (curve_cluster_health_reason{reason="pool_nearly_full"})
+    or max by (curve_cluster, node) (
+      curve_disk_used_bytes{kind="metaserver"} / curve_disk_capacity_bytes > ${pool_nearly_full.percent} / 100
+    )
   for: 30m
   severity: warning
   summary: >-
-    {{ with $labels.pool }}Pool {{ . }}{{ else }}A pool{{ end }} will soon be full.
+    {{ if $labels.pool }}Pool {{ $labels.pool }}{{ else if $labels.node }}The metaserver on node
+    {{ $labels.node }}{{ else }}A pool{{ end }} will soon be full.
   meaning: >-
     A pool is ${pool_nearly_full.percent}% full, or it is ${pool_nearly_full.forecast_percent}% full and the trend of
-    the last six hours fills it within ${pool_nearly_full.forecast_days} days.
-  impact: Writes will wait when it is full, and there may be no room for a rebuild.
+    the last six hours fills it within ${pool_nearly_full.forecast_days} days. The alert also fires when one metaserver
+    has used ${pool_nearly_full.percent}% of the space that it may use.
+  impact: >-
+    Writes will wait when it is full, and there may be no room for a rebuild. A full metaserver makes creating and
+    writing shared files fail.
   diagnosis: >-
-    `curve pool list` shows the use. Snapshots and the trash also hold space.
+    `curve pool list` shows the use. Snapshots and the trash also hold space. Metaservers share their node's disk by
+    default, so also check what else fills it.
 
 CurveClaimFull:
   expr: |-

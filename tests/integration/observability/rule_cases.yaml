@@ -120,7 +120,11 @@ CurvePoolFillingUp:
   firing:
   - {curve_pool_capacity_bytes: 1000, curve_pool_used_bytes: 650+0.1x240}
   - curve_cluster_health_reason{reason="pool_nearly_full"}: 1
+  - curve_disk_used_bytes{kind="metaserver",node="a"}: 900
+    curve_disk_capacity_bytes{kind="metaserver",node="a"}: 1000
   quiet:
+  - curve_disk_used_bytes{kind="metaserver",node="a"}: 800
+    curve_disk_capacity_bytes{kind="metaserver",node="a"}: 1000
   - {curve_pool_capacity_bytes: 1000, curve_pool_used_bytes: 650+0.03x240}
   - {curve_pool_capacity_bytes: 1000, curve_pool_used_bytes: 0+1x240}
 CurveClaimFull:
