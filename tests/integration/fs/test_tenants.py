@@ -6,6 +6,7 @@ import errno
 import itertools
 import os
 import random
+import secrets
 import shutil
 import subprocess
 import threading
@@ -13,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +26,8 @@ from curve_storage.fs.admin import quotas
 from curve_storage.fs.admin import space as admin_space
 from curve_storage.fs.maintenance import trash
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
-from curve_storage.fs.protocol.model import SpaceUsage
+from curve_storage.fs.maintenance.view import View
+from curve_storage.fs.protocol.model import QuotaUsage, SpaceUsage
 from curve_storage.fs.snapshots import capture, catalog, restore
 from curve_storage.telemetry.claims import labels_for
 from curve_storage.units import KiB, MiB
@@ -32,11 +35,13 @@ from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until,
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900), pytest.mark.slow]
 
-STORE_SIZE = 160 * MiB
+STORE_SIZE = 96 * MiB
+"""The tenant's snapshots and trash would fill this many times over."""
 CLAIM_SIZE = 8 * MiB
 MAX_CLAIMS = 2
 """The number of PVCs that the tenant's ResourceQuota allows."""
 STEPS = 240
+ACTIONS = Counter(write=8, snapshot=5, replace=2, job=2, small=1, discard=1, truncate=1, remove=1, forget=1)
 MAX_WAIT_SECONDS = 5.0
 
 
@@ -46,6 +51,7 @@ class Namespace:
     def __init__(self, files: FsPlayground, filesystem: str, name: str, mount: Path) -> None:
         self.mount = mount
         self.claims: list[str] = []
+        self.trashed: list[str] = []
         self._files, self._filesystem, self._name = files, filesystem, name
         self._numbers = itertools.count()
 
@@ -74,9 +80,15 @@ class Namespace:
         self.claims.append(name)
         return self.mount / name
 
-    def delete(self, name: str) -> None:
-        self._files.on_cluster(lambda cluster: quotas.delete(cluster, self._filesystem, name))
+    def delete(self, name: str, *, to_trash: bool = True) -> None:
+        self._files.on_cluster(lambda cluster: quotas.delete(cluster, self._filesystem, name, to_trash=to_trash))
         self.claims.remove(name)
+        self.trashed += [name] if to_trash else []
+
+    def make_room(self, keep: str) -> None:
+        """Delete a PVC if the namespace may not have another one."""
+        if len(self.claims) == MAX_CLAIMS:
+            self.delete(next(each for each in self.claims if each != keep))
 
 
 def write(path: Path, data: bytes, offset: int = 0) -> None:
@@ -91,9 +103,7 @@ def write(path: Path, data: bytes, offset: int = 0) -> None:
 def take_step(tenant: Namespace, snapshots: list[str], rng: random.Random) -> None:
     claim = rng.choice(tenant.claims)
     path = tenant.mount / claim / rng.choice("ab")
-    match rng.choice(
-        ["write"] * 8 + ["snapshot"] * 5 + ["small", "discard", "truncate", "remove", "replace", "forget"]
-    ):
+    match rng.choice(list(ACTIONS.elements())):
         case "write":
             write(path, rng.randbytes(3 * MiB), rng.choice((0, 0, 1, MiB)))
         case "small":
@@ -112,9 +122,11 @@ def take_step(tenant: Namespace, snapshots: list[str], rng: random.Random) -> No
         case "forget" if snapshots:
             name = snapshots.pop(rng.randrange(len(snapshots)))
             tenant.in_session(lambda session: catalog.delete(session.metadata, name))
+        case "job":
+            tenant.make_room(keep=claim)
+            write(tenant.create() / "a", rng.randbytes(CLAIM_SIZE // 2))
         case "replace":
-            if len(tenant.claims) == MAX_CLAIMS:
-                tenant.delete(next(each for each in tenant.claims if each != claim))
+            tenant.make_room(keep=claim)
             sources = [None, lambda session, target: restore.clone(session, claim, target)]
             if snapshots:
                 sources.append(lambda session, target: restore.restore(session, rng.choice(snapshots), target))
@@ -122,20 +134,33 @@ def take_step(tenant: Namespace, snapshots: list[str], rng: random.Random) -> No
 
 
 def work_within_quota(neighbour: Namespace, stop: threading.Event) -> float:
-    """Overwrite a file and create PVCs until `stop` is set, and return the longest wait in seconds."""
-    path, longest = neighbour.create() / "file", 0.0
-    for number in itertools.takewhile(lambda _: not stop.wait(0.5), itertools.count()):
+    """Overwrite a file, and create and fill PVCs, until `stop` is set. Return the longest wait in seconds."""
+    waits: list[float] = []
+
+    def timed(action: Callable[..., Any], *arguments: Any) -> Any:
         started = time.monotonic()
-        write(path, data := os.urandom(MiB))
-        assert path.read_bytes() == data
+        result = action(*arguments)
+        waits.append(time.monotonic() - started)
+        return result
+
+    path = neighbour.create() / "file"
+    for number in itertools.takewhile(lambda _: not stop.wait(0.5), itertools.count()):
+        timed(write, path, data := os.urandom(MiB))
+        assert timed(path.read_bytes) == data
         if not number % 10:
-            neighbour.delete(neighbour.create().name)
-        longest = max(longest, time.monotonic() - started)
-    return longest
+            claim = timed(neighbour.create)
+            timed(write, claim / "file", os.urandom(CLAIM_SIZE - MiB))
+            # In the trash, these would push the neighbour's older entries out of its share.
+            timed(partial(neighbour.delete, claim.name, to_trash=False))
+    return max(waits)
 
 
-def stored_bytes(mounted: MountedFilesystem) -> int:
-    return shutil.disk_usage(mounted.objects).used
+async def metaserver_bytes(session: MaintenanceSession) -> int:
+    """Return the size of the file system's keys and values."""
+    view = View(session.metadata, 0, secrets.randbits(63))
+    sizes = [len(key) + len(value) async for pairs in view.read([(b"A", b"~")]) for key, value in pairs]
+    await view.close()
+    return sum(sizes)
 
 
 def test_tenant_takes_neither_space_nor_trash_from_its_neighbour(files: FsPlayground) -> None:
@@ -150,15 +175,20 @@ def test_tenant_takes_neither_space_nor_trash_from_its_neighbour(files: FsPlaygr
 
 
 def run_tenants(files: FsPlayground, mounted: MountedFilesystem) -> None:
+    comparisons: list[tuple[int, int]] = []
+
     def report() -> admin_space.SpaceReport:
         return files.on_cluster(lambda cluster: admin_space.report(cluster, mounted.name))
 
-    def charges_match_the_store() -> bool:
+    def charges_are_correct() -> bool:
         found = report()
-        owners = [*(each.usage for each in found.directories.values()), *(usage for _, usage in found.deleted)]
-        return sum(each.total - each.small - each.inline for each in owners) == pytest.approx(
-            stored_bytes(mounted), rel=0.05
-        )
+        used = files.on_cluster(lambda cluster: quotas.usages(cluster, mounted.name))
+        owners = [(each.usage, used.get(name, QuotaUsage())) for name, each in found.directories.items()]
+        owners += [(kept, directory.usage) for directory, kept in found.deleted]
+        charged = sum(kept.allocated_bytes(usage.files) + kept.held_bytes for kept, usage in owners)
+        measured = shutil.disk_usage(mounted.objects).used + tenant.in_session(metaserver_bytes)
+        comparisons.append((charged, measured))
+        return charged == pytest.approx(measured, rel=0.05)
 
     async def empty_trash(session: MaintenanceSession) -> None:
         await trash.purge(session.metadata, await trash.list_items(session.metadata))
@@ -185,13 +215,17 @@ def run_tenants(files: FsPlayground, mounted: MountedFilesystem) -> None:
                 except OSError as error:
                     assert error.errno == errno.ENOSPC
                     refusals["write"] += 1
-                if not step % 20:
-                    until_data(charges_match_the_store)
+                if not step % 10:
+                    # The two figures are read at different moments, while the neighbour and the worker continue.
+                    until_data(charges_are_correct, 10)
         finally:
             stop.set()
-    print(f"refusals: {dict(refusals)}; longest wait: {longest_wait.result():.1f} s; {report().usage}")
-    assert longest_wait.result() <= MAX_WAIT_SECONDS and refusals["snapshot"]
+            print("MiB charged/measured:", *(f"{one / MiB:.1f}/{other / MiB:.1f}" for one, other in comparisons))
     in_trash = {each["path"] for each in files.data("fs", "trash", "list", mounted.name)}
+    purged = [name for name in tenant.trashed if f"/{name}" not in in_trash]
+    print(f"refusals: {dict(refusals)}; PVCs purged early: {len(purged)}; longest wait: {longest_wait.result():.1f} s")
+    assert longest_wait.result() <= MAX_WAIT_SECONDS
+    assert refusals["snapshot"] and purged, "the tenant must have reached its limits and run the store short"
     assert {f"/{thesis.parent.name}/thesis", f"/{contracts.parent.name}"} <= in_trash
     shown = files.data("fs", "usage", mounted.name)
     assert shown["held_bytes"] > CLAIM_SIZE and any(each["held_bytes"] for each in shown["deleted_trees"])
