@@ -62,13 +62,17 @@ async def locate(cluster: Cluster, filesystem: pb.Filesystem) -> list[mds_pb2.Co
 
 
 async def read_totals(metadata: MetadataClient, excluded_ino: int = 0) -> dict[int, PartitionTotals]:
-    """Return the totals of the partitions that answer within PROBE_TIMEOUT, by their numbers."""
+    """Return the totals of the partitions that answer within PROBE_TIMEOUT, by their numbers.
+
+    With `excluded_ino`, they are a report for that partition, and include the trash.
+    """
     found: dict[int, PartitionTotals] = {}
+    query = DescribePartition(with_trash=bool(excluded_ino))
 
     async def read(partition_ino: int) -> None:
         with suppress(CurveError, TimeoutError):
             async with asyncio.timeout(PROBE_TIMEOUT):
-                found[partition_ino >> INO_BITS] = (await metadata.query(partition_ino, DescribePartition())).totals
+                found[partition_ino >> INO_BITS] = (await metadata.query(partition_ino, query)).totals
 
     await gather_or_cancel(read(each) for each in metadata.partition_inos if each != excluded_ino)
     return dict(sorted(found.items()))

@@ -181,7 +181,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
                 store_free_now=space.free_bytes(partition),
             )
         case DescribePartition():
-            return _describe_partition(partition)
+            return _describe_partition(partition, query.with_trash)
         case ChoosePartition():
             return ChoiceReply(partition=referrals.choose_partition(partition, query.candidates))
         case ListReferrals():
@@ -236,10 +236,10 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
             assert_never(query)
 
 
-def _describe_partition(partition: Partition) -> PartitionReply:
+def _describe_partition(partition: Partition, with_trash: bool) -> PartitionReply:
     state = partition.state
     return PartitionReply(
-        totals=space.totals(partition),
+        totals=space.totals(partition, with_trash=with_trash),
         retention_seconds=state.retention_ms // 1000,
         trash_retention_seconds=state.trash_retention_ms // 1000,
         max_bytes=state.usage.max_bytes,

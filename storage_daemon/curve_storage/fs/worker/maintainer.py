@@ -152,7 +152,8 @@ class Maintainer:
     async def _exchange_totals(self) -> None:
         """Read what this partition uses, and tell it what the others use if that has changed."""
         metadata = self._session.metadata
-        own = (await metadata.query(self._partition_ino, DescribePartition())).totals
+        query = DescribePartition(with_trash=len(metadata.partition_inos) > 1)
+        own = (await metadata.query(self._partition_ino, query)).totals
         now = metadata.clock.monotonic()
         self._readings.totals[self._number] = own, now
         metrics.record_partition(self._name, self._number, own)

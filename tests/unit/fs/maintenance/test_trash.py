@@ -6,6 +6,7 @@ import os
 import stat
 from pathlib import PurePosixPath
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,9 +14,11 @@ from curve_storage.errors import AlreadyExists, FailedPrecondition
 from curve_storage.fs.admin import paths
 from curve_storage.fs.maintenance import trash
 from curve_storage.fs.metadata.ops import trash as rules
+from curve_storage.fs.metadata.ops import trash_shares
 from curve_storage.fs.protocol import model
 from curve_storage.fs.protocol.model import ROOT_INO, Slice, SpaceUsage
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename
+from curve_storage.fs.protocol.requests.partitions import DescribePartition
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, GetUsage, SetQuota
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.requests.space import GetSpace, ReportStore, RequestSpace
@@ -106,6 +109,16 @@ async def test_nearly_full_store_purges_only_what_it_needs_and_leaves_each_share
     assert (await worker.do(RequestSpace(ROOT_INO))).expected
     assert await maintain(worker) == ["/claim"], "a tenant's own share gives way to its own write"
     assert not (await worker.do(RequestSpace(ROOT_INO))).expected
+
+
+async def test_frequent_requests_do_not_add_up_the_trash(
+    worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trash_shares, "_by_tenant", add_up := Mock(wraps=trash_shares._by_tenant))
+    await create(worker, claim, "a", remove=True)
+    await worker.do(ReportStore(10_000, 0, 10_000))
+    await worker.ask(DescribePartition())
+    assert all([(await worker.do(RequestSpace(claim))).expected for _ in range(5)]) and add_up.call_count == 1
 
 
 async def add_claim(worker: Any, namespace: str, name: str) -> int:

@@ -62,6 +62,7 @@ _MAX_BUDGET: Final = 512 * MiB
 _MAX_INLINE_BUDGET: Final = MiB
 _FULL_MS: Final = 10_000
 """The time for which the store counts as nearly full after it has refused an object."""
+_CAN_FREE_MS: Final = 1000
 _FULL_SHORTFALL: Final = 32 * MiB
 """The bytes that must be freed after the store has refused an object."""
 AMPLE_FREE_BYTES: Final = 4 * GiB
@@ -83,6 +84,7 @@ class StoreState(msgspec.Struct, array_like=True):
         holds: The start and end times of `HoldGarbage` commands.
         refused_until: Like `full_until`, but only for refusals of this partition's own objects.
         refused_tenants: The tenants whose objects those were.
+        can_free, can_free_until: Whether the worker can free space for them, and the time until which that is assumed.
     """
 
     capacity: int = 0
@@ -97,6 +99,8 @@ class StoreState(msgspec.Struct, array_like=True):
     holds: list[tuple[int, int]] = []
     refused_until: int = 0
     refused_tenants: list[str] = []
+    can_free: bool = False
+    can_free_until: int = 0
 
 
 _decode: Final = msgspec.msgpack.Decoder(StoreState).decode
@@ -270,12 +274,22 @@ def request_space(partition: Partition, session: int, request: RequestSpace) -> 
         inos = [each.quota_dir for each in partition.state.leases.values() if each.session == session]
     # The empty name stands for an unknown tenant.
     tenant = trash_shares.tenant_of(inos[0], partition.get_quota_dir(inos[0])) if len(set(inos)) == 1 else ""
-    refused = list(dict.fromkeys([tenant, *_refused_tenants(partition)]))[:_MAX_REFUSED_TENANTS]
+    earlier = _refused_tenants(partition)
+    refused = list(dict.fromkeys([tenant, *earlier]))[:_MAX_REFUSED_TENANTS]
     _mark_full(partition)
     _update(partition, refused_until=now + _FULL_MS, refused_tenants=refused)
-    has_worker = store.reported_at is not None and now - store.reported_at <= SESSION_TTL * 1000
-    can_free = bool(recoverable_bytes(partition) or partition.scan_prefix(keys.DELETED_DIR, 1))
-    return RequestSpaceReply(expected=store.limit > store.capacity or (has_worker and can_free))
+    if store.limit > store.capacity:
+        return RequestSpaceReply(expected=True)
+    if store.reported_at is None or now - store.reported_at > SESSION_TTL * 1000:
+        return RequestSpaceReply(expected=False)
+    if partition.space().pending or partition.scan_prefix(keys.DELETED_DIR, 1):
+        return RequestSpaceReply(expected=True)
+    # Every refused upload asks, and adding up the trash reads every quota directory.
+    if tenant in earlier and now < store.can_free_until:
+        return RequestSpaceReply(expected=store.can_free)
+    can_free = recoverable_bytes(partition) > 0
+    _update(partition, can_free=can_free, can_free_until=now + _CAN_FREE_MS)
+    return RequestSpaceReply(expected=can_free)
 
 
 def _refused_tenants(partition: Partition) -> list[str]:
@@ -335,14 +349,14 @@ def _bytes_in_deleted_quota_dirs(partition: Partition) -> int:
     )
 
 
-def totals(partition: Partition) -> PartitionTotals:
+def totals(partition: Partition, *, with_trash: bool) -> PartitionTotals:
     """Return what the other partitions need to know about this one."""
     own, usage = other_partitions.own_usage(partition), partition.space()
     return PartitionTotals(
         bytes=own.bytes,
         files=own.files,
         reclaimable=_worth_waiting_for(usage, free_bytes(partition)) + _bytes_in_deleted_quota_dirs(partition),
-        trash=trash_shares.report(partition),
+        trash=trash_shares.report(partition) if with_trash else {},
         refused_tenants=_refused_tenants(partition),
         stored=usage.total,
     )

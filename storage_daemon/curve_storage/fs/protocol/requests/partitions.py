@@ -57,7 +57,12 @@ class ImportPage(BaseCommand[Reply], tag=20):
 
 
 class DescribePartition(BaseQuery[PartitionReply], tag=140):
-    """Return the totals and the settings of a partition."""
+    """Return the totals and the settings of a partition.
+
+    `PartitionTotals.trash` is filled only with `with_trash`, because that reads every quota directory.
+    """
+
+    with_trash: bool = False
 
 
 class ExportPage(BaseQuery[ExportReply], tag=75):
