@@ -266,7 +266,7 @@ def _execute_maintenance_command(
         case RestoreTrash():
             return trash.restore(partition, command)
         case ExpireTrash():
-            return trash.expire(partition)
+            return trash.expire(partition, command)
         case _:
             assert_never(command)
 

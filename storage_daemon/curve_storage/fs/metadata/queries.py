@@ -204,7 +204,8 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case GetWriteBudget():
             return space.write_budget(partition, query.quota_dir)
         case GetSpace():
-            return space.describe(partition, query, trash_due=not query.first and bool(trash.find_due(partition)[0]))
+            trash_due = not query.first and bool(trash.find_due(partition, query.disk_nearly_full)[0])
+            return space.describe(partition, query, trash_due=trash_due)
         case ListChangedChunks():
             return compaction.list_changed(partition, query)
         case PeekInode():

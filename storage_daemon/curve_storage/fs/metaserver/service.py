@@ -24,6 +24,7 @@ from curve_storage.errors import (
     StoreReadOnly,
     Unavailable,
 )
+from curve_storage.fs.metadata.ops.space import NEARLY_FULL_PERCENT
 from curve_storage.fs.metaserver import state_machine
 from curve_storage.fs.metaserver.lease_recall import LeaseKey, LeaseRecalls
 from curve_storage.fs.metaserver.replica_store import MetaStore
@@ -60,7 +61,8 @@ from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.restores import AddRestoredItems
 from curve_storage.fs.protocol.requests.sessions import EndSession, RenewSession
 from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginSnapshot
-from curve_storage.fs.protocol.requests.space import GetWriteBudget, RefuseGrowth
+from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, RefuseGrowth
+from curve_storage.fs.protocol.requests.trash import ExpireTrash
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
@@ -139,6 +141,10 @@ class MetaService:
             return self._store.full
         return any(member in notices for member in self._host.status(group).membership.members)
 
+    def _is_nearly_full(self, group: int) -> bool:
+        """Return whether the trash must give way to keep the disks of a group from becoming or staying full."""
+        return self._is_full(group) or 100 * self._store.used > NEARLY_FULL_PERCENT * self._store.capacity
+
     def _handle_command(self, request: Request) -> None:
         payload = bytes(request.payload)
         command = decode_command(payload)
@@ -160,6 +166,8 @@ class MetaService:
             return
         if is_full and _is_growth_by_mount(command):
             payload = encode(RefuseGrowth())
+        if isinstance(command, ExpireTrash):
+            payload = encode(ExpireTrash(self._is_nearly_full(header.group)))
 
         def on_done(outcome: Any, error: CurveError | None) -> None:
             if error is not None:
@@ -196,6 +204,8 @@ class MetaService:
         try:
             allowed()
             machine = self._machine(header.group)
+            if isinstance(query, GetSpace):
+                query.disk_nearly_full = self._is_nearly_full(header.group)
             reply = machine.query(header, query)
             if isinstance(query, WatchInvalidations):
                 # Each mount has at most one poll, and hundreds of them must not make the server look overloaded.

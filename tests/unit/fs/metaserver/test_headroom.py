@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import stat
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +16,7 @@ import pytest
 from curve_storage.clock import SystemClock
 from curve_storage.errors import NoSpace
 from curve_storage.fs.admin import dump
+from curve_storage.fs.metadata.ops import trash_shares
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
@@ -21,9 +24,18 @@ from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXatt
 from curve_storage.fs.protocol.requests.base import RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import decode_reply
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove
+from curve_storage.fs.protocol.requests.gc import CollectGarbage
+from curve_storage.fs.protocol.requests.quotas import (
+    CreateQuotaDirectory,
+    DeleteQuotaDirectory,
+    GetQuotaDirectory,
+    SetQuota,
+)
 from curve_storage.fs.protocol.requests.slices import Write
-from curve_storage.fs.protocol.requests.space import GetWriteBudget
+from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget
+from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash
 from curve_storage.system import headroom
+from curve_storage.telemetry.claims import labels_for
 from curve_storage.units import GiB
 
 
@@ -90,20 +102,56 @@ async def test_large_database_may_grow_while_images_fill_the_disk_but_a_restart_
     assert [await is_full(*each) for each in steps] == [False, False, False, True, True, False, False, True]
 
 
-def test_full_leader_never_makes_a_mount_wait_and_still_answers_retries(replica: Any) -> None:
+def serve(replica: Any, store: Any) -> Callable[..., Any]:
+    """Return a function that sends a command with its number, or a query with 0, to a leader and returns the reply."""
+
     def submit(_: int, header: bytes, payload: bytes, on_done: Any) -> None:
         on_done(replica.machine.apply(replica.machine.applied + 1, 1, header, memoryview(payload)), None)
 
-    def send(number: int, message: Any) -> int:
+    def call(number: int, message: Any) -> Any:
         replies: list[bytes] = []
-        request: Any = SimpleNamespace(meta=RequestHeader(1, 1, 0, 7, 1, number, 1).pack(), payload=encode(message))
+        header = RequestHeader(1, 1, 0, 7, 1, number, 1)
+        request: Any = SimpleNamespace(meta=header.pack(), payload=encode(message))
         request.identity, request.reply = None, lambda _, reply: replies.append(reply)
         (service._handle_command if number else service._handle_query)(request)
-        return int(decode_reply(message, replies[0]).errno)
+        return decode_reply(message, replies[0])
 
-    store: Any = SimpleNamespace(full=False)
     host: Any = SimpleNamespace(notices={}, lease_valid=lambda _: True, submit=submit)
-    service, ino = MetaService(host, {1: replica.machine}, store, SystemClock()), replica.make(b"old")
+    service = MetaService(host, {1: replica.machine}, store, SystemClock())
+    return call
+
+
+def test_deleted_claims_of_a_busy_tenant_give_way_before_the_disk_is_full(
+    replica: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trash_shares, "METASERVER_SHARE", 2500)
+    claims = [("quiet", 800), ("quiet", 800), ("large", 9000), *[("busy", 800)] * 4]
+    for number, (namespace, size) in enumerate(claims):
+        replica.do(CreateQuotaDirectory(name := b"%d" % number, 0o777, 1, 0, 0))
+        replica.do(SetQuota(None, None, name, labels_for(namespace, "claim", "volume")))
+        claim = replica.ask(GetQuotaDirectory(name)).quota_dir.ino
+        replica.do(SetXattr(claim, b"user.a", bytes(size), 1))
+        replica.do(DeleteQuotaDirectory(claim, 1, to_trash=True))
+    store = SimpleNamespace(full=False, used=84, capacity=100)
+    call, numbers = serve(replica, store), itertools.count(1)
+
+    def maintain() -> list[int]:
+        while call(0, GetSpace()).trash_due:
+            assert call(next(numbers), ExpireTrash()).purged == 1
+            replica.do(CollectGarbage())
+        return [int(each.name) for each in replica.ask(ListTrash()).entries]
+
+    assert maintain() == list(range(7))
+    store.used = 86
+    assert maintain() == [0, 1, 2, 5, 6]
+
+
+def test_full_leader_never_makes_a_mount_wait_and_still_answers_retries(replica: Any) -> None:
+    def send(number: int, message: Any) -> int:
+        return int(call(number, message).errno)
+
+    store = SimpleNamespace(full=False)
+    call, ino = serve(replica, store), replica.make(b"old")
     first, second = (CreateInode(ROOT_INO, name, stat.S_IFREG, 0, 0, 0, 1) for name in (b"first", b"second"))
     assert send(1, first) == send(2, SetXattr(ino, b"user.a", b"1", 1)) == send(0, GetWriteBudget(0)) == 0
     store.full = True

@@ -1,8 +1,8 @@
 """Restore and purge the trash, which keeps deleted quota directories and, if it is enabled, removed files.
 
 The trash is not a directory, because that would show one tenant's files to another. It counts towards no quota. Entries
-are purged before their time if a quota directory has more trash than its quota, or if the object store is nearly full.
-`trash_shares` decides whose trash gives way then.
+are purged before their time if a quota directory has more trash than its quota, or if the object store or a
+metaserver's disk is nearly full. `trash_shares` decides whose trash gives way then.
 Old versions of a file go first, so that a program that keeps saving by rename does not push everything else out.
 """
 
@@ -12,11 +12,11 @@ import errno
 from typing import Final
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, gc, quotas, space, trash_entries
+from curve_storage.fs.metadata.ops import directories, gc, quotas, space, trash_entries, trash_shares
 from curve_storage.fs.metadata.partition import Partition, decode_space, fail
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, TrashEntry
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply, encode
-from curve_storage.fs.protocol.requests.trash import ExpireTrashReply, ListTrash, RestoreTrash, TrashReply
+from curve_storage.fs.protocol.requests.trash import ExpireTrash, ExpireTrashReply, ListTrash, RestoreTrash, TrashReply
 
 QUOTA_DIR_RETENTION_MS: Final = 24 * 3600 * 1000
 """How long a deleted quota directory can be restored. It equals the default for deleted block volumes."""
@@ -80,14 +80,14 @@ def purge(partition: Partition, ids: list[int]) -> Reply:
     return Reply()
 
 
-def expire(partition: Partition) -> ExpireTrashReply:
+def expire(partition: Partition, request: ExpireTrash) -> ExpireTrashReply:
     """Purge one batch of the entries that `find_due` returns."""
-    entries, early = find_due(partition)
+    entries, early = find_due(partition, request.disk_nearly_full)
     purge(partition, [entry.id for entry in entries])
     return ExpireTrashReply(purged=len(entries), early=early)
 
 
-def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
+def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEntry], bool]:
     """Return the next entries to purge, and whether that happens before their time because space is short."""
     now = partition.state.clock
     files = trash_entries.oldest(partition, keys.TRASH, _ENTRIES_PER_STEP)
@@ -110,6 +110,13 @@ def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
         # Extended attributes count only here, and could otherwise keep the directory from growing until they expire.
         if quota_dir.has_too_much_deleted(usage.unlinked):
             return _least_needed(partition, ino), True
+    # The removal of the previous quota directory may end the shortage.
+    if (
+        disk_nearly_full
+        and not partition.scan_prefix(keys.DELETED_DIR, 1)
+        and (entry := trash_shares.find_excess_metadata(partition))
+    ):
+        return [entry], True
     needed = space.shortfall(partition)
     excess = space.excess_trash(partition) if needed else []
     if not excess or (trash := excess[0].local) is None:

@@ -1,4 +1,4 @@
-"""Divide the trash between tenants, and choose whose trash gives way when the store is short of space.
+"""Divide the trash between tenants, and choose whose trash gives way when the store or a metaserver is short of space.
 
 A tenant is a namespace. A quota directory that belongs to no PVC is a tenant of its own, and so are the files outside
 all quota directories. A tenth of the store is divided equally between the tenants that have trash. A tenant's trash
@@ -16,11 +16,14 @@ from typing import Final, NamedTuple
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import other_partitions, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
-from curve_storage.fs.protocol.model import QuotaDirectory, TenantTrash, TrashEntry
+from curve_storage.fs.protocol.model import METADATA_BYTES_PER_FILE, QuotaDirectory, TenantTrash, TrashEntry
 from curve_storage.telemetry import claims
+from curve_storage.units import GiB
 
 SHARED_PERCENT: Final = 10
 """The part of the store that all shares have together."""
+METASERVER_SHARE: Final = GiB
+"""The bytes that a tenant's deleted quota directories may keep on a metaserver whose disk is nearly full."""
 _MAX_REPORTED_TENANTS: Final = 64
 
 
@@ -98,3 +101,19 @@ def find_excess(partition: Partition, store_size: int, refused: Collection[str])
         for tenant in sorted(sizes, key=lambda tenant: (-sizes[tenant], first[tenant], tenant))
         if (excess := sizes[tenant] - (0 if tenant in refused else share)) > 0
     ]
+
+
+def find_excess_metadata(partition: Partition) -> TrashEntry | None:
+    """Return the oldest deleted quota directory of the tenant that exceeds METASERVER_SHARE most, or None.
+
+    A tenant always keeps the one that it has deleted last.
+    """
+    sizes: Counter[str] = Counter()
+    entries: defaultdict[str, list[TrashEntry]] = defaultdict(list)
+    for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR):
+        if (quota_dir := partition.get_quota_dir(entry.ino)) is not None:
+            tenant, usage = tenant_of(entry.ino, quota_dir), partition.space(entry.ino)
+            sizes[tenant] += usage.small + usage.metadata + quota_dir.usage.files * METADATA_BYTES_PER_FILE
+            entries[tenant].append(entry)
+    exceeding = (tenant for tenant, size in sizes.most_common() if size > METASERVER_SHARE)
+    return next((entries[tenant][0] for tenant in exceeding if len(entries[tenant]) > 1), None)

@@ -122,6 +122,8 @@ class GetSpace(BaseQuery[SpaceReply], tag=79):
     """Return the space usage, with one page of the quota directories whose inode number is at least `first`.
 
     Only the first page has `usage` and `trash_due`, whose cost grows with the number of quota directories.
+    `disk_nearly_full` is as in `ExpireTrash`.
     """
 
     first: Number = 0
+    disk_nearly_full: bool = False

@@ -59,7 +59,13 @@ class RestoreTrash(BaseCommand[Reply], tag=53):
 
 
 class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
-    """Purge one batch of the trash entries that have expired or whose space is needed."""
+    """Purge one batch of the trash entries that have expired or whose space is needed.
+
+    Attributes:
+        disk_nearly_full: Whether a metaserver's disk is nearly full. The leader sets this.
+    """
+
+    disk_nearly_full: bool = False
 
 
 class ListTrash(BaseQuery[TrashReply], tag=84):
