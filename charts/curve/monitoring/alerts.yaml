@@ -148,12 +148,14 @@ groups:
   - alert: CurvePoolFillingUp
     expr: max by (curve_cluster, pool) (curve_pool_used_bytes / curve_pool_capacity_bytes > 60 / 100 and
       predict_linear(curve_pool_used_bytes[6h], 4 * 86400) > curve_pool_capacity_bytes) or max by (curve_cluster)
-      (curve_cluster_health_reason{reason="pool_nearly_full"})
+      (curve_cluster_health_reason{reason="pool_nearly_full"}) or max by (curve_cluster, node) (curve_disk_used_bytes{kind="metaserver"}
+      / curve_disk_capacity_bytes > 85 / 100)
     for: 30m
     labels:
       severity: warning
     annotations:
-      summary: '{{ with $labels.pool }}Pool {{ . }}{{ else }}A pool{{ end }} will soon be full.'
+      summary: '{{ if $labels.pool }}Pool {{ $labels.pool }}{{ else if $labels.node }}The metaserver on
+        node {{ $labels.node }}{{ else }}A pool{{ end }} will soon be full.'
       runbook_url: docs/troubleshooting/runbooks.md#curvepoolfillingup
   - alert: CurveClaimFull
     expr: max by (curve_cluster, namespace, persistentvolumeclaim, path, directory) (curve_volume_used_bytes

@@ -111,11 +111,8 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
         if quota_dir.has_too_much_deleted(usage.unlinked):
             return _least_needed(partition, ino), True
     # The removal of the previous quota directory may end the shortage.
-    if (
-        disk_nearly_full
-        and not partition.scan_prefix(keys.DELETED_DIR, 1)
-        and (entry := trash_shares.find_excess_metadata(partition))
-    ):
+    needs_disk_space = disk_nearly_full and not partition.scan_prefix(keys.DELETED_DIR, 1)
+    if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):
         return [entry], True
     needed = space.shortfall(partition)
     excess = space.excess_trash(partition) if needed else []
