@@ -408,7 +408,7 @@ class PartitionTotals(msgspec.Struct, array_like=True, frozen=True):
         bytes, files: Its part of the usage of the file system's quota.
         reclaimable: The bytes that compaction and garbage collection can free.
         trash: The trash of the tenants that have most of it.
-        refused_tenants: The tenants whose objects the store has just refused.
+        refused_tenants: Not empty if the store has just refused an object. It names the tenants whose shares give way.
         stored: Its `SpaceUsage.total`.
     """
 

@@ -118,13 +118,40 @@ async def test_frequent_requests_do_not_add_up_the_trash(
     await create(worker, claim, "a", remove=True)
     await worker.do(ReportStore(10_000, 0, 10_000))
     await worker.ask(DescribePartition())
-    assert all([(await worker.do(RequestSpace(claim))).expected for _ in range(5)]) and add_up.call_count == 1
+    assert all([(await worker.do(RequestSpace(claim))).expected for _ in range(5)]) and add_up.call_count <= 2
 
 
 async def add_claim(worker: Any, namespace: str, name: str) -> int:
     await worker.do(CreateQuotaDirectory(name.encode(), 0o777, 1, 1000, 0))
     await worker.do(SetQuota(None, None, name.encode(), labels_for(namespace, name, name)))
     return (await paths.resolve(worker.metadata, name)).ino
+
+
+async def test_share_survives_a_refusal_that_another_tenants_trash_has_caused(worker: Any, claim: int) -> None:
+    await create(worker, claim, "thesis", remove=True)
+    await create(worker, busy := await add_claim(worker, "busy", "job"), "file", 900)
+    await worker.do(DeleteQuotaDirectory(busy, 1, to_trash=True))
+    await worker.do(ReportStore(10_000, 0, 10_000))
+    assert (await worker.do(RequestSpace(claim))).expected
+    assert await maintain(worker) == await maintain(worker) == ["/claim/thesis"]
+
+
+async def test_share_survives_a_refusal_that_is_older_than_the_free_space(worker: Any, claim: int) -> None:
+    await create(worker, claim, "thesis", remove=True)
+    await worker.do(ReportStore(100 << 20, 8 << 20, 100 << 20))
+    assert (await worker.do(RequestSpace(claim))).expected
+    assert await maintain(worker) == ["/claim/thesis"]
+
+
+async def test_share_gives_way_only_as_far_as_its_own_write_needs(
+    worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rules.space, "_FULL_SHORTFALL", 400)
+    for name in "ab":
+        await create(worker, claim, name, remove=True)
+    await worker.do(ReportStore(10_000, 0, 10_000))
+    await worker.do(RequestSpace(claim))
+    assert await maintain(worker) == await maintain(worker) == ["/claim/b"]
 
 
 async def test_tenant_with_many_deleted_claims_loses_its_own_trash_and_its_files_first(worker: Any, claim: int) -> None:

@@ -12,6 +12,7 @@ the store's room if that is less.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 import msgspec
@@ -69,6 +70,7 @@ AMPLE_FREE_BYTES: Final = 4 * GiB
 """While this many bytes are free, a nearly full store keeps its trash and its retention period."""
 _MAX_HOLDS: Final = 64
 _MAX_REFUSED_TENANTS: Final = 64
+_NO_TENANT: Final = ""
 
 
 class StoreState(msgspec.Struct, array_like=True):
@@ -82,9 +84,9 @@ class StoreState(msgspec.Struct, array_like=True):
         full_until: The time until which the store counts as nearly full because it has refused an object.
         usage_when_full: The partition's `SpaceUsage.total` at the first of those refusals, adjusted likewise.
         holds: The start and end times of `HoldGarbage` commands.
-        refused_until: Like `full_until`, but only for refusals of this partition's own objects.
-        refused_tenants: The tenants whose objects those were.
-        can_free, can_free_until: Whether the worker can free space for them, and the time until which that is assumed.
+        refused_until: Like `full_until`, but only for refusals of this partition's own objects. It has `_NO_TENANT`,
+            and the tenants whose shares of the trash give way.
+        can_free, can_free_until: The last result of `_make_room`, and the time until which it is reused.
     """
 
     capacity: int = 0
@@ -97,8 +99,7 @@ class StoreState(msgspec.Struct, array_like=True):
     usage_when_full: int = 0
     last_orphan_scan: int = 0
     holds: list[tuple[int, int]] = []
-    refused_until: int = 0
-    refused_tenants: list[str] = []
+    refused_until: dict[str, int] = {}
     can_free: bool = False
     can_free_until: int = 0
 
@@ -170,14 +171,14 @@ def is_nearly_full(partition: Partition) -> bool:
     return free is not None and 100 * (store.capacity - free) >= NEARLY_FULL_PERCENT * store.limit
 
 
-def shortfall(partition: Partition) -> int:
+def _shortfall(partition: Partition, *, with_reserve: bool) -> int:
     """Return the bytes by which the store will still be too full after compaction and garbage collection."""
     # The contents of a deleted quota directory count as live until they have been removed.
     if partition.scan_prefix(keys.DELETED_DIR, 1):
         return 0
     store, store_room = _load(partition), room(partition)
     reserve = min(AMPLE_FREE_BYTES, store.limit * (100 - NEARLY_FULL_PERCENT) // 100)
-    needed = 0 if store_room is None else reserve - store_room
+    needed = reserve - store_room if with_reserve and store_room is not None else 0
     usage = partition.space()
     elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
     if partition.state.clock < store.full_until and store.limit == store.capacity:
@@ -267,49 +268,75 @@ def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
 def request_space(partition: Partition, session: int, request: RequestSpace) -> RequestSpaceReply:
     """Record that the store has refused an object, and reply whether waiting for free space is worthwhile."""
     store, now = _load(partition), partition.state.clock
-    if (inode := partition.peek(request.ino)) is not None:
+    _mark_full(partition)
+    _mark_refused(partition, _NO_TENANT)
+    if store.limit > store.capacity:
+        return RequestSpaceReply(expected=True)
+    has_worker = store.reported_at is not None and now - store.reported_at <= SESSION_TTL * 1000
+    has_garbage = bool(partition.space().pending or partition.scan_prefix(keys.DELETED_DIR, 1))
+    can_free = has_garbage or _make_room(partition, _tenant_of_file(partition, session, request.ino))
+    return RequestSpaceReply(expected=has_worker and can_free)
+
+
+def _tenant_of_file(partition: Partition, session: int, ino: int) -> str:
+    if (inode := partition.peek(ino)) is not None:
         inos = [inode.quota_dir]
     else:
         # The creation of the file is still in the journal of one of the mount's leases, or is part of a restore.
         inos = [each.quota_dir for each in partition.state.leases.values() if each.session == session]
-    # The empty name stands for an unknown tenant.
-    tenant = trash_shares.tenant_of(inos[0], partition.get_quota_dir(inos[0])) if len(set(inos)) == 1 else ""
-    earlier = _refused_tenants(partition)
-    refused = list(dict.fromkeys([tenant, *earlier]))[:_MAX_REFUSED_TENANTS]
-    _mark_full(partition)
-    _update(partition, refused_until=now + _FULL_MS, refused_tenants=refused)
-    if store.limit > store.capacity:
-        return RequestSpaceReply(expected=True)
-    if store.reported_at is None or now - store.reported_at > SESSION_TTL * 1000:
-        return RequestSpaceReply(expected=False)
-    if partition.space().pending or partition.scan_prefix(keys.DELETED_DIR, 1):
-        return RequestSpaceReply(expected=True)
+    return trash_shares.tenant_of(inos[0], partition.get_quota_dir(inos[0])) if len(set(inos)) == 1 else _NO_TENANT
+
+
+def _make_room(partition: Partition, tenant: str) -> bool:
+    """Return whether space can be freed for a tenant's refused object. As a last resort, its own share gives way."""
+    store, now = _load(partition), partition.state.clock
     # Every refused upload asks, and adding up the trash reads every quota directory.
-    if tenant in earlier and now < store.can_free_until:
-        return RequestSpaceReply(expected=store.can_free)
-    can_free = recoverable_bytes(partition) > 0
+    if now < store.can_free_until and (store.can_free or tenant in _refused_tenants(partition)):
+        return store.can_free
+    if not (can_free := recoverable_bytes(partition) > 0):
+        can_free = bool(_excess_trash(partition, [tenant]))
+        # The worker may have freed space since the refusal. If it has not, the store's next report shows that.
+        if (free_bytes(partition) or 0) < OBJECT_SIZE:
+            _mark_refused(partition, tenant)
     _update(partition, can_free=can_free, can_free_until=now + _CAN_FREE_MS)
-    return RequestSpaceReply(expected=can_free)
+    return can_free
+
+
+def _mark_refused(partition: Partition, tenant: str) -> None:
+    earlier = _load(partition).refused_until
+    kept = {each: earlier[each] for each in _refused_tenants(partition)[:_MAX_REFUSED_TENANTS]}
+    _update(partition, refused_until=kept | {tenant: partition.state.clock + _FULL_MS})
 
 
 def _refused_tenants(partition: Partition) -> list[str]:
-    store = _load(partition)
-    return store.refused_tenants if partition.state.clock < store.refused_until else []
+    return [tenant for tenant, until in _load(partition).refused_until.items() if partition.state.clock < until]
 
 
-def excess_trash(partition: Partition) -> list[trash_shares.Excess]:
-    """Return the trash of all partitions that may be purged if the store is short of space."""
+def _excess_trash(partition: Partition, refused: Collection[str] = ()) -> list[trash_shares.Excess]:
+    """Return the trash of all partitions beyond the shares, and all trash of the `refused` tenants."""
     others = other_partitions.load(partition).values()
     # A store of unknown size is short of space only when it is full.
     size = _load(partition).limit or partition.space().total + sum(each.stored for each in others)
-    refused = {*_refused_tenants(partition), *(tenant for each in others for tenant in each.refused_tenants)}
     return trash_shares.find_excess(partition, size, refused)
 
 
+def trash_to_purge(partition: Partition) -> trash_shares.Excess | None:
+    """Return whose trash must give way next for a shortage in the store and by how many bytes, or None."""
+    if not (needed := _shortfall(partition, with_reserve=True)):
+        return None
+    if not (excess := _excess_trash(partition)):
+        others = other_partitions.load(partition).values()
+        refused = {*_refused_tenants(partition), *(tenant for each in others for tenant in each.refused_tenants)}
+        # A share gives way to its tenant's writes, but not to a reserve that another tenant could then use up.
+        needed = _shortfall(partition, with_reserve=False)
+        excess = _excess_trash(partition, refused) if needed else []
+    return excess[0]._replace(bytes=min(needed, excess[0].bytes)) if excess else None
+
+
 def recoverable_bytes(partition: Partition) -> int:
-    """Return the bytes that the maintenance worker can free in all partitions if the store is short of space."""
+    """Return the bytes that the maintenance worker can free in all partitions without purging any tenant's share."""
     elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
-    trash = sum(each.bytes for each in excess_trash(partition))
+    trash = sum(each.bytes for each in _excess_trash(partition))
     return _worth_waiting_for(partition.space(), free_bytes(partition)) + elsewhere + trash
 
 

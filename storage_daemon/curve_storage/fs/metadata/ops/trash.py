@@ -114,14 +114,12 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
     needs_disk_space = disk_nearly_full and not partition.scan_prefix(keys.DELETED_DIR, 1)
     if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):
         return [entry], True
-    needed = space.shortfall(partition)
-    excess = space.excess_trash(partition) if needed else []
-    if not excess or (trash := excess[0].local) is None:
+    if (excess := space.trash_to_purge(partition)) is None or (trash := excess.local) is None:
         return [], True
     # Files go first, because a whole quota directory is the greater loss and may free much more than is needed.
     heads = [entry for ino in trash.with_files for entry in trash_entries.oldest_in(partition, ino, 1)]
     entries = _least_needed(partition, min(heads, key=lambda entry: entry.id).quota_dir) if heads else trash.quota_dirs
-    return _take(entries[:_ENTRIES_PER_STEP], min(needed, excess[0].bytes), 0), True
+    return _take(entries[:_ENTRIES_PER_STEP], excess.bytes, 0), True
 
 
 def _least_needed(partition: Partition, quota_dir: int) -> list[TrashEntry]:

@@ -2,7 +2,7 @@
 
 A tenant is a namespace. A quota directory that belongs to no PVC is a tenant of its own, and so are the files outside
 all quota directories. A tenth of the store is divided equally between the tenants that have trash. A tenant's trash
-within that share is purged early only for that tenant's own writes.
+within that share is purged early only for that tenant's own writes, and only if nothing else can be freed.
 """
 
 from __future__ import annotations
