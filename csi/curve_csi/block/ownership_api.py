@@ -6,6 +6,8 @@ certificate of the storage cluster nor any permission in Kubernetes.
 
 Every pod can reach this port, and a database's failover waits for it. Only the API server can verify a token, so the
 requests queue for it. Each pod that has a block device on this node gets its own turn, and all other callers share one.
+A connection carries one small request, because pipelined requests and bodies would let any pod keep the event loop from
+answering the probes.
 """
 
 from __future__ import annotations
@@ -15,11 +17,11 @@ import base64
 import json
 import os
 import re
+import socket
 import time
-from functools import partial
+from contextlib import closing, suppress
 from http import HTTPStatus
-
-from aiohttp import web
+from urllib.parse import unquote
 
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
@@ -35,13 +37,18 @@ from curve_storage.errors import (
 )
 from curve_storage.proto import volumehost_pb2 as host
 from curve_storage.system import mountinfo
-from curve_storage.system.listener import MAX_CONNECTIONS, Listener, serve_protocol
+from curve_storage.system.listener import MAX_CONNECTIONS, Listener, open_streams
 from curve_storage.telemetry import logs
 
 _TOKEN_REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
 _POD_UID = "authentication.kubernetes.io/pod-uid"
 _MAX_CONCURRENT_REVIEWS = 4
 """Limits the load that unauthenticated callers can put on the API server."""
+_MAX_REQUEST_BYTES = 16 * 1024
+_TIMEOUT = 10.0
+"""Seconds within which a caller must send its request."""
+_REQUEST_LINE = re.compile(r"POST /v1/devices/([0-9]{1,4}):([0-9]{1,7})/acquire[ ?]")
+_BEARER = re.compile(r"\r\nauthorization:[ \t]*bearer +(\S+)", re.IGNORECASE)
 _POD_CACHE_SECONDS = 1.0
 """How long the list of pods with block devices is reused, because it comes from the whole mount table."""
 _STATUSES = (
@@ -61,47 +68,73 @@ class OwnershipApi:
         self._kube = kube
         self._audience = audience
         self._reviews = FairQueue(slots=_MAX_CONCURRENT_REVIEWS, max_requests=MAX_CONNECTIONS)
-        self._listener: Listener | None = None
+        self._listener = Listener(self._serve)
         self._pods: set[str] = set()
         self._pods_read_at = float("-inf")
-        self.application = web.Application()
-        self.application.router.add_post("/v1/devices/{device}/acquire", self._acquire)
+
+    def start(self, host: str, port: int) -> int:
+        """Start listening and return the bound port. Raises OSError if the address cannot be used."""
+        return self._listener.start(host, port)
+
+    async def stop(self) -> None:
+        await self._listener.stop()
 
     async def serve(self, port: int) -> None:
         """Listen on all addresses until cancelled."""
-        # Cancel a request when its caller disconnects, so that it cannot take the volume from a later owner.
-        runner = web.AppRunner(self.application, access_log=None, handler_cancellation=True, shutdown_timeout=1.0)
-        await runner.setup()
-        assert runner.server is not None
-        self._listener = Listener(partial(serve_protocol, runner.server))
         try:
-            self._listener.start("", port)
+            self.start("", port)
             await asyncio.Event().wait()
         except OSError as error:
             log.error("failed to listen for ownership requests; pods cannot acquire volumes", reason=str(error))
         finally:
-            await self._listener.stop()
-            await runner.cleanup()
+            await self.stop()
 
-    async def _acquire(self, request: web.Request) -> web.Response:
-        try:
-            device = _parse_device(request.match_info["device"])
-            scheme, _, token = request.headers.get("Authorization", "").partition(" ")
-            claimed = _claimed_pod(token) if scheme.lower() == "bearer" else ""
-            if not claimed:
-                raise self._invalid_token()
-            caller = f"pod {claimed} at {request.remote}" if claimed in self._pods_with_devices() else ""
-            if caller and self._listener is not None:
-                self._listener.assign(request.transport, caller)
-            async with self._reviews.turn(caller):
-                pod = await self._authenticate(token)
-                attachment = await self._authorize(pod, device)
-            await self._host.acquire(attachment.volume_id)
-        except CurveError as error:
-            status = next((code for kind, code in _STATUSES if isinstance(error, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
-            return web.Response(status=status, text=f"{error}\n")
+    async def _serve(self, accepted: socket.socket, address: str) -> None:
+        async with open_streams(accepted, _MAX_REQUEST_BYTES) as (reader, writer):
+            try:
+                async with asyncio.timeout(_TIMEOUT):
+                    head = await reader.readuntil(b"\r\n\r\n")
+            except asyncio.LimitOverrunError:
+                return
+            answering = asyncio.create_task(self._answer(head.decode("latin-1"), address, writer))
+            try:
+                # This returns when either side has closed the connection, or if the caller sends too much.
+                with suppress(asyncio.IncompleteReadError):
+                    await reader.readexactly(_MAX_REQUEST_BYTES)
+            finally:
+                # A request whose caller has gone must not take the volume from a later owner.
+                answering.cancel()
+
+    async def _answer(self, head: str, address: str, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            try:
+                await self._acquire(head, address, writer.transport)
+                status, text = HTTPStatus.OK, "acquired"
+            except CurveError as error:
+                statuses = (code for kind, code in _STATUSES if isinstance(error, kind))
+                status, text = next(statuses, HTTPStatus.SERVICE_UNAVAILABLE), str(error)
+            body = f"{text}\n".encode()
+            lines = (
+                f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: text/plain; charset=utf-8\r\n"
+                f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+            )
+            if not writer.is_closing():
+                writer.write(lines.encode() + body)
+
+    async def _acquire(self, head: str, address: str, transport: asyncio.BaseTransport) -> None:
+        device = _parse_device(head)
+        token = found[1] if (found := _BEARER.search(head)) else ""
+        claimed = _claimed_pod(token)
+        if not claimed:
+            raise self._invalid_token()
+        caller = f"pod {claimed} at {address}" if claimed in self._pods_with_devices() else ""
+        if caller:
+            self._listener.assign(transport, caller)
+        async with self._reviews.turn(caller):
+            pod = await self._authenticate(token)
+            attachment = await self._authorize(pod, device)
+        await self._host.acquire(attachment.volume_id)
         log.info("a pod acquired a shared volume", pod=pod, volume=attachment.volume_id)
-        return web.Response(text="acquired\n")
 
     def _pods_with_devices(self) -> set[str]:
         """Return the UIDs of the pods to which a raw block device is published on this node."""
@@ -151,10 +184,11 @@ def _claimed_pod(token: str) -> str:
         return ""
 
 
-def _parse_device(text: str) -> int:
-    if (match := re.fullmatch(r"([0-9]{1,4}):([0-9]{1,7})", text)) is None:
+def _parse_device(head: str) -> int:
+    """Return the device number in the first line of a request. Raises InvalidArgument."""
+    if (match := _REQUEST_LINE.match(unquote(head.partition("\r\n")[0]))) is None:
         raise InvalidArgument(
-            "cannot acquire the volume: the device must be given as MAJOR:MINOR",
+            "cannot acquire the volume: the request must be POST /v1/devices/MAJOR:MINOR/acquire",
             todo="Use the output of `stat -c %Hr:%Lr DEVICE`",
         )
     return os.makedev(int(match[1]), int(match[2]))

@@ -38,6 +38,8 @@ from curve_storage.system.listener import Listener, serve_protocol
 MONITOR = web.AppKey("monitor", Monitor)
 _LISTENERS = web.AppKey("listeners", list[Listener])
 _MAX_FORM_BYTES = 64 * 1024
+_MAX_HEADERS = 64
+_RECEIVE_BYTES = 8 * 1024
 _VIEWER = web.RequestKey("viewer", Viewer)
 _HEADERS = {
     "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
@@ -88,13 +90,14 @@ def create_app(backend: Backend, clock: Clock | None = None) -> web.Application:
 @asynccontextmanager
 async def serving(app: web.Application, host: str, port: int) -> AsyncIterator[int]:
     """Serve the dashboard, and provide the bound port. Raises OSError if the address cannot be used."""
-    runner = web.AppRunner(app, access_log=None)
+    # Anyone can send a request, so its body is neither decompressed nor read after it has been answered.
+    runner = web.AppRunner(app, access_log=None, auto_decompress=False, lingering_time=0, max_headers=_MAX_HEADERS)
     await runner.setup()
     assert runner.server is not None
     listener = Listener(partial(serve_protocol, runner.server))
     app[_LISTENERS].append(listener)
     try:
-        yield listener.start(host, port)
+        yield listener.start(host, port, receive_bytes=_RECEIVE_BYTES)
     finally:
         await listener.stop()
         await runner.cleanup()
@@ -107,6 +110,10 @@ async def _report_health(_request: web.Request) -> web.Response:
 async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
     response.headers.update(_HEADERS)
     response.headers["Cache-Control"] = "no-cache" if request.path.startswith("/static/") else "no-store"
+    # aiohttp answers pipelined requests without yielding to the event loop, unless their handler waits as a view does.
+    if _VIEWER not in request or response.status >= 400:
+        response.force_close()
+        response.headers["Connection"] = "close"
 
 
 def _cookie_name(request: web.Request) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import resource
 import secrets
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -138,7 +139,10 @@ def create_server(
     long each call has waited.
     """
     # By default, gRPC keeps a connection that sends nothing for two minutes.
-    options = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(1000 * HANDSHAKE_TIMEOUT)))
+    options = [*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(1000 * HANDSHAKE_TIMEOUT))]
+    # gRPC cannot evict connections. This limit leaves descriptors for the probes, for etcd and for files.
+    if 0 < (descriptors := resource.getrlimit(resource.RLIMIT_NOFILE)[0]) < 2**31:
+        options.append(("grpc.max_allowed_incoming_connections", descriptors * 3 // 4))
     return aio.server(interceptors=(ErrorInterceptor(overload), *interceptors), options=options)
 
 

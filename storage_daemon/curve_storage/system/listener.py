@@ -50,9 +50,14 @@ class Listener:
         """The connections of each client, oldest first."""
         self._count = 0
 
-    def start(self, host: str, port: int) -> int:
-        """Start listening and return the bound port. Raises OSError if the address cannot be used."""
+    def start(self, host: str, port: int, *, receive_bytes: int = 0) -> int:
+        """Start listening and return the bound port. Raises OSError if the address cannot be used.
+
+        `receive_bytes` sets the size of each connection's receive buffer, which limits the work that one read causes.
+        """
         self._socket = _bind(host, port)
+        if receive_bytes:
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
         self._resume()
         return int(self._socket.getsockname()[1])
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from aiohttp import test_utils
+from aiohttp import ClientSession
 
 from curve_csi.block.node import NodeService
 from curve_csi.block.ownership_api import OwnershipApi
@@ -280,7 +280,8 @@ async def test_pod_can_acquire_only_a_device_that_is_published_to_it_for_writing
         service = NodeService(host, FixedNodes({}), "b", DRIVER)
         cleanup.push_async_callback(service.devices.release, device.volume_id)
         api = OwnershipApi(host, RestClient(in_cluster_or_kubeconfig(), short_lived=True), DRIVER)
-        client = await cleanup.enter_async_context(test_utils.TestClient(test_utils.TestServer(api.application)))
+        cleanup.push_async_callback(api.stop)
+        client = await cleanup.enter_async_context(ClientSession(f"http://127.0.0.1:{api.start('127.0.0.1', 0)}"))
         target = await publish("user", read_only=True)
         assert await ask("user") == 403
         await mounts.unmount(target)

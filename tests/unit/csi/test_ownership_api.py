@@ -16,7 +16,6 @@ import pytest
 from curve_csi.block import ownership_api
 from curve_storage.system.listener import MAX_CONNECTIONS
 from tests.support.idle_connections import idle_connections
-from tests.support.ports import free_ports
 
 
 def token_of(pod: str) -> str:
@@ -41,12 +40,10 @@ async def test_request_overtakes_idle_connections_and_forged_tokens(
         return {"status": {"authenticated": True, "audiences": ["driver"], "user": user}}
 
     kube: Any = SimpleNamespace(create=review)
-    host, (port,) = AsyncMock(), free_ports(1)
+    host = AsyncMock()
     api = ownership_api.OwnershipApi(host, kube, "driver")
     monkeypatch.setattr(api, "_authorize", AsyncMock(return_value=SimpleNamespace(volume_id=7)))
-    serving = asyncio.create_task(api.serve(port))
-    while api._listener is None:
-        await asyncio.sleep(0)
+    port = api.start("127.0.0.1", 0)
 
     async def ask(token: str) -> int:
         url, headers = f"http://127.0.0.1:{port}/v1/devices/7:0/acquire", {"Authorization": f"Bearer {token}"}
@@ -65,5 +62,48 @@ async def test_request_overtakes_idle_connections_and_forged_tokens(
             assert await ask(token_of("standby")) == 200 and len(forged_reviews) == 1
             host.acquire.assert_awaited_once_with(7)
     finally:
-        serving.cancel()
-        await asyncio.wait([serving])
+        await api.stop()
+
+
+REQUEST = f"POST /v1/devices/7:0/acquire HTTP/1.1\r\nHost: x\r\nauthorization: Bearer {token_of('pod')}\r\n".encode()
+
+
+@pytest.mark.parametrize(
+    ("sent", "answers"),
+    [
+        (REQUEST + b"Content-Length: 2\r\n\r\n{}", 1),
+        ((REQUEST + b"\r\n") * 50, 1),
+        (REQUEST + b"Transfer-Encoding: chunked\r\n\r\n" + b"1\r\na\r\n" * 5000, 0),
+        (REQUEST + (b"Long: " + b"a" * 8000 + b"\r\n") * 3 + b"\r\n", 0),
+    ],
+    ids=["small body", "pipelined", "large body", "large head"],
+)
+async def test_connection_carries_one_small_request(sent: bytes, answers: int) -> None:
+    api = ownership_api.OwnershipApi(AsyncMock(), AsyncMock(**{"create.return_value": {"status": {}}}), "driver")
+    reader, writer = await asyncio.open_connection("127.0.0.1", api.start("127.0.0.1", 0))
+    writer.write(sent)
+    try:
+        assert (await asyncio.wait_for(reader.read(), 10)).count(b"HTTP/1.1 401 ") == answers
+    finally:
+        writer.close()
+        await api.stop()
+
+
+async def test_request_is_cancelled_when_its_caller_disconnects() -> None:
+    started, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def review(*_: Any) -> None:
+        started.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    api = ownership_api.OwnershipApi(AsyncMock(), AsyncMock(create=review), "driver")
+    _, writer = await asyncio.open_connection("127.0.0.1", api.start("127.0.0.1", 0))
+    writer.write(REQUEST + b"\r\n")
+    async with asyncio.timeout(10):
+        await started.wait()
+        writer.close()
+        await cancelled.wait()
+    await api.stop()

@@ -264,3 +264,22 @@ async def test_malformed_request_is_a_client_error(dashboard: Dashboard, headers
         "", "POST", "/login", data=b"token=admin", headers={"Content-Type": FORM, **headers}
     )
     assert reply.status == 400
+
+
+@pytest.mark.parametrize("path", ["/healthz", "/api/v1/overview", "/absent"])
+async def test_anonymous_client_cannot_pipeline_requests(path: str) -> None:
+    async with serving(create_app(Dashboard().backend), "127.0.0.1", 0) as port:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode() * 20)
+        assert (await asyncio.wait_for(reader.read(), 10)).count(b"HTTP/1.1 ") == 1
+        writer.close()
+
+
+async def test_body_is_not_decompressed() -> None:
+    async with (
+        serving(create_app(Dashboard().backend), "127.0.0.1", 0) as port,
+        ClientSession(f"http://127.0.0.1:{port}", headers={"Content-Type": FORM}) as client,
+    ):
+        for compress in (False, True):
+            async with client.post("/login", data=b"token=admin", compress=compress, allow_redirects=False) as reply:
+                assert (reply.status < 400) != compress
