@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Annotated, Any
 
 import typer
 
 from curve_kubectl.client import Kubectl
 from curve_storage.cli.output import Column, Format, show_rows
-from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, NotFound, Unavailable
+from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
 from curve_storage.units import format_quantity, format_size
 
@@ -38,6 +39,7 @@ class DeletedClaim:
     persistent_volume: str
     volume: int
     size: int
+    created: str
     deleted: str
     spec: dict[str, Any]
 
@@ -47,11 +49,12 @@ def list_deleted(curve: Curve, namespace: str) -> list[DeletedClaim]:
     found = []
     for volume in curve("volume", "list", "--deleted"):
         labels = volume["labels"]
-        if SPEC_LABEL in labels and volume["status"] != "deleting":
+        if SPEC_LABEL in labels and PERSISTENT_VOLUME_LABEL in labels and volume["status"] != "deleting":
             spec = json.loads(labels[SPEC_LABEL])
             if spec["claimRef"]["namespace"] == namespace:
                 names = spec["claimRef"]["name"], labels[PERSISTENT_VOLUME_LABEL]
-                found.append(DeletedClaim(*names, volume["id"], volume["size"], volume["deleted"], spec))
+                times = volume["created"], volume["deleted"]
+                found.append(DeletedClaim(*names, volume["id"], volume["size"], *times, spec))
     return found
 
 
@@ -83,6 +86,7 @@ def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str
     Raises:
         NotFound: The trash has no such PVC.
         AlreadyExists: Another PVC has the name.
+        FailedPrecondition: `pvc/NAME` belonged to an earlier namespace of the same name.
         Unavailable: Kubernetes has not finished deleting the PersistentVolume.
     """
     kind, _, wanted = target.partition("/")
@@ -96,6 +100,12 @@ def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str
             todo=f"See what can be restored: kubectl curve trash list -n {user.namespace}",
         )
     claim = matching[-1]
+    if kind == "pvc" and _is_namespace_newer(user, claim):
+        raise FailedPrecondition(
+            f"cannot restore {target}: it belonged to an earlier namespace named {user.namespace}, and may have "
+            "another tenant's data",
+            todo=f"If the tenant is the same, restore pv/{claim.persistent_volume}",
+        )
     name = new_name or claim.name
     volume_manifest, claim_manifest = restoring_manifests(claim, name)
     old_claim, old_volume = _find(user, "pvc", name), _find(user, "pv", claim.persistent_volume)
@@ -129,6 +139,14 @@ def restore(user: Kubectl, curve: Curve, target: str, new_name: str = "") -> str
             todo="Remove the cause and repeat the command, or delete the PVC",
         ) from error
     return name
+
+
+def _is_namespace_newer(user: Kubectl, claim: DeletedClaim) -> bool:
+    """Return whether the user's namespace was created after the PVC's volume."""
+    found = _find(user, "namespace", user.namespace)
+    if found is None:
+        return False
+    return datetime.fromisoformat(found["metadata"]["creationTimestamp"]) > datetime.fromisoformat(claim.created)
 
 
 def _find(user: Kubectl, kind: str, name: str) -> dict[str, Any] | None:

@@ -12,7 +12,7 @@ from curve_csi.block.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
 from curve_kubectl import trash
 from curve_storage.cli.output import message_to_dict
-from curve_storage.errors import AlreadyExists, NotFound, Unavailable
+from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL
 from curve_storage.units import GiB
@@ -31,6 +31,7 @@ SPEC = {
 async def delete(read: AsyncMock) -> tuple[mds.Volume, AsyncMock]:
     """Delete a volume of 2 GiB through the controller, and return it as it is in the trash, with the backend."""
     volume, backend = mds.Volume(id=17, size=2 * GiB, labels={PERSISTENT_VOLUME_LABEL: "pv1"}), AsyncMock()
+    volume.created_ms = 1_800_000_000_000
     backend.get.return_value = volume
     backend.client.namespace.UpdateVolume.side_effect = lambda request, timeout: volume.labels.update(request.labels)
     await ControllerService(backend, Mock(), read).DeleteVolume(csi.DeleteVolumeRequest(volume_id=HANDLE), None)
@@ -85,3 +86,13 @@ async def test_deletion_waits_for_an_api_server_that_is_down_but_needs_no_persis
     with pytest.raises(Unavailable):
         await delete(AsyncMock(side_effect=Unavailable("down")))
     (await delete(AsyncMock(return_value=None)))[1].delete.assert_awaited_once()
+
+
+async def test_claim_of_an_earlier_namespace_must_be_named_by_its_persistent_volume() -> None:
+    volume = (await delete(AsyncMock(return_value={"spec": SPEC})))[0]
+    same: Any = Cluster(volume, namespace={"metadata": {"creationTimestamp": "2027-01-15T08:00:00Z"}})
+    later: Any = Cluster(volume, namespace={"metadata": {"creationTimestamp": "2027-01-15T08:00:01Z"}})
+    with pytest.raises(FailedPrecondition, match="restore pv/pv1"):
+        trash.restore(later, later, "pvc/data")
+    assert not later.changes
+    assert trash.restore(later, later, "pv/pv1") == trash.restore(same, same, "pvc/data") == "data"

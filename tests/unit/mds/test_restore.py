@@ -49,6 +49,7 @@ from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.rpc.overload import MAX_STRETCH
+from curve_storage.telemetry.claims import SPEC_LABEL
 from curve_storage.units import GiB
 from curve_storage.wire.inventory import DELETED, Inventory, PartitionInventory, VolumeWriter
 from curve_storage.wire.messages import MessageType, split_group
@@ -772,3 +773,12 @@ async def test_claim_with_session_from_after_restore_is_ignored(scene: RestoreHa
     request.volume.size = 1024 * GiB
     await scene.say(request)
     assert scene.term.namespace.find_volume("/a", 0).size == GiB
+
+
+async def test_writer_cannot_choose_the_persistent_volume_of_a_restored_claim(scene: RestoreHarness) -> None:
+    opened = await scene.opened("/a")
+    claim = scene.claim(opened)
+    claim.volume.labels.update({SPEC_LABEL: '{"hostPath": {"path": "/"}}', "other": "kept"})
+    await scene.restore(dict(scene.cluster.pairs), claim)
+    labels = scene.term.context.tables.entries[opened.entry.id].labels
+    assert SPEC_LABEL not in labels and labels["other"] == "kept"

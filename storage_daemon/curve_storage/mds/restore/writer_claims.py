@@ -13,6 +13,7 @@ from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import check_node
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.telemetry.claims import SPEC_LABEL
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE
 from curve_storage.wire.token import VOLUME
 
@@ -36,11 +37,13 @@ def validate_claim(
         )
         for each in claimed.shared
     }
+    # An administrator creates a PersistentVolume from this label, which could name any volume or a host's directory.
+    labels = {name: value for name, value in claimed.labels.items() if name != SPEC_LABEL}
     entry = EntryRecord(
         id=claimed.id, parent=ROOT_ID, name=str(claimed.id), owner=claimed.owner, created_ms=claimed.created_ms,
         size=min(claimed.size, context.config.max_volume_size), poolset=claimed.poolset,
         attached_node=claimed.attached_node, shared=shared,
-        read_only_attach=claimed.read_only_attach, labels=dict(claimed.labels), iops=claimed.throttle.iops,
+        read_only_attach=claimed.read_only_attach, labels=labels, iops=claimed.throttle.iops,
         bytes_per_second=claimed.throttle.bytes_per_second, attach_epoch=request.attach_epoch,
         hosts=(request.host,) if request.host else (),
     )  # fmt: skip
