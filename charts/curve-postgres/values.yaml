@@ -3,6 +3,7 @@ image:
   registry: ""
   repository: curve-postgres
   tag: ""  # Defaults to the chart's appVersion.
+  digest: ""  # Pins the image, as in sha256:0123...
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 

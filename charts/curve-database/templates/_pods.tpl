@@ -27,7 +27,7 @@ securityContext:
 {{- if not (or $image.registry (contains "/" $image.repository) (eq $image.pullPolicy "Never")) }}
 {{- fail (printf "the image %s is not published. Build it and set image.registry, or load it into the nodes and set image.pullPolicy=Never" $image.repository) }}
 {{- end -}}
-image: {{ with $image.registry }}{{ . }}/{{ end }}{{ $image.repository }}:{{ $image.tag | default .Chart.AppVersion }}
+image: {{ with $image.registry }}{{ . }}/{{ end }}{{ $image.repository }}:{{ $image.tag | default .Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}
 imagePullPolicy: {{ $image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false

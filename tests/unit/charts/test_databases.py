@@ -210,3 +210,10 @@ def test_settings_of_patroni_are_closed_to_other_pods() -> None:
     assert policy["podSelector"] == {"matchLabels": member["metadata"]["labels"]} and peers[ports["postgres"]] is None
     assert peers[ports["patroni"]][0] == {"podSelector": policy["podSelector"]}
     assert "NetworkPolicy" not in render(POSTGRES, networkPolicy={"enabled": False})
+
+
+@pytest.mark.parametrize("chart", [MYSQL, POSTGRES])
+def test_digest_pins_every_image(chart: str) -> None:
+    digest = "sha256:" + "0" * 64
+    pods = pod_templates(render(chart, image={"registry": "example.com", "digest": digest}))
+    assert {each["image"].partition("@")[2] for pod in pods for each in pod["spec"]["containers"]} == {digest}
