@@ -275,11 +275,11 @@ async def test_anonymous_client_cannot_pipeline_requests(path: str) -> None:
         writer.close()
 
 
-async def test_body_is_not_decompressed() -> None:
+@pytest.mark.parametrize("encoding", [{}, {"compress": True}, {"chunked": True}], ids=str)
+async def test_only_a_plain_form_is_read(encoding: dict[str, Any]) -> None:
     async with (
         serving(create_app(Dashboard().backend), "127.0.0.1", 0) as port,
         ClientSession(f"http://127.0.0.1:{port}", headers={"Content-Type": FORM}) as client,
+        client.post("/login", data=b"token=admin", allow_redirects=False, **encoding) as reply,
     ):
-        for compress in (False, True):
-            async with client.post("/login", data=b"token=admin", compress=compress, allow_redirects=False) as reply:
-                assert (reply.status < 400) != compress
+        assert (reply.status >= 400) == bool(encoding)
