@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.chart_objects import rendered
+from tests.support.chart_objects import CHARTS, rendered
 
 MYSQL, POSTGRES = BOTH = ("curve-mysql", "curve-postgres")
 COMMON = {
@@ -217,3 +217,11 @@ def test_digest_pins_every_image(chart: str) -> None:
     digest = "sha256:" + "0" * 64
     pods = pod_templates(render(chart, image={"registry": "example.com", "digest": digest}))
     assert {each["image"].partition("@")[2] for pod in pods for each in pod["spec"]["containers"]} == {digest}
+
+
+def test_installer_role_covers_the_changes_that_patroni_makes_to_endpoints() -> None:
+    def verbs(role: Any) -> set[str]:
+        return {verb for rule in role["rules"] if "endpoints" in rule["resources"] for verb in rule["verbs"]}
+
+    installer = yaml.safe_load((CHARTS.parent / "examples/databases/postgres-installer.yaml").read_text())
+    assert verbs(default(POSTGRES)["Role"]) - {"get", "list", "watch"} <= verbs(installer)
