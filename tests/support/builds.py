@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "9315f7a3c852b726e588c4bf9622e92dd90d5aaf"
+PREVIOUS_COMMIT = "e63bf385da1772c4c7153212a5d120ac8fd57b72"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
