@@ -35,8 +35,8 @@ def limit_of(size: int, labels: Mapping[str, str]) -> int:
 def check_limit(name: str, held: int, size: int, labels: Mapping[str, str], *, for_backup: bool = False) -> None:
     """Raise SnapshotSpaceFull if the snapshots of the PVC, volume or directory `name` have reached their limit.
 
-    A backup deletes its snapshot when it ends, and may exceed the limit by `size`, as overwriting can. Only backups
-    that pile up are therefore refused.
+    With `for_backup`, the limit is higher by `size`, which is the most by which overwriting can exceed it. A backup
+    deletes its snapshot when it ends, so it is refused only if unfinished backups accumulate.
     """
     limit = limit_of(size, labels)
     if held >= limit + (size if for_backup else 0):

@@ -14,9 +14,10 @@ from curve_storage.units import format_size
 
 
 async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, for_backup: bool = False) -> None:
-    """Raise SnapshotSpaceFull unless a quota directory may get another snapshot. Raises CurveError.
+    """Raise SnapshotSpaceFull unless a quota directory may get another snapshot.
 
-    A directory that has just been deleted passes, and the capture then reports that.
+    A directory that has just been deleted passes, and the capture then reports that. Raises CurveError if the
+    metaserver cannot be queried.
     """
     space = await metadata.query(quota_dir, GetSnapshotSpace(quota_dir), expected=(errno.ENOENT,))
     if (directory := space.directory) is None:
@@ -26,7 +27,7 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, fo
         snapshot_space.check_limit(name, space.held, directory.usage.max_bytes, directory.labels, for_backup=for_backup)
     if for_backup:
         return
-    # Without this limit, deleting and recreating a PVC would start its account afresh while its snapshots remain.
+    # Without this limit, deleting and recreating a PVC would reset its held bytes while its snapshots remain.
     if space.deleted_limit is not None and space.held_by_deleted > space.deleted_limit:
         raise SnapshotSpaceFull(
             f"cannot take a snapshot or clone of {name}: the snapshots of deleted PVCs in its namespace hold "

@@ -47,7 +47,10 @@ def needs_flattening(tables: Tables, entry: EntryRecord) -> bool:
 
 
 def may_grow(context: MdsContext, entry: EntryRecord) -> bool:
-    """Return whether flattening may add to a volume. A deleted one has no size that would pay for the copy."""
+    """Return whether flattening may add to a volume.
+
+    A deleted volume is not charged its size, so the copy must fit into its tenant's limit for deleted volumes.
+    """
     totals = context.ledger.totals(entry.poolset, tenant_of(entry.owner, entry.labels))
     return entry.parent != TRASH_ID or totals.kept <= totals.limit
 

@@ -149,8 +149,9 @@ class SpaceMeter:
     async def check_limit(self, entry: EntryRecord, *, for_backup: bool = False) -> None:
         """Raise SnapshotSpaceFull if a volume's snapshots hold too much for another one to be taken.
 
-        From half of the limit on, its tenant's clones in the trash give way if they keep its deleted snapshots. If it
-        is at the limit because of its deleted sources, it is flattened, so that a later request succeeds.
+        This also frees space. Once the volume holds half of its limit, its tenant's clones in the trash are purged if
+        they keep its deleted snapshots. If it is at the limit because of its deleted sources, it is flattened, so that
+        a later request succeeds.
         """
         if entry.sn:
             await self.measure(entry.id)
@@ -170,7 +171,7 @@ class SpaceMeter:
             self._check_poolset(entry, name, own)
 
     def _check_deleted_volumes(self, entry: EntryRecord, name: str) -> None:
-        """Keep a tenant from starting afresh by deleting and recreating a volume while its snapshots remain."""
+        """Keep a tenant from evading the limit by deleting and recreating a volume while its snapshots remain."""
         tenant = tenant_of(entry.owner, entry.labels)
         totals = self._context.ledger.totals(entry.poolset, tenant)
         if totals.kept > totals.limit:

@@ -62,7 +62,7 @@ class Account(NamedTuple):
 
 @dataclass(slots=True)
 class Totals:
-    """The sums of the accounts in a poolset, or of those of one tenant there. The first two are counts."""
+    """The sums of the accounts in a poolset or of one tenant there. `accounts` and `estimates` count accounts."""
 
     accounts: int = 0
     estimates: int = 0
@@ -112,13 +112,14 @@ class SpaceLedger:
             self._changed.add(volume)
 
     def cancel_purge(self, volumes: list[int]) -> None:
+        """Undo one call of `count_as_purged`."""
         self._giving_way -= Counter(volumes)
         self._changed.update(volumes)
 
     # ---- Queries
 
     def is_purged(self, entry: EntryRecord) -> bool:
-        """Return whether a volume has been purged, or has been chosen to give way."""
+        """Return whether a volume has been purged, or has been chosen for purging."""
         return entry.status == DELETING or (entry.parent == TRASH_ID and entry.id in self._giving_way)
 
     def usage(self, volume: int) -> VolumeUsage | None:
@@ -127,10 +128,12 @@ class SpaceLedger:
         return measured[0] if measured else None
 
     def account(self, volume: int) -> Account | None:
+        """Return the account of a volume, or None if there is no such volume."""
         self.refresh()
         return self._accounts.get(volume)
 
     def totals(self, poolset: str, tenant: str = "") -> Totals:
+        """Return the totals of a poolset, or of one tenant in it."""
         self.refresh()
         return self._totals.get((poolset, tenant), Totals())
 
@@ -152,6 +155,7 @@ class SpaceLedger:
         return found
 
     def tenants_of(self, volumes: Iterable[int]) -> set[str]:
+        """Return the tenants that own these volumes."""
         self.refresh()
         return {self._accounts[each].tenant for each in volumes}
 

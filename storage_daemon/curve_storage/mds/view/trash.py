@@ -1,4 +1,4 @@
-"""Choose the deleted volumes that give way when space is needed."""
+"""Choose the deleted volumes to purge when space is needed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from curve_storage.units import TiB
 PROTECTED_FRACTION = 0.1
 """The part of a poolset's capacity that the tenants with volumes in the trash divide equally into their shares."""
 _MIN_SEGMENTS_BYTES = TiB
-"""The size of the segments that even the smallest poolset keeps in its trash."""
+"""The lowest limit on the total size of the segments in the trash of a poolset."""
 
 
 def choose_to_purge(
@@ -58,7 +58,7 @@ def choose_to_purge(
 def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, poolset: str, provisionable: int) -> list[int]:
     """Return the volumes to purge so that the trash has at most twice as many segments as a full poolset.
 
-    A deleted clone is charged next to nothing, but its chunks take memory on the MDS and on the chunkservers. The
+    A deleted clone is charged almost nothing, but its chunks take memory on the MDS and on the chunkservers. The
     tenant with the most segments in the trash loses its emptiest volumes.
     """
     sizes: Counter[str] = Counter()

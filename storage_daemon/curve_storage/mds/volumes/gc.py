@@ -31,7 +31,7 @@ CHUNKS_PER_CALL = 10_000
 MAX_RECENTLY_REMOVED = 1000
 """The number of recently removed volume IDs that are included in heartbeat replies."""
 FULL_DISK_INTERVAL = 10.0
-"""Seconds between two purges for full disks, in which the heartbeats come to show the effect of the first."""
+"""Seconds between two purges for full disks, so that heartbeats report the freed space before the next one."""
 SEGMENT_LIMIT_INTERVAL = 30.0
 _MIN_FREE_FRACTION = 0.02
 

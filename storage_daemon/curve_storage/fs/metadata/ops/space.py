@@ -49,9 +49,9 @@ MAX_INLINE_BYTES: Final = 256 * MiB
 MAX_DIRECTORY_INLINE_BYTES: Final = 64 * MiB
 """The same limit for one quota directory."""
 MIN_SMALL_FILE_BYTES: Final = GiB
-"""A quota directory may keep this many bytes of small files on the metaservers, or a part of its quota if that is more.
+"""The bytes of small files that a quota directory may keep on the metaservers, however small its quota is.
 
-Further small files are stored as objects.
+See `small_file_limit`. Further small files are stored as objects.
 """
 _QUOTA_PER_SMALL_FILE_BYTE: Final = 16
 _MAX_EXCESS_DELETED: Final = DELETED_BYTES_ALLOWANCE * 3 // 4

@@ -46,7 +46,11 @@ class LocalTrash:
 
 
 class Excess(NamedTuple):
-    """The bytes of a tenant's trash that may be purged, and its trash here if this partition is the one to begin."""
+    """The part of one tenant's trash that may be purged.
+
+    Attributes:
+        local: The tenant's trash in this partition, or None if another partition must purge first.
+    """
 
     bytes: int
     local: LocalTrash | None

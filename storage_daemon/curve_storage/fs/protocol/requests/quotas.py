@@ -86,7 +86,7 @@ class GetQuotaDirectory(BaseQuery[QuotaDirectoryReply], tag=73):
 class ListQuotaDirectories(BaseQuery[ListQuotaDirectoriesReply], tag=74):
     """Return one page of the quota directories whose inode number is greater than `after`.
 
-    With `removed`, return those that have been deleted for good, but to which space is still charged.
+    With `removed`, return those that have been permanently deleted, but to which space is still charged.
     """
 
     after: Number = 0

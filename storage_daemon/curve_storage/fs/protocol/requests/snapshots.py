@@ -38,7 +38,7 @@ class SnapshotSpaceReply(Reply):
         held: Its `SpaceUsage.held_bytes`.
         unshared: The data of its files that no snapshot or clone refers to yet.
         held_by_deleted: What the snapshots of its tenant's deleted quota directories in the partition hold.
-        deleted_limit: The limit for that, or None if there is none or it is far away.
+        deleted_limit: The limit for that, or None if there is none or this directory's own limit covers it.
         store_room: What the store accepts after it has grown and all recoverable space has been freed, if known.
     """
 
