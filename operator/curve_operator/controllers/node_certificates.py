@@ -152,7 +152,7 @@ async def serve(kube: KubeClient, namespaces: Sequence[str]) -> None:
             async for request in kube.watch(*_REQUESTS, _SELECTOR, _WATCH_SECONDS):
                 try:
                     await _process_if_ours(kube, request, namespaces)
-                # Every node can create a request, so none must be able to stop the operator.
+                # Every node can create a request, so a malformed one must not stop the operator.
                 except Exception as error:
                     log.warning(
                         "cannot process a node's certificate signing request yet; will retry",

@@ -293,7 +293,7 @@ class MdsContext:
         provisioned, freed = self.provisioned_bytes(poolset) - inherited, 0
         displaced: list[int] = []
         if size and (missing := provisioned + size - int(usable * factor)) > 0:
-            # An estimate can be far too high, and must neither purge a volume nor refuse a request for good.
+            # An estimate can be far too high, so it must not cause a purge or a final refusal.
             if estimates := self.ledger.totals(poolset).estimates:
                 raise Unavailable(
                     f"cannot tell yet whether {format_size(size)} fit: the space of {estimates} deleted volumes is "

@@ -12,7 +12,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.wire.snapshots import VolumeUsage
 
 _WORK_PER_STEP = 4000
-"""Takes a few milliseconds. The unit is the work for a chunk without layers."""
+"""The work between two pauses, a few milliseconds. Its unit is the work for a chunk without layers."""
 
 
 async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
