@@ -212,7 +212,7 @@ class MdsContext:
         """Return the usable capacity of the pool in bytes, after replication."""
         return self._usable(pool, self.members_of_pool(pool))
 
-    def space_of(self, pools: Iterable[PoolRecord]) -> tuple[int, int]:
+    def space_of(self, pools: Iterable[PoolRecord], *, with_offline: bool = False) -> tuple[int, int]:
         """Return the usable and the used bytes of these pools together, after replication.
 
         Each disk counts once. A volume's data can go to any of the pools, so where pools share disks, the least
@@ -224,11 +224,11 @@ class MdsContext:
         usable = used = 0
         for group in sharing.values():
             members = sorted({member for pool in group for member in self.members_of_pool(pool)})
-            usable += min(self._usable(pool, members) for pool in group)
+            usable += min(self._usable(pool, members, with_offline) for pool in group)
             used += sum(self.disk_usage(member)[1] for member in members) // max(pool.replicas for pool in group)
         return usable, used
 
-    def _usable(self, pool: PoolRecord, members: Iterable[int]) -> int:
+    def _usable(self, pool: PoolRecord, members: Iterable[int], with_offline: bool = False) -> int:
         now = self.clock.monotonic()
         present: list[capacity.Disk] = []
         lost: list[capacity.Disk] = []
@@ -236,7 +236,7 @@ class MdsContext:
             record = self.tables.chunkservers.get(member)
             if record is None or record.admin == RETIRED:
                 continue
-            disks = lost if self.monitor.online(member, now) is OnlineState.OFFLINE else present
+            disks = lost if not with_offline and self.monitor.online(member, now) is OnlineState.OFFLINE else present
             disks.append(capacity.Disk(record.zone, record.machine, self.disk_usage(member)[0]))
         counted = capacity.counted_disks(present, lost, pool.replicas, pool.zones)
         return capacity.usable_bytes(counted, pool.replicas, pool.zones)
@@ -271,6 +271,10 @@ class MdsContext:
         """Return the usable bytes of a poolset, or raise FailedPrecondition if it has no pool."""
         return self.space_of(self.require_pools(poolset))[0]
 
+    def installed_capacity(self, poolset: str) -> int:
+        """Return the usable bytes of a poolset with its offline disks, which an outage does not reduce."""
+        return self.space_of(self.require_pools(poolset), with_offline=True)[0]
+
     @contextmanager
     def reserve_space(
         self, poolset: str, size: int, tenant: str = "", *, inherited: int = 0, recovered: int = 0
@@ -302,8 +306,9 @@ class MdsContext:
                     todo="Retry. If `curve status` reports chunkservers as down, start them",
                 )
             displaced, freed = trash.choose_to_purge(
-                self.ledger, poolset, usable, missing, tenant=tenant, may_purge=lambda volumes: recovered not in volumes
-            )
+                self.ledger, poolset, self.installed_capacity(poolset), missing,
+                tenant=tenant, may_purge=lambda volumes: recovered not in volumes,
+            )  # fmt: skip
         capacity.check_provisioning(
             poolset=poolset, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor,
             protected=self.ledger.totals(poolset).reclaimable - freed,

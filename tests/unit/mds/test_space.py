@@ -261,6 +261,22 @@ async def test_empty_clones_do_not_pile_up_in_the_trash(pool: Pool, monkeypatch:
     assert set(await pool.trash()) == {"a-real", "b-empty", *(f"a-{run}" for run in range(2, 200))}
 
 
+@pytest.mark.parametrize("cause", ["segments", "full disk"])
+async def test_outage_does_not_shrink_the_trash(pool: Pool, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
+    monkeypatch.setattr(trash, "_MIN_SEGMENTS_BYTES", 0)
+    await pool.create("a-data", 1, 1)
+    await pool.delete("a-data")
+    survivor, *others = pool.cluster.disks
+    survivor.state = replace(survivor.state, disk=DiskState.FULL)
+    for disk in others:
+        disk.up = False
+    await pool.cluster.beats(3600)
+    assert pool.term.context.poolset_capacity("default") == 0
+    collector = pool.term.garbage_collector
+    await (collector.limit_trashed_segments() if cause == "segments" else collector.relieve_full_disks())
+    assert [each.status != DELETING for each in pool.tables.trashed()] == [True]
+
+
 async def test_large_disks_are_measured_less_often(pool: Pool) -> None:
     await pool.create("a-data", 1, 0)
     pool.tables.chunks_on[pool.cluster.disks[0].id] += 15 * TiB // CHUNK_SIZE

@@ -70,7 +70,7 @@ class VolumeGarbageCollector:
                 continue
             copysets = {key for disk in full for key in tables.copysets_of[disk]}
             wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * _MIN_FREE_FRACTION)
-            capacity, helps = context.poolset_capacity(pool.poolset), partial(self._have_data_in, copysets)
+            capacity, helps = context.installed_capacity(pool.poolset), partial(self._have_data_in, copysets)
             context.displace(trash.choose_to_purge(context.ledger, pool.poolset, capacity, wanted, may_purge=helps)[0])
         await self._purge_displaced()
 
@@ -78,7 +78,7 @@ class VolumeGarbageCollector:
         """Purge nearly empty volumes, such as temporary clones, if the metadata of the trash has grown too large."""
         context = self._context
         for poolset in sorted({pool.poolset for pool in context.block_pools()}):
-            provisionable = int(context.poolset_capacity(poolset) * context.config.over_provisioning)
+            provisionable = int(context.installed_capacity(poolset) * context.config.over_provisioning)
             context.displace(trash.choose_to_limit_segments(context.ledger, context.tables, poolset, provisionable))
         await self._purge_displaced()
 
