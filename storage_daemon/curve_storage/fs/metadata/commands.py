@@ -373,15 +373,15 @@ def _execute_mount_command(
                 sessions.register_mount(partition, session_id, command)
             for ino in command.open_inos:
                 if (inode := partition.peek(ino)) is not None and not inode.links:
-                    gc.retain_open(partition, partition.inode(ino))
+                    gc.retain_open(partition, partition.inode(ino), session_id)
             return RenewReply(overdue=session.overdue, stores=stores.newer_than(partition, command.stores_version))
         case OpenUnlinked():
             if (inode := partition.peek(command.ino)) is not None and not inode.links:
-                gc.retain_open(partition, partition.inode(command.ino))
+                gc.retain_open(partition, partition.inode(command.ino), session_id)
             return Reply()
         case CloseUnlinked():
             if (inode := partition.peek(command.ino)) is not None and inode.open_unlinked:
-                gc.record_close(partition, partition.inode(command.ino))
+                gc.record_close(partition, partition.inode(command.ino), session_id)
             return Reply()
         case EndSession():
             # The read leases of an evicted mount must expire instead, because it may still be using them.

@@ -14,7 +14,7 @@ its arguments:
     s session                  a mount's session and its cached replies
     R                          the read leases, and the ranges of inode numbers that are not leased for now
     u last_open_time ino       an unlinked inode that awaits removal: its W key, if it has one
-    W dir last_open_time ino   the index by quota directory of those that are not small files
+    W dir last_open_time ino   the index by quota directory of those that are not small files: who has them open
     m session                  a session that has not ended: its reports of open files
     g time ino seq layout dir  a removed slice of the quota directory `dir` whose objects await deletion
     f dir ino chunk            a chunk that may need compaction: the version and time of its last change

@@ -235,6 +235,26 @@ async def test_busy_claim_takes_no_open_file_from_a_mount_that_is_out_of_contact
     assert await remaining_after(12) == [replaced, *temporary]
 
 
+async def test_file_that_a_silent_mount_has_open_is_kept_when_another_mount_closes_it(world: Any, worker: Any) -> None:
+    silent, healthy = world.mount(1).files.metadata, world.mount(2).files.metadata
+    await worker.do(ReportStore(256 * MiB, 256 * MiB))
+    await worker.do(CreateQuotaDirectory(b"busy", 0o777, 1, 100 * MiB, 0))
+    busy = (await worker.ask(GetQuotaDirectory(b"busy"))).quota_dir.ino
+    inos = shared, closed = [await write_and_remove(worker, busy, MiB) for _ in range(2)]
+    for mount in (silent, healthy):
+        await mount.execute(ROOT_INO, RenewSession(limit=3_600_000, open_files_reported=True, open_inos=inos))
+    await silent.execute(ROOT_INO, CloseUnlinked(closed))
+    for ino in inos:
+        await healthy.execute(ROOT_INO, CloseUnlinked(ino))
+    for _ in range(3):
+        await write_and_remove(worker, busy)
+    for _ in range(12):
+        world.wait(3)
+        await healthy.execute(ROOT_INO, RenewSession(limit=3_600_000, open_files_reported=True))
+    await collect_early(worker)
+    assert [ino for ino in inos if (await worker.ask(PeekInode(ino))).inode] == [shared]
+
+
 async def test_removal_of_a_large_quota_directory_does_not_delay_its_neighbours(world: Any, worker: Any) -> None:
     await worker.do(CreateQuotaDirectory(b"large", 0o777, 1, 0, 0))
     large = (await worker.ask(GetQuotaDirectory(b"large"))).quota_dir.ino

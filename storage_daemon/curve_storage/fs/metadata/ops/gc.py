@@ -18,7 +18,7 @@ immediately unless it is held for a dump.
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
@@ -53,24 +53,31 @@ _REMOVING: Final = -1
 """The value of `Inode.last_open_time` for an inode whose removal has begun."""
 
 
-def retain(partition: Partition, inode: Inode) -> None:
+def retain(partition: Partition, inode: Inode, opened_by: Iterable[int] = ()) -> None:
     """Start or restart the period for which an unlinked inode is kept before garbage collection removes it.
 
     The period runs on the partition's clock, which a mount cannot read, so the inode leaves its lease.
     """
     if inode.last_open_time == _REMOVING:
         return
+    openers = _openers(partition.get(_index_key(inode))) if inode.last_open_time else set()
     _dequeue(partition, inode)
     inode.last_open_time, inode.lease = max(1, partition.state.clock), 0
-    _enqueue(partition, inode)
+    _enqueue(partition, inode, openers.union(opened_by))
     partition.mark_changed(inode)
 
 
-def _enqueue(partition: Partition, inode: Inode) -> None:
+def _enqueue(partition: Partition, inode: Inode, openers: set[int]) -> None:
     index_key = _index_key(inode) if inode.stored_bytes > INLINE_LIMIT else b""
     partition.put(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino), index_key)
     if index_key:
-        partition.put(index_key, b"")
+        partition.put(index_key, b"".join(session.to_bytes(8) for session in sorted(openers)))
+
+
+def _openers(index_value: bytes | None) -> set[int]:
+    """Return the sessions that have reported an indexed file as open, and are not known to have closed it."""
+    value = index_value or b""
+    return {int.from_bytes(value[start : start + 8]) for start in range(0, len(value), 8)}
 
 
 def _dequeue(partition: Partition, inode: Inode) -> None:
@@ -83,23 +90,24 @@ def _index_key(inode: Inode) -> bytes:
     return keys.key(keys.UNLINKED_INDEX, inode.quota_dir, inode.last_open_time, inode.ino)
 
 
-def retain_open(partition: Partition, inode: Inode) -> None:
+def retain_open(partition: Partition, inode: Inode, session: int) -> None:
     """Postpone the removal of an unlinked file that a mount has open, and count it towards its quota.
 
     The file is counted even if that exceeds the quota.
     """
-    retain(partition, inode)
+    retain(partition, inode, [session])
     if inode.last_open_time != _REMOVING and not partition.is_in_deleted_quota_dir(inode):
         slices.charge_unlinked(partition, inode, checked=False)
 
 
-def record_close(partition: Partition, inode: Inode) -> None:
+def record_close(partition: Partition, inode: Inode, session: int) -> None:
     """Stop counting an unlinked file towards its quota, because a mount has closed it."""
     slices.uncharge_unlinked(partition, inode)
     # The file may have grown or shrunk since it was queued.
     if inode.last_open_time != _REMOVING:
+        openers = _openers(partition.get(_index_key(inode)))
         _dequeue(partition, inode)
-        _enqueue(partition, inode)
+        _enqueue(partition, inode, openers - {session})
 
 
 def cancel_removal(partition: Partition, inode: Inode) -> None:
@@ -121,22 +129,24 @@ def _due_inodes(partition: Partition, limit: int, request: CollectGarbage | GetG
     due = partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, before), limit)
     if not (request.early and request.waiting) or reported >= now - SESSION_TTL * 1000:
         return due
-    reported = min([now, *(time for session, time in reports.items() if sessions.is_alive(partition, session))])
+    silent = {session for session in reports if not sessions.is_alive(partition, session)}
+    reported = min([now, *(time for session, time in reports.items() if session not in silent)])
     needed = (
         pair
         for quota_dir in sorted(set(request.waiting))
         if space.waits_for_deleted_files(partition, quota_dir)
-        for pair in _closed_files(partition, quota_dir, before, max(0, reported - _OPEN_MARGIN_MS))
+        for pair in _closed_files(partition, quota_dir, before, max(0, reported - _OPEN_MARGIN_MS), silent)
     )
     return list(islice(chain(needed, due), limit))
 
 
-def _closed_files(partition: Partition, quota_dir: int, start: int, end: int) -> Iterator[Pair]:
+def _closed_files(partition: Partition, quota_dir: int, start: int, end: int, silent: set[int]) -> Iterator[Pair]:
     """Yield the UNLINKED pairs of a directory's indexed files between two times, except those known to be open."""
     first, last = (keys.key(keys.UNLINKED_INDEX, quota_dir, time) for time in (start, end))
-    for key, _ in partition.scan(first, last, _MAX_INDEXED_PER_STEP):
+    for key, value in partition.scan(first, last, _MAX_INDEXED_PER_STEP):
         _, time, ino = keys.unpack(key, 3)
-        if (inode := partition.peek(ino)) is not None and not inode.open_unlinked:
+        # Any mount that closes the file clears `open_unlinked`, and a silent one cannot set it again.
+        if (inode := partition.peek(ino)) is not None and not (inode.open_unlinked or silent & _openers(value)):
             yield keys.key(keys.UNLINKED, time, ino), key
 
 
