@@ -115,6 +115,9 @@ class MdsMetrics(ScrapeCollector):
         self._owner_changes = metrics.counter(
             "curve_mds_ownership_changes", "Times that a node became the owner of a shared block volume"
         )
+        self._early_purges = metrics.counter(
+            "curve_mds_early_purges", "Deleted volumes that were purged early because their space was needed"
+        )
         self._operations = metrics.counter(
             "curve_scheduler_moves", "Replica moves and leader transfers, by outcome", ("outcome",)
         )
@@ -126,9 +129,11 @@ class MdsMetrics(ScrapeCollector):
         self._terms.inc()
 
     def event(self, name: str) -> None:
-        """Count the events of scheduler operations, snapshots, clones and shared volumes, and ignore all others."""
+        """Count the events of scheduler operations, snapshots, clones, shared volumes and early purges."""
         if name == "volume_acquired":
             self._owner_changes.inc()
+        if name == "volume_purged_for_space":
+            self._early_purges.inc()
         if name in _SNAPSHOT_EVENTS:
             self._snapshot_events.labels(name).inc()
         if name.startswith("operator_"):

@@ -7,7 +7,7 @@ from typing import Any
 from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.state.records import SegmentRecord, pack_ids
 from curve_storage.mds.view.builder import PENDING
-from curve_storage.telemetry import claims
+from curve_storage.telemetry import claims, metrics
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
 
 
@@ -81,3 +81,10 @@ async def test_remaining_rebuild_bytes_fall_to_zero_during_drain(cluster: Any) -
     assert read(cluster, "curve_rebuild_remaining_bytes") == {"": 6 * GiB}
     await cluster.drive(80)
     assert read(cluster, "curve_rebuild_remaining_bytes") == {"": 0}
+
+
+def test_early_purges_are_counted() -> None:
+    recorder = MdsMetrics(lambda: None, lambda: True)
+    before = metrics.registry().get_sample_value("curve_mds_early_purges_total") or 0
+    recorder.event("volume_purged_for_space")
+    assert metrics.registry().get_sample_value("curve_mds_early_purges_total") == before + 1
