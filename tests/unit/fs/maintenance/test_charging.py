@@ -17,6 +17,7 @@ from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage
 from curve_storage.fs.protocol.requests.space import GetSpace, ReportStore
+from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash
 from curve_storage.fs.snapshots import capture, restore
 from curve_storage.fs.snapshots.restore import Target
 from curve_storage.telemetry.claims import labels_for
@@ -173,6 +174,26 @@ async def test_clones_in_the_trash_do_not_keep_data_that_nothing_can_read(trees:
     await trees.truncate("a/file")
     await compact_and_collect(trees)
     assert not trees.worker.objects()
+
+
+async def test_deleted_clones_use_up_a_share_only_with_data_that_purging_them_can_free(trees: Trees) -> None:
+    async def trash_in_a_full_store() -> list[bytes]:
+        await trees.collect()
+        await trees.worker.do(ReportStore(15 * BLOCK, 0, 15 * BLOCK))
+        await trees.worker.do(ExpireTrash())
+        return [each.name for each in (await trees.worker.ask(ListTrash())).entries]
+
+    await add_claim(trees, "real")
+    for path in ("a/file", "real/file"):
+        await trees.write(path)
+    await trees.delete_claim("real", to_trash=True)
+    for name in "bc":
+        await restore.clone(trees.session, "a", Target(name))
+        await set_labels(trees, name, labels_for("shop", name, name))
+        await trees.delete_claim(name, to_trash=True)
+    assert await trash_in_a_full_store() == [b"real", b"b", b"c"]
+    await trees.truncate("a/file")
+    assert b"real" not in await trash_in_a_full_store()
 
 
 async def test_snapshots_do_not_copy_small_files_and_hold_those_that_change(trees: Trees) -> None:

@@ -13,6 +13,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+import msgspec
+
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import other_partitions, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
@@ -70,11 +72,13 @@ def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
                 trash = found[tenant_of(ino, partition.get_quota_dir(ino))]
                 trash.bytes += size
                 trash.with_files.append(ino)
+    lent = partition.space().lent
     for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR):
-        if entry.size:
+        # Purging a clone frees nothing that its source still has. At most `lent` bytes are kept for clones alone.
+        if size := max(0, entry.size - max(0, partition.space(entry.ino).borrowed - lent)):
             trash = found[tenant_of(entry.ino, partition.get_quota_dir(entry.ino))]
-            trash.bytes += entry.size
-            trash.quota_dirs.append(entry)
+            trash.bytes += size
+            trash.quota_dirs.append(msgspec.structs.replace(entry, size=size))
     return dict(found)
 
 
