@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "e63bf385da1772c4c7153212a5d120ac8fd57b72"
+PREVIOUS_COMMIT = "506052d95a16872a5900b7c34dda837c40ff5ffc"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
