@@ -197,7 +197,8 @@ class FrameConnection(asyncio.BufferedProtocol):
                 if self.broken:
                     return
                 start = stop
-            elif payload_length >= LARGE_PAYLOAD:
+            # After large metadata, even a small payload may not fit into the receive buffer.
+            elif payload_length >= LARGE_PAYLOAD or meta_length > DEFAULT_MAX_META:
                 admitted = self.admit(kind, flags, request_id, meta_length, payload_length)
                 if self.broken:
                     return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -19,8 +20,9 @@ from curve_storage.errors import (
 )
 from curve_storage.units import KiB, MiB
 from curve_storage.wire.channel import Channel, ChannelPool
+from curve_storage.wire.connection import LARGE_PAYLOAD, RECEIVE_BUFFER
 from curve_storage.wire.frame import HEADER, HEADER_SIZE, REPLY
-from curve_storage.wire.messages import MessageType, unpack_chunk
+from curve_storage.wire.messages import DEFAULT_MAX_META, MessageType, unpack_chunk
 from curve_storage.wire.server import Request, Server
 from tests.support.frames import encode
 
@@ -254,6 +256,23 @@ async def test_one_way_frames_with_large_metadata_and_payloads_are_delivered() -
             await until(lambda: not channel._connector._link.paused)  # type: ignore[union-attr]
         await channel.call(MessageType.PING, b"", timeout=30)
     assert sizes == wanted
+
+
+@pytest.mark.parametrize("payload", [0, 1, LARGE_PAYLOAD - 1, LARGE_PAYLOAD])
+async def test_frames_around_the_size_of_the_receive_buffer_are_delivered(payload: int) -> None:
+    received: list[tuple[bytes, bytes]] = []
+    server = Server(verifier=None)
+    server.handle(
+        MessageType.RAFT_BATCH, lambda got: received.append((bytes(got.meta), bytes(got.payload))), scope="any"
+    )
+    limits = (DEFAULT_MAX_META, RECEIVE_BUFFER - HEADER_SIZE - payload, RECEIVE_BUFFER - HEADER_SIZE)
+    sent = [(os.urandom(limit + extra), os.urandom(payload)) for limit in limits for extra in (-1, 0, 1)]
+    async with serving(server) as channel:
+        await channel.call(MessageType.PING, b"", timeout=30)
+        for frame in sent:
+            assert channel.post(MessageType.RAFT_BATCH, *frame)
+            await channel.call(MessageType.PING, b"", timeout=30)
+    assert received == sent
 
 
 async def test_server_applies_backpressure_to_a_client_that_does_not_read() -> None:
