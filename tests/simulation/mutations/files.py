@@ -181,7 +181,7 @@ def syncs_do_not_wait_for_the_journal(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WriteBehindClient, "sync", _nothing)
 
 
-@mutation("A query for an inode that another mount has leased is served without a recall", FILES)
+@mutation("A query for an inode that another mount has leased is served without a recall", FILES, "coherence")
 def queries_do_not_recall_leases(patch: pytest.MonkeyPatch) -> None:
     original = Partition._check_lease
 
