@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
+import os
 import random
 import subprocess
 import sys
@@ -82,6 +84,15 @@ class Database:
         goal = seen() + count
         until(lambda: seen() >= goal)
 
+    def clear_write_errors(self, side: int) -> None:
+        """Takes the ENOSPC for a killed writer's dropped writes, which the next fsync on any mount reports once."""
+        for path in self.paths[side].parent.glob(f"{self.paths[side].name}*"):
+            with path.open("rb") as file:
+                try:
+                    os.fsync(file.fileno())
+                except OSError as error:
+                    assert error.errno == errno.ENOSPC
+
     def verify(self, side: int) -> None:
         with closing(connect(self.paths[side])) as connection:
             assert connection.execute("pragma integrity_check").fetchall() == [("ok",)], "the database is corrupt"
@@ -142,6 +153,8 @@ def test_sqlite_loses_no_commit_when_space_runs_out(space: Claim, tmp_path: Path
     for side in (0, 1):
         with space.full(what, free=256 * 1024), database.writer(side):
             database.wait_for("failed", 3)
+        if what == "store":
+            database.clear_write_errors(1 - side)
         database.verify(1 - side)
         with database.writer(side):
             database.wait_for("committed", 2)
