@@ -198,7 +198,8 @@ async def test_chunkservers_execute_membership_change_and_leader_transfer_orders
     mds.orders = [(gone, order(kind=order.REMOVE_REPLICA, pool_id=1, copyset_id=1, epoch=99))]
     await cluster.until(lambda: 1 not in mds.reports[gone], "removal")
     mds.orders = []
-    assert not chunk_path(cluster, gone, group, 1).parent.exists()
+    # The replica leaves the reports before its files have been deleted.
+    await cluster.until(lambda: not chunk_path(cluster, gone, group, 1).parent.exists(), "deletion of the files")
     await client.verify()
     leader = mds.leader(1)
     target = 4 if leader != 4 else next(node for node in (1, 2, 3) if node not in (gone, leader))
