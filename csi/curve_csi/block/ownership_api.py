@@ -5,7 +5,7 @@ may acquire exactly those devices that the kubelet has published to that UID for
 certificate of the storage cluster nor any permission in Kubernetes.
 
 Every pod can reach this port, and a database's failover waits for it. Only the API server can verify a token, so the
-requests queue for it. Each pod that has a block device on this node gets its own turn, and all other callers share one.
+requests queue for it. Each pod that has a block device on this node has its own queue, and all other callers share one.
 A connection carries one small request, because pipelined requests and bodies would let any pod keep the event loop from
 answering the probes.
 """

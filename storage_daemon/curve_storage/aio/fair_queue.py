@@ -18,7 +18,7 @@ class _Caller:
 
 
 class FairQueue:
-    """Runs one request of each caller at a time, and lets the callers take turns.
+    """Runs one request of each caller at a time, and serves the callers in round-robin order.
 
     Args:
         slots: How many requests of different callers may run at once.

@@ -190,7 +190,7 @@ async def _connected(
 async def open_streams(
     accepted: socket.socket, limit: int, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Provide the streams of a connection, and abort it afterwards. `limit` is that of the reader, in bytes."""
+    """Yield a reader and a writer for a socket, and abort it on exit. `limit` is the read buffer's size in bytes."""
     reader = asyncio.StreamReader(limit)
     protocol = asyncio.StreamReaderProtocol(reader)
     async with _connected(accepted, _CloseObserver(protocol), tls) as transport:

@@ -62,7 +62,7 @@ class CloneRequest(msgspec.Struct):
 
 
 class RetireRequest(msgspec.Struct):
-    """Discards the present contents of chunks after a rollback or a purge. Snapshots and clones keep theirs."""
+    """A request to free the current data of chunks after a rollback or a purge. Snapshots and clones keep theirs."""
 
     group: int
     volume: int
@@ -93,7 +93,7 @@ class LayerStatus(msgspec.Struct):
 
 
 class VolumeUsage(msgspec.Struct, array_like=True):
-    """The space of one volume, in bytes per replica. A chunk file counts in full, however little of it is written.
+    """The disk usage of one volume, in bytes per replica. A partly written chunk counts with its full size.
 
     Attributes:
         stored: The size of its own chunk and layer files.

@@ -110,7 +110,7 @@ class LockManager:
     async def _wait_for_poll(self, ino: int, quota_dir: int) -> None:
         """Wait for a turn to check a lock. All pods of the node share this process, so a PVC's checks are limited.
 
-        The files take turns, so that many waiters for one file do not delay the waiter for another.
+        Files are served in round-robin order, so that many waiters for one do not delay the waiter for another.
         """
         async with self._polls_by_file.turn(ino):
             await self._polls_by_quota_dir.pause(quota_dir, _POLL_INTERVAL)

@@ -154,7 +154,7 @@ class Snapshots:
         return sorted(found, key=lambda each: volumes.index(each.volume))
 
     async def prepare(self, volume: int, *, skip_flush: bool = False, for_backup: bool = False) -> bool:
-        """Check that the volume may have another snapshot, and have its cache written back.
+        """Prepare a snapshot: check the volume's limits, and ask its node to flush cached writes.
 
         Return whether no earlier write can still be in a cache.
         """

@@ -248,7 +248,7 @@ class Namespace:
     # ---- Deletion and recovery
 
     async def delete(self, path: str, entry_id: int, *, force: bool, keep_snapshots: bool = False) -> None:
-        """Move a volume to the trash, or remove it permanently with `force`, or delete an empty directory.
+        """Delete a volume or an empty directory. A volume goes to the trash unless `force` is set.
 
         A volume with snapshots is deleted only with `keep_snapshots`. Snapshots and clones keep the data that they use.
         """

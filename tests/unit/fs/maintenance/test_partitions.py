@@ -197,7 +197,7 @@ async def test_partitions_together_purge_only_the_oldest_claims_that_a_shortage_
     else:
         await metadata.execute(ROOT_INO, RequestSpace())  # A store of unknown size has refused an object.
     if len(kept) == 1:
-        assert await exchange_totals_and_expire(metadata) == [b"b", b"c"], "the partitions take turns"
+        assert await exchange_totals_and_expire(metadata) == [b"b", b"c"], "the partitions alternate"
     assert await exchange_totals_and_expire(metadata) == kept
     assert await exchange_totals_and_expire(metadata) == kept, "the purged data is about to be freed"
     await worker.collect()

@@ -90,7 +90,7 @@ def key_of_inline(reference: InlineReference) -> bytes:
 
 
 def key_of_slice(ino: int, seq: int, file_slice: Slice) -> bytes:
-    """Return the key of the record for a file's slice that is not a hole."""
+    """Return the key of the record that counts the references to a slice's data. The slice must not be a hole."""
     if file_slice.objects is None:
         return key_of_inline(InlineReference.to(ino, seq, file_slice))
     return key_of(ino, file_slice.objects)

@@ -33,7 +33,7 @@ _REFERENCES_PER_STEP: Final = 256
 
 
 class Page(msgspec.Struct, array_like=True):
-    """A stored page of a snapshot, and the quota directory to which it is charged."""
+    """One stored part of a snapshot's metadata, and the quota directory that is charged for it."""
 
     quota_dir: int
     items: list[StoredItem]
