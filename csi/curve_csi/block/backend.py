@@ -6,8 +6,10 @@ from dataclasses import dataclass
 
 from curve_csi.block import volume_id
 from curve_csi.block.volume_id import VolumeId
+from curve_csi.snapshots.barrier import Barrier
 from curve_csi.spec.labels import CREATOR_LABEL, SOURCE_LABEL
 from curve_storage.client.backups import BackupClient
+from curve_storage.clock import SystemClock
 from curve_storage.config import TlsFiles
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
@@ -48,6 +50,7 @@ class BlockBackend:
 
     def __init__(self, client: MdsClient, driver: str, tls: TlsFiles | None = None) -> None:
         self.backups = BackupClient(client, tls, deadline=MDS_TIMEOUT)
+        self.barrier = Barrier(SystemClock())
         self.client = client
         self.driver = driver
         self._cluster_id = ""

@@ -41,6 +41,10 @@ class Backups(ABC):
     async def request_for(self, source: str) -> pb.CreateBackupRequest:
         """Return a request that identifies the volume with the CSI ID `source`. Raises NotFound."""
 
+    async def reserve_snapshot(self, name: str, source: str, parameters: Mapping[str, str]) -> bool:
+        """Take the snapshot for the backup `name` in advance if it belongs to a set, and return whether it does."""
+        return False
+
     def to_csi(self, backup: pb.Backup) -> csi.Snapshot:
         own = CREATOR_LABEL in backup.labels
         result = csi.Snapshot(
@@ -82,6 +86,7 @@ class Backups(ABC):
             request = await self.request_for(source)
             request.name = name
             request.labels.update({CREATOR_LABEL: self._driver, **await claims.labels_for_backup(parameters)})
+            request.reserved = await self.reserve_snapshot(name, source, parameters)
             return await self._client.rpc.Create(request)
         if backup.state == pb.STATE_FAILED:
             raise FailedPrecondition(

@@ -12,16 +12,25 @@ from curve_kube import credentials
 from curve_kube.client import Manifest, RestClient, path_segment
 from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.telemetry.claims import CLAIM_LABEL
+from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_LABEL, NAMESPACE_UID_LABEL
 from curve_storage.units import MiB
 
-MANIFEST_LABEL = "csi.claim-manifest"
-NAMESPACE_UID_LABEL = "csi.namespace-uid"
-"""Tells a namespace from an earlier one of the same name, which may have belonged to another tenant."""
 RESTORED_LABEL = "csi.curve.io/restored"
 """The Kubernetes label of the snapshot objects that exist only to restore PVCs."""
 _SNAPSHOT_GROUP = "snapshot.storage.k8s.io"
 _KEPT_FIELDS = ("accessModes", "storageClassName", "volumeMode", "volumeAttributesClassName")
+
+
+async def read_volume_snapshot(parameters: Mapping[str, str]) -> Manifest | None:
+    """Return the VolumeSnapshot that a CreateSnapshot request names, or None if Kubernetes did not send the request."""
+    namespace, name = (parameters.get(f"{RESERVED_PREFIX}volumesnapshot/{key}") for key in ("namespace", "name"))
+    if not name:
+        return None
+    return await _read(f"/apis/{_SNAPSHOT_GROUP}/v1/namespaces/{namespace}/volumesnapshots/{name}")
+
+
+async def _read(path: str) -> Manifest:
+    return await RestClient(credentials.in_cluster_or_kubeconfig(), short_lived=True).read(path)
 
 
 async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
@@ -32,10 +41,8 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
             data than it states.
     """
     namespace, name = (parameters.get(f"{RESERVED_PREFIX}volumesnapshot/{key}") for key in ("namespace", "name"))
-    if not name:
+    if (snapshot := await read_volume_snapshot(parameters)) is None:
         return {}
-    api = RestClient(credentials.in_cluster_or_kubeconfig(), short_lived=True)
-    snapshot = await api.read(f"/apis/{_SNAPSHOT_GROUP}/v1/namespaces/{namespace}/volumesnapshots/{name}")
     # The sidecar keeps retrying for a retained content, even if a VolumeSnapshot of another PVC now has the name.
     content = parameters.get(CONTENT_NAME, "")
     if not content.endswith(snapshot["metadata"]["uid"]):
@@ -51,8 +58,8 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
             todo="Delete the VolumeSnapshot and create another",
         )
     claim = path_segment(snapshot["spec"]["source"]["persistentVolumeClaimName"])
-    labels = labels_of(await api.read(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"))
-    return {**labels, NAMESPACE_UID_LABEL: (await api.read(f"/api/v1/namespaces/{namespace}"))["metadata"]["uid"]}
+    labels = labels_of(await _read(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"))
+    return {**labels, NAMESPACE_UID_LABEL: (await _read(f"/api/v1/namespaces/{namespace}"))["metadata"]["uid"]}
 
 
 def labels_of(claim: Manifest) -> dict[str, str]:
@@ -65,6 +72,7 @@ def labels_of(claim: Manifest) -> dict[str, str]:
     spec = {key: value for key, value in claim["spec"].items() if key in _KEPT_FIELDS}
     return {
         CLAIM_LABEL: f"{metadata['namespace']}/{metadata['name']}",
+        NAMESPACE_LABEL: metadata["namespace"],
         MANIFEST_LABEL: json.dumps({"metadata": metadata, "spec": spec}, separators=(",", ":")),
     }
 

@@ -19,7 +19,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.telemetry.claims import CLAIM_LABEL
+from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL
 
 COMMAND = "restore-claims"
 
@@ -48,7 +48,7 @@ def render(backups: Sequence[pb.Backup], options: argparse.Namespace) -> str:
         each
         for each in sorted(backups, key=lambda each: each.created_ms)
         if each.state == pb.STATE_DONE
-        and claims.MANIFEST_LABEL in each.labels
+        and MANIFEST_LABEL in each.labels
         and each.created_ms < before_ms
         and options.cluster_id in (None, each.cluster_id)
         and options.namespace in (None, _namespace_of(each))
@@ -65,9 +65,9 @@ def render(backups: Sequence[pb.Backup], options: argparse.Namespace) -> str:
             todo="Choose one with --cluster-id",
         )
     documents = []
-    latest_uids = {_namespace_of(each): each.labels.get(claims.NAMESPACE_UID_LABEL) for each in matching}
+    latest_uids = {_namespace_of(each): each.labels.get(NAMESPACE_UID_LABEL) for each in matching}
     for _, backup in sorted({each.labels[CLAIM_LABEL]: each for each in matching}.items()):
-        if backup.labels.get(claims.NAMESPACE_UID_LABEL) != latest_uids[_namespace_of(backup)]:
+        if backup.labels.get(NAMESPACE_UID_LABEL) != latest_uids[_namespace_of(backup)]:
             print(
                 f"warning: leaving out {_describe(backup)}, because it belongs to an earlier namespace of that name. "
                 "To restore it, use --namespace and --before",

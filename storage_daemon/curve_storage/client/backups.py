@@ -17,9 +17,16 @@ from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
 
+RESERVED_LABEL = "snapshotclone.reserved"
+"""The label of a snapshot that was taken for a backup that has yet to start. The service deletes it if none does."""
 _POLL_SECONDS = 0.25
 _OUTAGE_SECONDS = 120.0
 """How long `wait` tolerates that no instance of the service responds."""
+
+
+def reserved_name(backup_name: str) -> str:
+    """Return the name under which a snapshot is reserved for the backup with this name."""
+    return f"snapshotclone-for-{backup_name}"
 
 
 def to_exception(error: pb.Error) -> CurveError:

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from curve_storage.proto import mds_pb2 as curve__storage_dot_proto_dot_mds__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!curve_storage/proto/backups.proto\x12\x10\x63urve.backups.v1\x1a\x1d\x63urve_storage/proto/mds.proto\"@\n\x05\x45rror\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x0c\n\x04what\x18\x02 \x01(\t\x12\r\n\x05where\x18\x03 \x01(\t\x12\x0c\n\x04todo\x18\x04 \x01(\t\"\xe2\x04\n\x06\x42\x61\x63kup\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12&\n\x05state\x18\x03 \x01(\x0e\x32\x17.curve.backups.v1.State\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12\x11\n\tvolume_id\x18\x05 \x01(\x04\x12\x13\n\x0bvolume_path\x18\x06 \x01(\t\x12\r\n\x05owner\x18\x07 \x01(\t\x12\x0f\n\x07poolset\x18\x08 \x01(\t\x12\x0c\n\x04size\x18\t \x01(\x04\x12\n\n\x02sn\x18\n \x01(\x04\x12\x12\n\ncreated_ms\x18\x0b \x01(\x04\x12\x34\n\x06labels\x18\x0c \x03(\x0b\x32$.curve.backups.v1.Backup.LabelsEntry\x12\x41\n\rvolume_labels\x18\r \x03(\x0b\x32*.curve.backups.v1.Backup.VolumeLabelsEntry\x12\x14\n\x0cstored_bytes\x18\x0e \x01(\x04\x12\x16\n\x0euploaded_bytes\x18\x0f \x01(\x04\x12\x0f\n\x07percent\x18\x10 \x01(\r\x12&\n\x05\x65rror\x18\x11 \x01(\x0b\x32\x17.curve.backups.v1.Error\x12\x12\n\nfilesystem\x18\x12 \x01(\t\x12\x12\n\nused_bytes\x18\x13 \x01(\x04\x12\r\n\x05\x66iles\x18\x14 \x01(\x04\x12\x11\n\tmax_files\x18\x15 \x01(\x04\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11VolumeLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xf2\x01\n\x04Task\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12&\n\x05state\x18\x03 \x01(\x0e\x32\x17.curve.backups.v1.State\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x0e\n\x06target\x18\x05 \x01(\t\x12\x12\n\ndone_bytes\x18\x06 \x01(\x04\x12\x13\n\x0btotal_bytes\x18\x07 \x01(\x04\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12&\n\x05\x65rror\x18\t \x01(\x0b\x32\x17.curve.backups.v1.Error\x12\x11\n\tvolume_id\x18\n \x01(\x04\x12\x10\n\x08problems\x18\x0b \x03(\t\"\xfd\x01\n\x13\x43reateBackupRequest\x12\'\n\x06volume\x18\x01 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\n\n\x02sn\x18\x03 \x01(\r\x12\x41\n\x06labels\x18\x04 \x03(\x0b\x32\x31.curve.backups.v1.CreateBackupRequest.LabelsEntry\x12\x0c\n\x04\x66ull\x18\x05 \x01(\x08\x12\x11\n\tdirectory\x18\x06 \x01(\t\x12\x10\n\x08snapshot\x18\x07 \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x1b\n\tBackupRef\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\t\"\xbd\x01\n\x12ListBackupsRequest\x12\x13\n\x0bvolume_path\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12@\n\x06labels\x18\x03 \x03(\x0b\x32\x30.curve.backups.v1.ListBackupsRequest.LabelsEntry\x12\x13\n\x0bstart_after\x18\x04 \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"K\n\x10ListBackupsReply\x12)\n\x07\x62\x61\x63kups\x18\x01 \x03(\x0b\x32\x18.curve.backups.v1.Backup\x12\x0c\n\x04more\x18\x02 \x01(\x08\"\xf9\x01\n\x06Target\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x0f\n\x07poolset\x18\x03 \x01(\t\x12\r\n\x05owner\x18\x04 \x01(\t\x12\x34\n\x06labels\x18\x05 \x03(\x0b\x32$.curve.backups.v1.Target.LabelsEntry\x12(\n\x08throttle\x18\x06 \x01(\x0b\x32\x16.curve.mds.v1.Throttle\x12\x16\n\tmax_files\x18\x07 \x01(\x04H\x00\x88\x01\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0c\n\n_max_files\"J\n\x0eRestoreRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\t\x12(\n\x06target\x18\x02 \x01(\x0b\x32\x18.curve.backups.v1.Target\"l\n\x0b\x43opyRequest\x12\'\n\x06volume\x18\x01 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\n\n\x02sn\x18\x02 \x01(\r\x12(\n\x06target\x18\x03 \x01(\x0b\x32\x18.curve.backups.v1.Target\"\x15\n\x07TaskRef\x12\n\n\x02id\x18\x01 \x01(\t\"7\n\x0eListTasksReply\x12%\n\x05tasks\x18\x01 \x03(\x0b\x32\x16.curve.backups.v1.Task\"\x91\x01\n\x0bRestRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x41\n\nparameters\x18\x02 \x03(\x0b\x32-.curve.backups.v1.RestRequest.ParametersEntry\x1a\x31\n\x0fParametersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x19\n\tRestReply\x12\x0c\n\x04json\x18\x01 \x01(\t\" \n\x0bLocateReply\x12\x11\n\taddresses\x18\x01 \x03(\t*g\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x11\n\rSTATE_RUNNING\x10\x01\x12\x0e\n\nSTATE_DONE\x10\x02\x12\x10\n\x0cSTATE_FAILED\x10\x03\x12\x12\n\x0eSTATE_DELETING\x10\x04\x32\xed\x05\n\x07\x42\x61\x63kups\x12I\n\x06\x43reate\x12%.curve.backups.v1.CreateBackupRequest\x1a\x18.curve.backups.v1.Backup\x12<\n\x03Get\x12\x1b.curve.backups.v1.BackupRef\x1a\x18.curve.backups.v1.Backup\x12P\n\x04List\x12$.curve.backups.v1.ListBackupsRequest\x1a\".curve.backups.v1.ListBackupsReply\x12=\n\x06\x44\x65lete\x12\x1b.curve.backups.v1.BackupRef\x1a\x16.curve.backups.v1.Task\x12=\n\x06Verify\x12\x1b.curve.backups.v1.BackupRef\x1a\x16.curve.backups.v1.Task\x12\x43\n\x07Restore\x12 .curve.backups.v1.RestoreRequest\x1a\x16.curve.backups.v1.Task\x12=\n\x04\x43opy\x12\x1d.curve.backups.v1.CopyRequest\x1a\x16.curve.backups.v1.Task\x12<\n\x07GetTask\x12\x19.curve.backups.v1.TaskRef\x1a\x16.curve.backups.v1.Task\x12?\n\nCancelTask\x12\x19.curve.backups.v1.TaskRef\x1a\x16.curve.backups.v1.Task\x12\x42\n\tListTasks\x12\x13.curve.mds.v1.Empty\x1a .curve.backups.v1.ListTasksReply\x12\x42\n\x04Rest\x12\x1d.curve.backups.v1.RestRequest\x1a\x1b.curve.backups.v1.RestReply2M\n\rBackupLocator\x12<\n\x06Locate\x12\x13.curve.mds.v1.Empty\x1a\x1d.curve.backups.v1.LocateReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!curve_storage/proto/backups.proto\x12\x10\x63urve.backups.v1\x1a\x1d\x63urve_storage/proto/mds.proto\"@\n\x05\x45rror\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x0c\n\x04what\x18\x02 \x01(\t\x12\r\n\x05where\x18\x03 \x01(\t\x12\x0c\n\x04todo\x18\x04 \x01(\t\"\xe2\x04\n\x06\x42\x61\x63kup\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12&\n\x05state\x18\x03 \x01(\x0e\x32\x17.curve.backups.v1.State\x12\x12\n\ncluster_id\x18\x04 \x01(\t\x12\x11\n\tvolume_id\x18\x05 \x01(\x04\x12\x13\n\x0bvolume_path\x18\x06 \x01(\t\x12\r\n\x05owner\x18\x07 \x01(\t\x12\x0f\n\x07poolset\x18\x08 \x01(\t\x12\x0c\n\x04size\x18\t \x01(\x04\x12\n\n\x02sn\x18\n \x01(\x04\x12\x12\n\ncreated_ms\x18\x0b \x01(\x04\x12\x34\n\x06labels\x18\x0c \x03(\x0b\x32$.curve.backups.v1.Backup.LabelsEntry\x12\x41\n\rvolume_labels\x18\r \x03(\x0b\x32*.curve.backups.v1.Backup.VolumeLabelsEntry\x12\x14\n\x0cstored_bytes\x18\x0e \x01(\x04\x12\x16\n\x0euploaded_bytes\x18\x0f \x01(\x04\x12\x0f\n\x07percent\x18\x10 \x01(\r\x12&\n\x05\x65rror\x18\x11 \x01(\x0b\x32\x17.curve.backups.v1.Error\x12\x12\n\nfilesystem\x18\x12 \x01(\t\x12\x12\n\nused_bytes\x18\x13 \x01(\x04\x12\r\n\x05\x66iles\x18\x14 \x01(\x04\x12\x11\n\tmax_files\x18\x15 \x01(\x04\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11VolumeLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xf2\x01\n\x04Task\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12&\n\x05state\x18\x03 \x01(\x0e\x32\x17.curve.backups.v1.State\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x0e\n\x06target\x18\x05 \x01(\t\x12\x12\n\ndone_bytes\x18\x06 \x01(\x04\x12\x13\n\x0btotal_bytes\x18\x07 \x01(\x04\x12\x12\n\ncreated_ms\x18\x08 \x01(\x04\x12&\n\x05\x65rror\x18\t \x01(\x0b\x32\x17.curve.backups.v1.Error\x12\x11\n\tvolume_id\x18\n \x01(\x04\x12\x10\n\x08problems\x18\x0b \x03(\t\"\x8f\x02\n\x13\x43reateBackupRequest\x12\'\n\x06volume\x18\x01 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\n\n\x02sn\x18\x03 \x01(\r\x12\x41\n\x06labels\x18\x04 \x03(\x0b\x32\x31.curve.backups.v1.CreateBackupRequest.LabelsEntry\x12\x0c\n\x04\x66ull\x18\x05 \x01(\x08\x12\x11\n\tdirectory\x18\x06 \x01(\t\x12\x10\n\x08snapshot\x18\x07 \x01(\t\x12\x10\n\x08reserved\x18\x08 \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x1b\n\tBackupRef\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\t\"\xbd\x01\n\x12ListBackupsRequest\x12\x13\n\x0bvolume_path\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12@\n\x06labels\x18\x03 \x03(\x0b\x32\x30.curve.backups.v1.ListBackupsRequest.LabelsEntry\x12\x13\n\x0bstart_after\x18\x04 \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"K\n\x10ListBackupsReply\x12)\n\x07\x62\x61\x63kups\x18\x01 \x03(\x0b\x32\x18.curve.backups.v1.Backup\x12\x0c\n\x04more\x18\x02 \x01(\x08\"\xf9\x01\n\x06Target\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x0f\n\x07poolset\x18\x03 \x01(\t\x12\r\n\x05owner\x18\x04 \x01(\t\x12\x34\n\x06labels\x18\x05 \x03(\x0b\x32$.curve.backups.v1.Target.LabelsEntry\x12(\n\x08throttle\x18\x06 \x01(\x0b\x32\x16.curve.mds.v1.Throttle\x12\x16\n\tmax_files\x18\x07 \x01(\x04H\x00\x88\x01\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x0c\n\n_max_files\"J\n\x0eRestoreRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\t\x12(\n\x06target\x18\x02 \x01(\x0b\x32\x18.curve.backups.v1.Target\"l\n\x0b\x43opyRequest\x12\'\n\x06volume\x18\x01 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\n\n\x02sn\x18\x02 \x01(\r\x12(\n\x06target\x18\x03 \x01(\x0b\x32\x18.curve.backups.v1.Target\"\x15\n\x07TaskRef\x12\n\n\x02id\x18\x01 \x01(\t\"7\n\x0eListTasksReply\x12%\n\x05tasks\x18\x01 \x03(\x0b\x32\x16.curve.backups.v1.Task\"\x91\x01\n\x0bRestRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x41\n\nparameters\x18\x02 \x03(\x0b\x32-.curve.backups.v1.RestRequest.ParametersEntry\x1a\x31\n\x0fParametersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x19\n\tRestReply\x12\x0c\n\x04json\x18\x01 \x01(\t\" \n\x0bLocateReply\x12\x11\n\taddresses\x18\x01 \x03(\t*g\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x11\n\rSTATE_RUNNING\x10\x01\x12\x0e\n\nSTATE_DONE\x10\x02\x12\x10\n\x0cSTATE_FAILED\x10\x03\x12\x12\n\x0eSTATE_DELETING\x10\x04\x32\xed\x05\n\x07\x42\x61\x63kups\x12I\n\x06\x43reate\x12%.curve.backups.v1.CreateBackupRequest\x1a\x18.curve.backups.v1.Backup\x12<\n\x03Get\x12\x1b.curve.backups.v1.BackupRef\x1a\x18.curve.backups.v1.Backup\x12P\n\x04List\x12$.curve.backups.v1.ListBackupsRequest\x1a\".curve.backups.v1.ListBackupsReply\x12=\n\x06\x44\x65lete\x12\x1b.curve.backups.v1.BackupRef\x1a\x16.curve.backups.v1.Task\x12=\n\x06Verify\x12\x1b.curve.backups.v1.BackupRef\x1a\x16.curve.backups.v1.Task\x12\x43\n\x07Restore\x12 .curve.backups.v1.RestoreRequest\x1a\x16.curve.backups.v1.Task\x12=\n\x04\x43opy\x12\x1d.curve.backups.v1.CopyRequest\x1a\x16.curve.backups.v1.Task\x12<\n\x07GetTask\x12\x19.curve.backups.v1.TaskRef\x1a\x16.curve.backups.v1.Task\x12?\n\nCancelTask\x12\x19.curve.backups.v1.TaskRef\x1a\x16.curve.backups.v1.Task\x12\x42\n\tListTasks\x12\x13.curve.mds.v1.Empty\x1a .curve.backups.v1.ListTasksReply\x12\x42\n\x04Rest\x12\x1d.curve.backups.v1.RestRequest\x1a\x1b.curve.backups.v1.RestReply2M\n\rBackupLocator\x12<\n\x06Locate\x12\x13.curve.mds.v1.Empty\x1a\x1d.curve.backups.v1.LocateReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,8 +44,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TARGET_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_RESTREQUEST_PARAMETERSENTRY']._loaded_options = None
   _globals['_RESTREQUEST_PARAMETERSENTRY']._serialized_options = b'8\001'
-  _globals['_STATE']._serialized_start=2291
-  _globals['_STATE']._serialized_end=2394
+  _globals['_STATE']._serialized_start=2309
+  _globals['_STATE']._serialized_end=2412
   _globals['_ERROR']._serialized_start=86
   _globals['_ERROR']._serialized_end=150
   _globals['_BACKUP']._serialized_start=153
@@ -57,39 +57,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TASK']._serialized_start=766
   _globals['_TASK']._serialized_end=1008
   _globals['_CREATEBACKUPREQUEST']._serialized_start=1011
-  _globals['_CREATEBACKUPREQUEST']._serialized_end=1264
+  _globals['_CREATEBACKUPREQUEST']._serialized_end=1282
   _globals['_CREATEBACKUPREQUEST_LABELSENTRY']._serialized_start=665
   _globals['_CREATEBACKUPREQUEST_LABELSENTRY']._serialized_end=710
-  _globals['_BACKUPREF']._serialized_start=1266
-  _globals['_BACKUPREF']._serialized_end=1293
-  _globals['_LISTBACKUPSREQUEST']._serialized_start=1296
-  _globals['_LISTBACKUPSREQUEST']._serialized_end=1485
+  _globals['_BACKUPREF']._serialized_start=1284
+  _globals['_BACKUPREF']._serialized_end=1311
+  _globals['_LISTBACKUPSREQUEST']._serialized_start=1314
+  _globals['_LISTBACKUPSREQUEST']._serialized_end=1503
   _globals['_LISTBACKUPSREQUEST_LABELSENTRY']._serialized_start=665
   _globals['_LISTBACKUPSREQUEST_LABELSENTRY']._serialized_end=710
-  _globals['_LISTBACKUPSREPLY']._serialized_start=1487
-  _globals['_LISTBACKUPSREPLY']._serialized_end=1562
-  _globals['_TARGET']._serialized_start=1565
-  _globals['_TARGET']._serialized_end=1814
+  _globals['_LISTBACKUPSREPLY']._serialized_start=1505
+  _globals['_LISTBACKUPSREPLY']._serialized_end=1580
+  _globals['_TARGET']._serialized_start=1583
+  _globals['_TARGET']._serialized_end=1832
   _globals['_TARGET_LABELSENTRY']._serialized_start=665
   _globals['_TARGET_LABELSENTRY']._serialized_end=710
-  _globals['_RESTOREREQUEST']._serialized_start=1816
-  _globals['_RESTOREREQUEST']._serialized_end=1890
-  _globals['_COPYREQUEST']._serialized_start=1892
-  _globals['_COPYREQUEST']._serialized_end=2000
-  _globals['_TASKREF']._serialized_start=2002
-  _globals['_TASKREF']._serialized_end=2023
-  _globals['_LISTTASKSREPLY']._serialized_start=2025
-  _globals['_LISTTASKSREPLY']._serialized_end=2080
-  _globals['_RESTREQUEST']._serialized_start=2083
-  _globals['_RESTREQUEST']._serialized_end=2228
-  _globals['_RESTREQUEST_PARAMETERSENTRY']._serialized_start=2179
-  _globals['_RESTREQUEST_PARAMETERSENTRY']._serialized_end=2228
-  _globals['_RESTREPLY']._serialized_start=2230
-  _globals['_RESTREPLY']._serialized_end=2255
-  _globals['_LOCATEREPLY']._serialized_start=2257
-  _globals['_LOCATEREPLY']._serialized_end=2289
-  _globals['_BACKUPS']._serialized_start=2397
-  _globals['_BACKUPS']._serialized_end=3146
-  _globals['_BACKUPLOCATOR']._serialized_start=3148
-  _globals['_BACKUPLOCATOR']._serialized_end=3225
+  _globals['_RESTOREREQUEST']._serialized_start=1834
+  _globals['_RESTOREREQUEST']._serialized_end=1908
+  _globals['_COPYREQUEST']._serialized_start=1910
+  _globals['_COPYREQUEST']._serialized_end=2018
+  _globals['_TASKREF']._serialized_start=2020
+  _globals['_TASKREF']._serialized_end=2041
+  _globals['_LISTTASKSREPLY']._serialized_start=2043
+  _globals['_LISTTASKSREPLY']._serialized_end=2098
+  _globals['_RESTREQUEST']._serialized_start=2101
+  _globals['_RESTREQUEST']._serialized_end=2246
+  _globals['_RESTREQUEST_PARAMETERSENTRY']._serialized_start=2197
+  _globals['_RESTREQUEST_PARAMETERSENTRY']._serialized_end=2246
+  _globals['_RESTREPLY']._serialized_start=2248
+  _globals['_RESTREPLY']._serialized_end=2273
+  _globals['_LOCATEREPLY']._serialized_start=2275
+  _globals['_LOCATEREPLY']._serialized_end=2307
+  _globals['_BACKUPS']._serialized_start=2415
+  _globals['_BACKUPS']._serialized_end=3164
+  _globals['_BACKUPLOCATOR']._serialized_start=3166
+  _globals['_BACKUPLOCATOR']._serialized_end=3243
 # @@protoc_insertion_point(module_scope)

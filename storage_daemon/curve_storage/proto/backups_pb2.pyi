@@ -302,6 +302,7 @@ class CreateBackupRequest(_message.Message):
     FULL_FIELD_NUMBER: _builtins.int
     DIRECTORY_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
+    RESERVED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Unique per volume. A repeated call returns the same backup, unless that has failed."""
     sn: _builtins.int
@@ -314,6 +315,8 @@ class CreateBackupRequest(_message.Message):
     """
     snapshot: _builtins.str
     """The name of an existing snapshot of `directory`. If empty, a temporary one is taken."""
+    reserved: _builtins.bool
+    """If a snapshot of `volume` was reserved under the name "snapshotclone-for-<name>", use it as the temporary one."""
     @_builtins.property
     def volume(self) -> _mds_pb2.VolumeRef: ...
     @_builtins.property
@@ -328,10 +331,11 @@ class CreateBackupRequest(_message.Message):
         full: _builtins.bool = ...,
         directory: _builtins.str = ...,
         snapshot: _builtins.str = ...,
+        reserved: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "full", b"full", "labels", b"labels", "name", b"name", "sn", b"sn", "snapshot", b"snapshot", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "full", b"full", "labels", b"labels", "name", b"name", "reserved", b"reserved", "sn", b"sn", "snapshot", b"snapshot", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,6 +40,11 @@ class SnapshotsStub:
                 request_serializer=curve__storage_dot_proto_dot_snapshots__pb2.CreateRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_snapshots__pb2.SnapshotList.FromString,
                 _registered_method=True)
+        self.CreateTogether = channel.unary_unary(
+                '/curve.snapshots.v1.Snapshots/CreateTogether',
+                request_serializer=curve__storage_dot_proto_dot_snapshots__pb2.CreateTogetherRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_snapshots__pb2.SnapshotList.FromString,
+                _registered_method=True)
         self.Get = channel.unary_unary(
                 '/curve.snapshots.v1.Snapshots/Get',
                 request_serializer=curve__storage_dot_proto_dot_snapshots__pb2.SnapshotRef.SerializeToString,
@@ -92,6 +97,13 @@ class SnapshotsServicer:
 
     def Create(self, request, context):
         """Returns usable snapshots, in the order of the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateTogether(self, request, context):
+        """Returns the new snapshots.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -161,6 +173,11 @@ def add_SnapshotsServicer_to_server(servicer, server):
             'Create': grpc.unary_unary_rpc_method_handler(
                     servicer.Create,
                     request_deserializer=curve__storage_dot_proto_dot_snapshots__pb2.CreateRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_snapshots__pb2.SnapshotList.SerializeToString,
+            ),
+            'CreateTogether': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateTogether,
+                    request_deserializer=curve__storage_dot_proto_dot_snapshots__pb2.CreateTogetherRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_snapshots__pb2.SnapshotList.SerializeToString,
             ),
             'Get': grpc.unary_unary_rpc_method_handler(
@@ -235,6 +252,33 @@ class Snapshots:
             target,
             '/curve.snapshots.v1.Snapshots/Create',
             curve__storage_dot_proto_dot_snapshots__pb2.CreateRequest.SerializeToString,
+            curve__storage_dot_proto_dot_snapshots__pb2.SnapshotList.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateTogether(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.snapshots.v1.Snapshots/CreateTogether',
+            curve__storage_dot_proto_dot_snapshots__pb2.CreateTogetherRequest.SerializeToString,
             curve__storage_dot_proto_dot_snapshots__pb2.SnapshotList.FromString,
             options,
             channel_credentials,

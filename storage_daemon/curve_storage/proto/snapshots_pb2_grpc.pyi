@@ -36,6 +36,8 @@ class SnapshotsStub:
     def __new__(cls, channel: _aio.Channel) -> SnapshotsAsyncStub: ...
     Create: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.CreateRequest, _snapshots_pb2.SnapshotList]
     """Returns usable snapshots, in the order of the request."""
+    CreateTogether: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.CreateTogetherRequest, _snapshots_pb2.SnapshotList]
+    """Returns the new snapshots."""
     Get: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.SnapshotRef, _snapshots_pb2.Snapshot]
     List: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.ListRequest, _snapshots_pb2.SnapshotList]
     Delete: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteRequest, _mds_pb2.Empty]
@@ -55,6 +57,8 @@ class SnapshotsAsyncStub(SnapshotsStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Create: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.CreateRequest, _snapshots_pb2.SnapshotList]  # type: ignore[assignment]
     """Returns usable snapshots, in the order of the request."""
+    CreateTogether: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.CreateTogetherRequest, _snapshots_pb2.SnapshotList]  # type: ignore[assignment]
+    """Returns the new snapshots."""
     Get: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.SnapshotRef, _snapshots_pb2.Snapshot]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.ListRequest, _snapshots_pb2.SnapshotList]  # type: ignore[assignment]
     Delete: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteRequest, _mds_pb2.Empty]  # type: ignore[assignment]
@@ -77,6 +81,14 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_snapshots_pb2.SnapshotList, _abc.Awaitable[_snapshots_pb2.SnapshotList]]:
         """Returns usable snapshots, in the order of the request."""
+
+    @_abc_1.abstractmethod
+    def CreateTogether(
+        self,
+        request: _snapshots_pb2.CreateTogetherRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_snapshots_pb2.SnapshotList, _abc.Awaitable[_snapshots_pb2.SnapshotList]]:
+        """Returns the new snapshots."""
 
     @_abc_1.abstractmethod
     def Get(

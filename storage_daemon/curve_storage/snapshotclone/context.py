@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
+from curve_storage.client.backups import RESERVED_LABEL
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import FailedPrecondition, NotFound
@@ -24,6 +25,8 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
 TASK_LABEL = "snapshotclone.task"
 """The label that marks a temporary snapshot. Its value is the ID of the task."""
+RESERVATION_SECONDS = 3600.0
+"""How long a reserved snapshot waits for its backup."""
 IO_TIMEOUT_SECONDS = 60.0
 CHECKPOINT_SECONDS = 1.0
 
@@ -78,6 +81,14 @@ class TermContext:
             return False
         await self.table.confirm_leadership()
         return True
+
+    async def is_abandoned(self, snapshot: snapshots_pb2.Snapshot) -> bool:
+        """Return whether a snapshot was reserved for a backup that has not started in time, or whose task was lost."""
+        age = abs(self.clock.wall() - snapshot.created_ms / 1000)
+        if RESERVED_LABEL not in snapshot.labels or age < RESERVATION_SECONDS:
+            return False
+        await self.table.confirm_leadership()
+        return not any(task.snapshot == snapshot.name and not task.ended for task in self.table.tasks.values())
 
     async def delete_snapshot(self, volume_id: int, name: str) -> None:
         reference = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=volume_id), name=name)
@@ -141,7 +152,7 @@ class TaskRun:
 
     @property
     def temporary_snapshot_name(self) -> str:
-        return f"snapshotclone-{self.task.id}"
+        return self.task.snapshot or f"snapshotclone-{self.task.id}"
 
     async def take_snapshot(self) -> None:
         """Take the task's temporary snapshot, unless the task already has a snapshot."""

@@ -11,7 +11,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from curve_storage.client.backups import to_exception
+from curve_storage.client.backups import reserved_name, to_exception
 from curve_storage.errors import (
     AlreadyExists,
     Cancelled,
@@ -76,7 +76,7 @@ class Manager:
                         kind="backup",
                         source=source,
                         temporary_snapshot=not source.sn,
-                        snapshot=request.snapshot,
+                        snapshot=reserved_name(name) if request.reserved and not source.sn else request.snapshot,
                         full=request.full,
                     )
                 )

@@ -195,7 +195,7 @@ class TaskRunner:
                 except CurveError as error:
                     log.warning("cannot clean up after an expired task; will retry", task=task.id, error=str(error))
         for snapshot in (await self._context.mds.snapshots.List(snapshots_pb2.ListRequest())).snapshots:
-            if await self._context.is_orphaned(snapshot.labels):
+            if await self._context.is_orphaned(snapshot.labels) or await self._context.is_abandoned(snapshot):
                 await self._context.delete_snapshot(snapshot.volume_id, snapshot.name)
         await directory_steps.delete_orphaned_snapshots(self._context)
 

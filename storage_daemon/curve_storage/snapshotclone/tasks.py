@@ -61,7 +61,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         step: The step to run next.
         cursor: All chunks before this index have been transferred.
         temporary_snapshot: Whether the task takes a snapshot of its own.
-        snapshot: The name of the existing file system snapshot that the task backs up.
+        snapshot: The name of the existing file system snapshot that the task backs up, or of its reserved snapshot.
         volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
         restored_ms: When the cluster's metadata had last been restored as the task began.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.

@@ -22,7 +22,7 @@ from curve_csi.spec.validation import MAX_ID_LENGTH
 from curve_storage.errors import FailedPrecondition, Internal, InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
-from curve_storage.telemetry.claims import CLAIM_LABEL
+from curve_storage.telemetry.claims import CLAIM_LABEL, NAMESPACE_UID_LABEL
 from curve_storage.units import GiB, MiB
 
 CLUSTER = "c" * 32
@@ -125,8 +125,8 @@ def test_bucket_without_matching_backups_is_an_error() -> None:
 
 def test_claims_of_an_earlier_namespace_with_the_same_name_are_left_out(capsys: pytest.CaptureFixture[str]) -> None:
     former, current = backup("a", 1), backup("a", 2)
-    former.labels.update({CLAIM_LABEL: "a/payroll", claims.NAMESPACE_UID_LABEL: "first"})
-    current.labels[claims.NAMESPACE_UID_LABEL] = "second"
+    former.labels.update({CLAIM_LABEL: "a/payroll", NAMESPACE_UID_LABEL: "first"})
+    current.labels[NAMESPACE_UID_LABEL] = "second"
     text = restore_claims.render([former, current], restore_claims.parse([]))
     assert "backup-id.a2" in text and "backup-id.a1" not in text and "a/payroll" in capsys.readouterr().err
     assert "backup-id.a1" in restore_claims.render(
@@ -164,7 +164,7 @@ async def test_backup_is_refused_if_its_volume_snapshot_was_replaced_or_already_
         await claims.labels_for_backup(request)
     request["csi.storage.k8s.io/volumesnapshotcontent/name"] = "snapcontent-new"
     labels = await claims.labels_for_backup(request)
-    assert (labels[CLAIM_LABEL], labels[claims.NAMESPACE_UID_LABEL]) == ("a/db", "first")
+    assert (labels[CLAIM_LABEL], labels[NAMESPACE_UID_LABEL]) == ("a/db", "first")
     snapshot["status"]["creationTime"] = "2027-01-01T00:00:00Z"
     with pytest.raises(FailedPrecondition, match="2027-01-01"):
         await claims.labels_for_backup(request)

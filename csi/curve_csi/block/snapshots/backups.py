@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from curve_csi.block.backend import DEFAULT_POOLSET, BlockBackend
+from curve_csi.block.snapshots import sets
 from curve_csi.block.volume_id import VolumeId
 from curve_csi.snapshots.backups import Backups
+from curve_storage.client.backups import reserved_name
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
 
@@ -21,3 +25,6 @@ class BlockBackups(Backups):
 
     async def request_for(self, source: str) -> pb.CreateBackupRequest:
         return pb.CreateBackupRequest(volume=mds.VolumeRef(id=(await self._backend.get(source)).id))
+
+    async def reserve_snapshot(self, name: str, source: str, parameters: Mapping[str, str]) -> bool:
+        return await sets.take_with_set(self._backend, reserved_name(name), source, parameters, for_backup=True)

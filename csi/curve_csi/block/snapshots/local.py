@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from curve_csi.block import volume_id
 from curve_csi.block.backend import DEFAULT_POOLSET, MDS_TIMEOUT, BlockBackend
-from curve_csi.block.snapshots import ids
+from curve_csi.block.snapshots import ids, sets
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots import handles
 from curve_csi.spec.labels import CREATOR_LABEL
@@ -31,7 +31,11 @@ class LocalSnapshots:
         self._rpc = backend.client.snapshots
 
     async def take(self, request: csi.CreateSnapshotRequest) -> csi.Snapshot:
-        (snapshot,) = await self.create(handles.stored_name(request.name), [request.source_volume_id])
+        name, source = handles.stored_name(request.name), request.source_volume_id
+        # The snapshot may exist although its volume has been deleted since.
+        with suppress(NotFound):
+            await sets.take_with_set(self._backend, name, source, request.parameters)
+        (snapshot,) = await self.create(name, [source])
         return await self.to_csi(snapshot)
 
     async def describe(self, csi_id: str) -> csi.Snapshot:

@@ -83,6 +83,15 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         )
         return pb.SnapshotList(snapshots=[_describe(term, each) for each in created])
 
+    async def CreateTogether(self, request: pb.CreateTogetherRequest, context: Context[Any, Any]) -> pb.SnapshotList:
+        term = await self._term_for_client(context)
+        created = await term.run(
+            term.snapshots.create_together(
+                dict(request.names), dict(request.labels), for_backup=request.for_backup, timeout=time_left(context)
+            )
+        )
+        return pb.SnapshotList(snapshots=[_describe(term, each) for each in created])
+
     async def Get(self, request: pb.SnapshotRef, context: Context[Any, Any]) -> pb.Snapshot:
         term = await self._term_for_client(context)
         layers = await term.meter.measure_layers(_find(term, request).volume)

@@ -11,7 +11,7 @@ If the third step is never reached, the cleaner sends the pending cut, which rem
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from curve_storage.errors import (
     FailedPrecondition,
     InvalidArgument,
     NotFound,
+    SnapshotSpaceFull,
     Unavailable,
 )
 from curve_storage.mds.context import MdsContext
@@ -141,6 +142,30 @@ class Snapshots:
             finally:
                 self._names_being_taken.remove(name)
 
+    async def create_together(
+        self, names: Mapping[int, str], labels: dict[str, str], *, timeout: float, for_backup: bool = False
+    ) -> list[SnapshotRecord]:
+        """Take independent snapshots at one instant, given the name for each volume, and return the new ones.
+
+        A volume is left out if it has a snapshot of its name, or if it is refused, so that it holds up no other.
+        """
+        if len(names) > MAX_GROUP_SIZE:
+            raise InvalidArgument(f"a snapshot request can name at most {MAX_GROUP_SIZE} volumes", todo="Name fewer")
+        for name in names.values():
+            paths.check_snapshot_name(name)
+
+        async def draft(volume: int) -> SnapshotRecord | None:
+            try:
+                flushed = await self.prepare(volume, for_backup=for_backup)
+            except (NotFound, FailedPrecondition, SnapshotSpaceFull, Unavailable):
+                return None
+            return SnapshotRecord(volume=volume, name=names[volume], flushed=flushed, labels=labels)
+
+        drafts = await gather_all([draft(volume) for volume in sorted(names)])
+        async with self._context.locks.hold(*names):
+            missing = [each for each in drafts if each and not self.select([each.volume], name=each.name)]
+            return await self.take(missing, timeout) if missing else []
+
     def _find_existing(self, volumes: Sequence[int], name: str, group: str, unique_name: bool) -> list[SnapshotRecord]:
         found = self.select(None if unique_name else volumes, name=name)
         if found and {(each.volume, each.group) for each in found} != {(volume, group) for volume in volumes}:
@@ -180,11 +205,13 @@ class Snapshots:
         """Take the snapshots, and store them with their number, size and time. The caller holds the volumes' locks."""
         context = self._context
         entries, snapshots, cuts = [], [], []
+        # Equal times show that snapshots were taken together.
+        now_ms = context.now_ms()
         for draft in drafts:
             entry = self._check_ready(draft.volume)
             sn, version = context.next_epoch(max(entry.sn, 1) - 1), context.next_epoch(entry.cut_version)
             entries.append(replace(entry, sn=sn + 1, cut_version=version + 1))
-            snapshots.append(replace(draft, sn=sn, size=entry.size, created_ms=context.now_ms()))
+            snapshots.append(replace(draft, sn=sn, size=entry.size, created_ms=now_ms))
             cuts.append(Cut(entry.id, version, sn + 1, [*self._cuts.current(entry).live, sn]))
         names = join_truncated([self._tables.snapshot_name(each) for each in snapshots])
         limit = min(timeout, context.config.fence_timeout)

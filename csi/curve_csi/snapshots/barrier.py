@@ -1,0 +1,84 @@
+"""Collect the CreateSnapshot requests of VolumeSnapshots that are to be taken at one instant.
+
+Kubernetes sends one request for each VolumeSnapshot. Only volumes whose request has arrived are included, because the
+sidecar repeats a request until it has an outcome. No snapshot is therefore taken that Kubernetes never learns about.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from curve_storage.clock import Clock
+from curve_storage.errors import Aborted
+from curve_storage.telemetry.claims import WAITING_FOR_SET
+
+WAIT_SECONDS = 15.0
+"""How long one request waits for the others. This is well below the timeout of the sidecar."""
+PATIENCE_SECONDS = 120.0
+"""How long after the arrival of its latest member a set goes ahead without the missing ones."""
+FORGET_SECONDS = 600.0
+"""How long a set survives without a request. This exceeds the longest default retry interval of the sidecar."""
+MAX_WAITING = 8
+"""The requests that may wait at a time. The sidecar has ten workers, and incomplete sets must not occupy them all."""
+
+Take = Callable[[Mapping[str, str]], Awaitable[None]]
+"""Takes the snapshots of a set, given the CSI ID of the volume for each snapshot's name."""
+
+
+@dataclass
+class _Set:
+    members: dict[str, str] = field(default_factory=dict)
+    arrived: float = 0.0
+    asked: float = 0.0
+    taking: asyncio.Future[None] | None = None
+    started: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Barrier:
+    """The incomplete sets. They are kept in memory, and the repeated requests rebuild them after a restart."""
+
+    def __init__(self, clock: Clock, wait_seconds: float = WAIT_SECONDS) -> None:
+        self._clock = clock
+        self._wait_seconds = wait_seconds
+        self._sets: dict[Hashable, _Set] = {}
+        self._waiting = 0
+
+    async def join(self, key: Hashable, size: int, name: str, volume: str, take: Take) -> None:
+        """Add a request to the set `key` of `size` members, and return once `take` has run for that set.
+
+        Raises:
+            Aborted: Other members are still missing. The caller must repeat the request, or call `leave`.
+        """
+        now = self._clock.monotonic()
+        self._sets = {key: each for key, each in self._sets.items() if now - each.asked < FORGET_SECONDS}
+        group = self._sets.setdefault(key, _Set())
+        group.asked = now
+        if name not in group.members:
+            group.members[name], group.arrived = volume, now
+        if group.taking is None and (len(group.members) >= size or now - group.arrived >= PATIENCE_SECONDS):
+            # It runs apart from the request, whose cancellation must not affect the other members.
+            group.taking = asyncio.ensure_future(take(dict(group.members)))
+            group.started.set()
+        if group.taking is None and self._waiting < MAX_WAITING:
+            self._waiting += 1
+            try:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(group.started.wait(), self._wait_seconds)
+            finally:
+                self._waiting -= 1
+        if group.taking is None:
+            raise Aborted(
+                f"{WAITING_FOR_SET}: {len(group.members)} of {size} have arrived",
+                where=name,
+                todo="The caller retries automatically",
+            )
+        # The set remains, so that a member that was left out or comes late does not wait for the others again.
+        await asyncio.shield(group.taking)
+
+    def leave(self, name: str) -> None:
+        """Remove a request from its set, because its VolumeSnapshot no longer belongs to one."""
+        for group in self._sets.values():
+            group.members.pop(name, None)
