@@ -226,6 +226,22 @@ groups:
     annotations:
       summary: The backup store is unavailable.
       runbook_url: docs/troubleshooting/runbooks.md#curvebackupstoreunavailable
+  - alert: CurveBackupDamaged
+    expr: sum by (curve_cluster) (increase(curve_snapshotclone_damaged_objects_total[36h])) > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: Objects of backups are missing or damaged.
+      runbook_url: docs/troubleshooting/runbooks.md#curvebackupdamaged
+  - alert: CurveBackupCollectorFailing
+    expr: sum by (curve_cluster) (increase(curve_snapshotclone_collector_errors_total[60h])) > 1.5
+    for: 1h
+    labels:
+      severity: warning
+    annotations:
+      summary: The data of deleted backups stays in the store.
+      runbook_url: docs/troubleshooting/runbooks.md#curvebackupcollectorfailing
   - alert: CurveSnapshotScheduleFailing
     expr: max(curve_operator_failing_snapshot_schedules) > 0
     for: 15m

@@ -35,6 +35,7 @@ from curve_storage.cli.commands import (
     filesystem_stores,
     filesystem_tools,
     filesystem_trash,
+    key,
     metadata,
     playground,
     scheduler,
@@ -62,6 +63,7 @@ filesystem_partitions.register(filesystem.app)
 filesystem_space.register(filesystem.app)
 app.add_typer(snapshot.app, name="snapshot")
 app.add_typer(backup.app, name="backup")
+app.add_typer(key.app, name="key")
 filesystem_tools.register(filesystem.app)
 filesystem.app.command("warmup")(warmup.warmup)
 filesystem.app.add_typer(filesystem_stores.app, name="store")

@@ -357,9 +357,33 @@ CurveBackupStoreUnavailable:
   for: 10m
   severity: warning
   summary: The backup store is unavailable.
-  meaning: The snapshotclone service cannot list its backup store.
+  meaning: The snapshotclone service cannot reach its backup store, or does not get back what it has written.
   impact: Backups and restores wait.
   diagnosis: The service's log gives the store's error.
+
+CurveBackupDamaged:
+  expr: sum by (curve_cluster) (increase(curve_snapshotclone_damaged_objects_total[36h])) > 0
+  for: 0s
+  severity: critical
+  summary: Objects of backups are missing or damaged.
+  meaning: >-
+    A backup, a restore or the daily verification has found damage in the backup store. Each daily pass finds it again
+    for as long as a backup uses the object.
+  impact: The backups that use those objects may be restorable only in part.
+  diagnosis: The service's log names the objects, and `curve backup verify` tells whether a backup uses one.
+  remedy: >-
+    Find out what has changed the store. Then [make new backups](../how-to/back-up-volumes.md#find-and-repair-damage),
+    which upload the affected data again, and recover the objects or delete the backups that use them.
+
+CurveBackupCollectorFailing:
+  expr: sum by (curve_cluster) (increase(curve_snapshotclone_collector_errors_total[60h])) > 1.5
+  for: 1h
+  severity: warning
+  summary: The data of deleted backups stays in the store.
+  meaning: The collector cannot read all backups of a volume, or may not delete objects.
+  impact: The backup store grows. Backups and restores are unaffected.
+  diagnosis: The service's log gives the cause, and `curve backup list` shows the backups that cannot be read.
+  remedy: Add the missing key to the keyring, delete the unreadable backups, or allow the credentials to delete.
 
 CurveSnapshotScheduleFailing:
   expr: max(curve_operator_failing_snapshot_schedules) > 0

@@ -101,6 +101,14 @@ class ObjectStore(Protocol):
         ...
 
 
+class DirectoryListingStore(ObjectStore, Protocol):
+    """A store that can also list only the objects of one directory."""
+
+    async def listing(self, after: str, directory: str = "") -> list[tuple[str, int]]:
+        """Return the next page of names that sort after `after`. With `directory`, they start with it and a slash."""
+        ...
+
+
 async def list_pages(store: ObjectStore) -> AsyncIterator[list[tuple[str, int]]]:
     """Yield pages of the names and sizes of all objects, in the order of the names."""
     after = ""

@@ -119,10 +119,10 @@ class DirectoryStore:
 
         await self._run(unlink)
 
-    async def listing(self, after: str) -> list[tuple[str, int]]:
+    async def listing(self, after: str, directory: str = "") -> list[tuple[str, int]]:
         def page() -> list[tuple[str, int]]:
             found: list[tuple[str, int]] = []
-            for name in self._names(after):
+            for name in self._names(after, directory):
                 # The object may have been deleted since the directory was read.
                 with suppress(FileNotFoundError):
                     found.append((name, (self._root / name).stat().st_size))
@@ -132,10 +132,10 @@ class DirectoryStore:
 
         return await self._run(page)
 
-    def _names(self, after: str) -> Iterator[str]:
-        """Yield the object names that sort after `after`, in order."""
+    def _names(self, after: str, directory: str) -> Iterator[str]:
+        """Yield the object names that sort after `after`, in order. With `directory`, yield only those in it."""
         with os.scandir(self._root) as entries:
-            tops = sorted(entry.name + "/" * entry.is_dir() for entry in entries)
+            tops = sorted(entry.name + "/" * entry.is_dir() for entry in entries if directory in ("", entry.name))
         for top in tops:
             if not top.endswith("/"):
                 yield from [top] * (top > after)

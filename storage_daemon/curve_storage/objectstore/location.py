@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from curve_storage.errors import InvalidArgument
-from curve_storage.objectstore.api import ObjectStore
+from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.wire.channel import split_address
 
@@ -31,7 +31,7 @@ def check(location: str) -> None:
         )
 
 
-def open_store(location: str, prefix: str, options: Mapping[str, str]) -> ObjectStore:
+def open_store(location: str, prefix: str, options: Mapping[str, str]) -> DirectoryListingStore:
     """Return a client for the part of an S3 or directory store below `prefix`, without contacting the store.
 
     `options` are the S3 options (see `s3_options`). Raises InvalidArgument or Unavailable.

@@ -308,9 +308,9 @@ class S3Store:
                     raise
         self._bulk_delete = False  # The server refuses DeleteObjects, but accepts DeleteObject.
 
-    async def listing(self, after: str) -> list[tuple[str, int]]:
+    async def listing(self, after: str, directory: str = "") -> list[tuple[str, int]]:
         with self._errors():
-            async for found in obstore.list(self._client(), offset=after or None, chunk_size=1000):
+            async for found in obstore.list(self._client(), directory or None, offset=after or None, chunk_size=1000):
                 return [(each["path"], each["size"]) for each in found]
         return []
 

@@ -145,6 +145,7 @@ class Backup(_message.Message):
     USED_BYTES_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
     MAX_FILES_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """A UUID, which is valid in every cluster that uses the same store."""
     name: _builtins.str
@@ -160,9 +161,9 @@ class Backup(_message.Message):
     created_ms: _builtins.int
     """When the snapshot was taken."""
     stored_bytes: _builtins.int
-    """The size of all its data objects, including those shared with other backups."""
+    """The compressed size of its data, including what it shares with other backups."""
     uploaded_bytes: _builtins.int
-    """The size of the data objects that this backup added."""
+    """The part of that which this backup added."""
     percent: _builtins.int
     filesystem: _builtins.str
     """This and the following fields are set only for a quota directory."""
@@ -170,6 +171,8 @@ class Backup(_message.Message):
     """The quota that a restore needs."""
     files: _builtins.int
     max_files: _builtins.int
+    key: _builtins.str
+    """The name of the key in the keyring that is needed to read it. Empty if it is not encrypted."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -202,10 +205,11 @@ class Backup(_message.Message):
         used_bytes: _builtins.int = ...,
         files: _builtins.int = ...,
         max_files: _builtins.int = ...,
+        key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "labels", b"labels", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "poolset", b"poolset", "size", b"size", "sn", b"sn", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "key", b"key", "labels", b"labels", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "poolset", b"poolset", "size", b"size", "sn", b"sn", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -228,6 +232,7 @@ class Task(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    PROBLEM_COUNT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Creating and deleting a backup use the ID of the backup."""
     kind: _builtins.str
@@ -240,13 +245,14 @@ class Task(_message.Message):
     created_ms: _builtins.int
     volume_id: _builtins.int
     """The volume that a restore or copy creates, or the inode of a restored directory."""
+    problem_count: _builtins.int
     @_builtins.property
     def error(self) -> Global___Error:
         """Why it failed or, while it is running, why it is waiting."""
 
     @_builtins.property
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The first missing or damaged objects that a verification found."""
+        """The first missing or damaged objects that a verification found, or the first losses of a partial restore."""
 
     def __init__(
         self,
@@ -262,10 +268,11 @@ class Task(_message.Message):
         error: Global___Error | None = ...,
         volume_id: _builtins.int = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
+        problem_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "done_bytes", b"done_bytes", "error", b"error", "id", b"id", "kind", b"kind", "problems", b"problems", "source", b"source", "state", b"state", "target", b"target", "total_bytes", b"total_bytes", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "done_bytes", b"done_bytes", "error", b"error", "id", b"id", "kind", b"kind", "problem_count", b"problem_count", "problems", b"problems", "source", b"source", "state", b"state", "target", b"target", "total_bytes", b"total_bytes", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -519,8 +526,11 @@ class RestoreRequest(_message.Message):
 
     BACKUP_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
     backup: _builtins.str
     """As in BackupRef."""
+    partial: _builtins.bool
+    """Restore zeros where data is lost, and list those places, instead of failing."""
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -528,10 +538,11 @@ class RestoreRequest(_message.Message):
         *,
         backup: _builtins.str = ...,
         target: Global___Target | None = ...,
+        partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "partial", b"partial", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,7 @@
 
 `manager` validates requests and stores them as tasks in etcd. `runner` takes each task through the steps that
 `backup_steps`, `volume_steps` or `directory_steps` defines. The backups themselves are described only in the object
-store (`repository`), so any cluster can restore them. Every backup is a list of chunks, and `directory_format` maps a
-directory tree to such a list.
+store (`repository`), so any cluster can restore them. Every backup is a list of pieces (`format`), and
+`directory_format` maps a directory tree to such a list. `uploader` writes backups, `backup_reader` reads them, and
+`collector` deletes unused data and verifies the rest.
 """

@@ -1,310 +1,234 @@
-"""The steps that upload, verify and delete backups. Each can be repeated after an interruption at any point.
-
-Uploads and deletions of one volume's backups exclude each other with a lock. Against another cluster that uses the
-same store, each side writes before it reads: a deletion writes its marker and then reads the indexes, while an upload
-writes its index and then reads the markers. At least one of them therefore sees the other.
-"""
+"""The steps that upload, verify and delete backups. Each can be repeated after an interruption at any point."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+import hashlib
+import itertools
+import secrets
+import struct
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from curve_storage.aio.pacing import cooperatively
-from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion, NoSpace, NotFound
-from curve_storage.proto import mds_pb2
+from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
+from curve_storage.errors import Aborted, Corruption, CurveError, NotFound, PermissionDenied
 from curve_storage.snapshotclone import format
-from curve_storage.snapshotclone.context import TaskRun, data_bytes, read_chunk
-from curve_storage.snapshotclone.format import Content, StoredChunk
-from curve_storage.snapshotclone.repository import DAMAGED_SUFFIX
-from curve_storage.telemetry import logs, metrics
+from curve_storage.snapshotclone.context import TaskRun, data_bytes
+from curve_storage.snapshotclone.format import PIECE_BYTES, Content, Index, Page, Piece, SourcePage, SourcePiece
+from curve_storage.snapshotclone.repository import UNREADABLE
+from curve_storage.snapshotclone.uploader import Uploader, choose_packs_to_retire
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
-MAX_LISTED_PROBLEMS = 100
+SAMPLE_BYTES = 16 * MiB
+"""Each backup verifies packs of its parent until it has read this much."""
+_MAX_SAMPLED_PACKS = 16
+_MAX_LOST_UPLOADS = 3
+_BLOCKS_PER_PIECE = PIECE_BYTES // BLOCK_SIZE
+_PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
+_IDENTITY = struct.Struct("<QQQ")
 
-_uploaded = metrics.counter("curve_snapshotclone_uploaded_bytes_total", "Compressed data written to the backup store")
-_damaged = metrics.counter("curve_snapshotclone_damaged_objects_total", "Reads of missing or damaged backup objects")
-log = logs.get("snapshotclone")
-
-
-class SourceChunk(NamedTuple):
-    """A chunk that a new backup must contain, and the function that reads it. See `StoredChunk` for the fields."""
-
-    position: int
-    version: tuple[int, int]
-    data_bytes: int
-    content: Content
-    read: Callable[[], Awaitable[bytes]]
+Source = Callable[[TaskRun, Uploader], Awaitable[None]]
+"""Adds all pages of a task's snapshot to an uploader."""
 
 
-class Uploader:
-    """Collects the chunks of a new backup in `stored`, by position, and uploads those that the store lacks."""
+async def upload(source: Source, run: TaskRun) -> None:
+    """Upload what the store lacks, and then the index, which makes the backup visible."""
+    context, repository = run.context, run.context.repository
+    # A backup that waits for the previous one of its volume can share that one's data.
+    async with context.lock(format.series_of(run.task.id)), AsyncExitStack() as turn:
 
-    def __init__(self, run: TaskRun) -> None:
-        self._run = run
-        self._own = format.uploader_of(run.task.id)
-        self._shared: dict[tuple[int, ...], StoredChunk] = {}
-        self._uploaded: dict[int, StoredChunk] = {}
-        self.stored: dict[int, StoredChunk] = {}
+        async def take_turn() -> None:
+            await turn.aclose()
+            await turn.enter_async_context(context.uploads)
 
-    async def find_existing(self, objects: Mapping[str, int], parent: Sequence[StoredChunk]) -> None:
-        """Determine which chunks need no upload. Call this before `add`.
-
-        Args:
-            objects: The sizes of the objects of the backup's series, by name.
-            parent: The chunks of the backup with which to share objects.
-        """
-        async for chunk in cooperatively(parent):
-            if _is_usable(self._run.task.id, chunk, objects):
-                self._shared[_identity(chunk.index, chunk)] = chunk
-        self._uploaded = await _find_uploaded(self._run, objects)
-
-    async def add(self, chunks: Sequence[SourceChunk], *, earlier_bytes: int = 0, later_bytes: int = 0) -> None:
-        """Add chunks that follow all earlier ones. The other arguments are for the progress across several calls."""
-        missing: dict[int, SourceChunk] = {}
-        total = earlier_bytes + later_bytes
-        async for chunk in cooperatively(chunks):
-            if shared := self._shared.get(_identity(chunk.position, chunk)):
-                self.stored[chunk.position] = shared
-                continue
-            total += chunk.data_bytes
-            if uploaded := self._uploaded.get(chunk.position):
-                self.stored[chunk.position] = self._describe(chunk, uploaded.length, uploaded.digest)
-            else:
-                missing[chunk.position] = chunk
-        remaining = {position: chunk.data_bytes async for position, chunk in cooperatively(missing.items())}
-        await self._run.transfer(remaining, total, lambda position: self._upload(missing[position]), later_bytes)
-
-    async def _upload(self, chunk: SourceChunk) -> None:
-        encoded, digest = await asyncio.to_thread(format.encode_chunk, await chunk.read())
-        self.stored[chunk.position] = stored = self._describe(chunk, len(encoded), digest)
-        await self._run.context.repository.write_data(self._run.task.id, stored, encoded)
-        _uploaded.inc(len(encoded))
-
-    def _describe(self, chunk: SourceChunk, length: int, digest: bytes) -> StoredChunk:
-        return StoredChunk(chunk.position, chunk.version, chunk.data_bytes, length, self._own, digest, chunk.content)
+        await take_turn()
+        if (index := await _read_own_index(run)) is None:
+            uploader = await _prepare(run, take_turn)
+            try:
+                await source(run, uploader)
+            except CurveError as error:
+                if error.retryable:
+                    await uploader.write_checkpoint()
+                raise
+            index = await uploader.finish()
+            if retired := await asyncio.to_thread(choose_packs_to_retire, index):
+                await uploader.write_checkpoint()
+                await source(
+                    run, second := Uploader(run, index, Index(index.header), retired, take_turn, records=False)
+                )
+                index = await second.finish()
+            if await run.patiently(_find_unusable, run, index):
+                await uploader.write_checkpoint()
+                raise _lost_upload(run)
+            if bool(index.header.key) != bool(repository.sealer.active_key):
+                raise Aborted("encryption was turned on or off during the upload, which will be repeated")
+            await run.save(has_index=True)  # A deposed instance stops here.
+            await run.patiently(repository.write_index, index)
+            if (index := await run.patiently(_read_own_index, run)) is None:
+                raise _lost_upload(run)
+        await run.save(source=index.header)
 
 
-ChunkSource = Callable[[TaskRun, Uploader], Awaitable[None]]
-"""Adds all chunks of a task's snapshot to an uploader. Every call must add the same chunks at the same positions."""
-
-
-async def upload(source: ChunkSource, run: TaskRun) -> None:
-    """Upload the chunks that the store lacks, and then the index, which makes the backup visible."""
-    async with run.context.lock(format.series_of(run.task.id)):
-        if not await is_complete(run):
-            await _upload(source, run)
-            if not await is_complete(run):
-                raise Aborted("objects of the backup were deleted or damaged during its upload, which will be repeated")
-        await run.save(source=await run.context.repository.read_header(run.task.id))
-
-
-async def _upload(source: ChunkSource, run: TaskRun) -> None:
-    repository, own = run.context.repository, format.uploader_of(run.task.id)
-    uploader = Uploader(run)
-    await uploader.find_existing(await repository.list_objects(run.task.id), await _read_parent(run))
-    await source(run, uploader)
-    chunks = [uploader.stored[position] async for position in cooperatively(sorted(uploader.stored))]
-    distinct = {chunk async for chunk in cooperatively(chunks)}
-    header = replace(
-        run.task.source,
-        stored_bytes=sum([chunk.length async for chunk in cooperatively(distinct)]),
-        uploaded_bytes=sum([chunk.length async for chunk in cooperatively(chunks) if chunk.uploader == own]),
+def _lost_upload(run: TaskRun) -> CurveError:
+    """Return the error for objects that the store has accepted but does not have. It repeats the step a few times."""
+    run.lost_uploads += 1
+    return (Aborted if run.lost_uploads < _MAX_LOST_UPLOADS else Corruption)(
+        "the store has lost or damaged objects of the backup during its upload",
+        where=run.context.repository.where,
+        todo="Check the store, its lifecycle rules, and who else can write to it; the service's log names the objects",
     )
-    await run.save()  # A deposed instance stops here.
-    await repository.write_index(header, chunks)
 
 
-async def add_volume_chunks(run: TaskRun, uploader: Uploader) -> None:
-    """Add the written chunks of the task's volume snapshot."""
-    async with await run.open_snapshot() as reader:
-        chunks = []
-        async for chunk in reader.chunks():
-            if chunk.bitmap:
-                version, read = (chunk.chunk_id, chunk.version), partial(read_chunk, reader, chunk)
-                chunks.append(SourceChunk(chunk.index, version, data_bytes(chunk), Content.VOLUME, read))
-        await uploader.add(chunks)
+async def _read_own_index(run: TaskRun) -> Index | None:
+    with suppress(NotFound, *UNREADABLE):
+        return await run.context.repository.read_index(run.task.id) if run.task.has_index else None
+    return None
 
 
-def _identity(position: int, chunk: SourceChunk | StoredChunk) -> tuple[int, ...]:
-    """Return what must be equal for two backups to share a chunk. The chunks of a directory may change position."""
-    return chunk.content, position if chunk.content is Content.VOLUME else 0, *chunk.version
-
-
-def _is_usable(backup_id: str, chunk: StoredChunk, objects: Mapping[str, int]) -> bool:
-    name = format.object_name(backup_id, chunk)
-    return objects.get(name) == chunk.length and name + DAMAGED_SUFFIX not in objects
-
-
-async def _find_uploaded(run: TaskRun, objects: Mapping[str, int]) -> dict[int, StoredChunk]:
-    """Return what the object names tell about the chunks that earlier attempts have certainly uploaded in full."""
-    task, own = run.task, format.uploader_of(run.task.id)
-    found: dict[int, list[StoredChunk]] = {}
-    async for name, length in cooperatively(objects.items()):
-        if parsed := format.parse_object_name(name):
-            index, uploader, digest = parsed
-            if uploader == own and index < task.cursor:
-                chunk = StoredChunk(index, (0, 0), 0, length, own, digest)
-                # The name includes the intended length, so it differs if the object is truncated.
-                if name == format.object_name(task.id, chunk):
-                    found.setdefault(index, []).append(chunk)
-    # Another release may have compressed a chunk differently, and then one of its objects may be incomplete.
-    return {index: chunks[0] async for index, chunks in cooperatively(found.items()) if len(chunks) == 1}
-
-
-async def _list_siblings(run: TaskRun) -> set[str]:
-    """Return the IDs of the same volume's other backups that have an index and are not being deleted."""
-    repository, series = run.context.repository, format.series_of(run.task.id)
-    discarded = {task.id for task in run.context.table.tasks.values() if task.kind == "delete" or task.error}
-    discarded |= await repository.list_deleting()
-    siblings = {each async for each in cooperatively(await repository.list_ids()) if format.series_of(each) == series}
-    return siblings - discarded - {run.task.id}
-
-
-def _list_unfinished(run: TaskRun) -> set[str]:
-    tasks = run.context.table.tasks.values()
-    return {task.id for task in tasks if task.kind == "backup" and task.step == "upload"}
-
-
-async def _read_parent(run: TaskRun) -> list[StoredChunk]:
-    """Return the chunks of the readable backup whose snapshot is closest to this one, if there is any."""
-    if run.task.full:
-        return []
+async def _find_unusable(run: TaskRun, *indexes: Index) -> set[bytes]:
     repository = run.context.repository
+    objects = await repository.list_objects(format.series_of(run.task.id))
+    return set().union(*[await repository.find_unusable(index, objects) for index in indexes])
+
+
+async def _prepare(run: TaskRun, take_turn: Callable[[], Awaitable[None]]) -> Uploader:
+    repository = run.context.repository
+    empty = Index(replace(run.task.source, key=repository.sealer.active_key))
+    checkpoint = await repository.read_checkpoint(run.task.id)
+    if checkpoint is None or bool(checkpoint.header.key) != bool(empty.header.key):
+        # The collector learns of a backup from this object too, in case a listing leaves out its index.
+        await repository.write_checkpoint(checkpoint := empty)
+    checkpoint.header = empty.header
+    parent = await _read_parent(run, encrypted=bool(empty.header.key)) or empty
+    unusable = await _find_unusable(run, parent, checkpoint)
+    unusable |= await _verify_sample(run, parent, unusable)
+    return Uploader(run, parent, checkpoint, unusable, take_turn)
+
+
+async def _read_parent(run: TaskRun, *, encrypted: bool) -> Index | None:
+    """Return the readable backup of the same volume whose snapshot is closest to this one, if there is any."""
+    if run.task.full:
+        return None
+    repository, own = run.context.repository, run.task.source
     distances: dict[str, int] = {}
-    for sibling in await _list_siblings(run) - _list_unfinished(run):
-        with suppress(NotFound, Corruption, NewerVersion):
-            own, other = run.task.source, await repository.read_header(sibling)
-            # The IDs of file system snapshots are random.
-            distances[sibling] = abs(other.created_ms - own.created_ms if own.filesystem else other.sn - own.sn)
-    for sibling in sorted(distances, key=lambda each: (distances[each], each)):
-        with suppress(NotFound, Corruption, NewerVersion):
-            return await repository.read_chunks(sibling)
-    return []
+    for sibling in sorted(await repository.list_ids(format.series_of(own.id)) - {own.id}):
+        with suppress(NotFound, *UNREADABLE):
+            other = await repository.read_header(sibling)
+            if bool(other.key) == encrypted:
+                # The IDs of file system snapshots are random.
+                distances[sibling] = abs(other.created_ms - own.created_ms if own.filesystem else other.sn - own.sn)
+    for sibling in sorted(distances, key=distances.__getitem__):
+        with suppress(NotFound, *UNREADABLE):
+            if bool((index := await repository.read_index(sibling)).header.key) == encrypted:
+                return index
+    return None
 
 
-async def is_complete(run: TaskRun) -> bool:
-    """Return whether the backup has an index and all its objects, none of which a deletion may be about to remove."""
-    repository, backup_id = run.context.repository, run.task.id
-    try:
-        chunks = await repository.read_chunks(backup_id)
-    except (NotFound, Corruption):
-        return False
-    if any(format.series_of(each) == format.series_of(backup_id) for each in await repository.list_deleting()):
-        protected = {chunk async for chunk in cooperatively(await _read_parent(run))}
-        own = format.uploader_of(backup_id)
-        async for chunk in cooperatively(chunks):
-            if chunk.uploader != own and chunk not in protected:
-                return False
-    objects = await repository.list_objects(backup_id)
-    async for chunk in cooperatively(chunks):
-        if objects.get(format.object_name(backup_id, chunk)) != chunk.length:
-            return False
-    return True
+async def _verify_sample(run: TaskRun, parent: Index, unusable: set[bytes]) -> set[bytes]:
+    """Verify some random packs of the parent, and return the damaged ones, whose content this backup then uploads."""
+    packs, damaged, left = [pack for pack in parent.packs if pack not in unusable], set(), SAMPLE_BYTES
+    for _ in range(min(len(packs), _MAX_SAMPLED_PACKS)):
+        if left > 0:
+            pack = packs.pop(secrets.randbits(32) % len(packs))
+            left -= parent.packs[pack]
+            if not await run.patiently(run.context.repository.verify_pack, parent, pack):
+                damaged.add(pack)
+    return damaged
+
+
+async def add_volume_pages(run: TaskRun, uploader: Uploader) -> None:
+    """Add the written parts of the task's volume snapshot."""
+    async with await run.open_snapshot() as reader:
+        chunks = [chunk async for chunk in reader.chunks() if chunk.bitmap]
+        await run.save(done_bytes=0, total_bytes=sum([data_bytes(chunk) async for chunk in cooperatively(chunks)]))
+        pages = itertools.groupby(chunks, lambda chunk: chunk.index * CHUNK_SIZE // format.VOLUME_PAGE_BYTES)
+        async for key, group in cooperatively(pages, 50):
+            members = list(group)
+            identity = hashlib.sha256(b"".join(map(_identity_of, members))).digest()
+            page = SourcePage(Content.VOLUME, key, identity, sum(map(data_bytes, members)), partial(_divide, members))
+            await uploader.add(page, partial(_read_volume, reader))
+
+
+def _identity_of(chunk: ChunkChange) -> bytes:
+    # A copyset without a stamp cannot vouch for its versions, so the chunk must be read.
+    return _IDENTITY.pack(chunk.index, chunk.chunk_id, chunk.version) + (chunk.stamp or secrets.token_bytes(16))
+
+
+def _divide(chunks: list[ChunkChange]) -> list[SourcePiece[int]]:
+    """Return the pieces that have written blocks. The origin of each is the bitmap of those blocks."""
+    return [
+        SourcePiece(chunk.index * _PIECES_PER_CHUNK + number, PIECE_BYTES, identity + bytes([number]), blocks)
+        for chunk, identity in zip(chunks, map(_identity_of, chunks), strict=True)
+        for number in range(_PIECES_PER_CHUNK)
+        if (blocks := chunk.bitmap >> number * _BLOCKS_PER_PIECE & (1 << _BLOCKS_PER_PIECE) - 1)
+    ]
+
+
+async def _read_volume(reader: SnapshotReader, pieces: Sequence[SourcePiece[int]]) -> list[bytes]:
+    """Read each run of consecutive pieces from its first written block to its last."""
+    contents = []
+    for _, group in itertools.groupby(enumerate(pieces), lambda each: each[1].number - each[0]):
+        run = [piece for _, piece in group]
+        start = ((run[0].origin & -run[0].origin).bit_length() - 1) * BLOCK_SIZE
+        end = (len(run) - 1) * PIECE_BYTES + run[-1].origin.bit_length() * BLOCK_SIZE
+        data = bytes(start) + await reader.read(run[0].number * PIECE_BYTES + start, end - start)
+        contents += [data[at : at + PIECE_BYTES].ljust(PIECE_BYTES, b"\0") for at in range(0, end, PIECE_BYTES)]
+    return contents
 
 
 async def clean_up(run: TaskRun) -> None:
-    """Delete the temporary snapshot, and also the objects of a backup that has failed or is to be deleted."""
+    """Delete the temporary snapshot, and the index if the backup has failed. The collector deletes the rest."""
     await run.delete_temporary_snapshot()
-    await delete_if_discarded(run)
+    await delete_if_failed(run)
 
 
-async def delete_if_discarded(run: TaskRun) -> None:
-    """Delete the objects of the task's backup if it has failed or is to be deleted."""
-    if run.task.kind != "delete" and not run.task.error:
-        return
-    repository, backup_id = run.context.repository, run.task.id
-    async with run.context.lock(format.series_of(backup_id)):
-        if backup_id in await repository.list_ids():
-            # Deleting backups is how a full store gets space again, so it must work without the marker.
-            with suppress(NoSpace):
-                await repository.mark_deleting(backup_id)
-        garbage = await _find_garbage(run)
-        # If a successor were active, the listings could include objects of its uploads, which look like garbage here.
-        await run.context.table.confirm_leadership()
-        await repository.delete(backup_id, garbage)
+async def delete_if_failed(run: TaskRun) -> None:
+    if run.task.error and run.task.has_index:
+        # An index that stays describes a complete backup.
+        with suppress(PermissionDenied):
+            await delete(run)
 
 
-async def _find_garbage(run: TaskRun) -> list[str]:
-    """Return the objects of the volume that no other backup uses."""
-    repository, backup_id = run.context.repository, run.task.id
-    objects, unfinished = await repository.list_objects(backup_id), _list_unfinished(run)
-    uploaders = {
-        name: parsed[1]
-        async for name in cooperatively(each.removesuffix(DAMAGED_SUFFIX) for each in objects)
-        if (parsed := format.parse_object_name(name))
-    }
-    if await _is_of_this_cluster(run):
-        collectable = set(uploaders.values()) - set(map(format.uploader_of, unfinished))
-    else:
-        # The volume's own cluster may be uploading, so only the objects of backups known to be finished can go.
-        collectable = {format.uploader_of(backup_id)}
-        with suppress(NotFound, Corruption, NewerVersion):
-            collectable |= {chunk.uploader for chunk in await repository.read_chunks(backup_id)}
-    garbage = {name async for name, uploader in cooperatively(uploaders.items()) if uploader in collectable}
-    for sibling in await _list_siblings(run):
-        if not garbage:
-            break
-        try:
-            async for chunk in cooperatively(await repository.read_chunks(sibling)):
-                garbage.discard(format.object_name(sibling, chunk))
-        except NotFound:
-            continue
-        except (Corruption, NewerVersion) as error:
-            log.warning("keeping a deleted backup's data, which an unreadable backup may use", error=str(error))
-            return []
-    return [name async for name in cooperatively(objects) if name.removesuffix(DAMAGED_SUFFIX) in garbage]
-
-
-async def _is_of_this_cluster(run: TaskRun) -> bool:
-    """Return whether the backup's volume is known to belong to this cluster."""
-    cluster_id = await run.context.get_cluster_id()
-    if run.task.source.cluster_id:
-        return run.task.source.cluster_id == cluster_id
-    # The index is unreadable, but the backup's ID still identifies its volume.
-    backup_id, uploader = run.task.id, format.uploader_of(run.task.id)
-    request = mds_pb2.ListDirectoryRequest(path="/", recursive=True, limit=1000)
-    while volumes := (await run.context.mds.namespace.ListDirectory(request)).entries:
-        if any(format.make_id(uploader, cluster_id, each.id, each.created_ms) == backup_id for each in volumes):
-            return True
-        request.start_after = volumes[-1].path
-    return False
-
-
-async def download(run: TaskRun, chunk: StoredChunk) -> bytes:
-    """Return a chunk of the task's backup. If its object is damaged, keep later backups from reusing it."""
-    try:
-        return await run.context.repository.read_data(run.task.source.id, chunk)
-    except Corruption as error:
-        _damaged.inc()
-        log.error("found a missing or damaged backup object", error=str(error))
-        # The credentials may allow only reading.
-        with suppress(CurveError):
-            await run.context.repository.mark_damaged(run.task.source.id, chunk)
-        raise
+async def delete(run: TaskRun) -> None:
+    """Delete the index of the task's backup. Raise PermissionDenied if the store does not allow that."""
+    await run.context.repository.delete_index(run.task.id)
 
 
 async def verify(run: TaskRun) -> None:
-    """Read every object of a backup, and fail at the end if any is missing or damaged."""
-    chunks = dict(enumerate(await run.context.repository.read_chunks(run.task.source.id)))
+    """Read everything that a backup uses, and fail at the end if any object is missing or damaged."""
+    repository = run.context.repository
+    index = await repository.read_index(run.task.source.id)
 
-    async def check(index: int) -> None:
+    def report(error: Corruption) -> None:
+        run.report_problem(f"{error.where}: {error.what}")
+
+    async def check(pieces: Sequence[Piece]) -> None:
+        async with run.within_limits(sum(piece.size for piece in pieces)):
+            results = await repository.read_blobs(index, [(piece, blob) for piece in pieces for blob in piece.blobs])
+        for error in {each.where: each for each in results if isinstance(each, Corruption)}.values():
+            report(error)
+
+    async def check_page(page: Page) -> None:
+        await run.patiently(check, [page.listing])
         try:
-            await download(run, chunks[index])
+            pieces = await run.patiently(repository.read_page, index, page)
         except Corruption as error:
-            if (problem := f"{error.where}: {error.what}") not in run.task.problems:
-                problems = (*run.task.problems, problem)[:MAX_LISTED_PROBLEMS]
-                run.task = replace(run.task, problems=problems, problem_count=run.task.problem_count + 1)
+            return report(error)
+        for batch in format.in_batches(pieces):
+            await run.patiently(check, batch)
 
-    remaining = {index: chunk.data_bytes for index, chunk in chunks.items() if index >= run.task.cursor}
-    await run.transfer(remaining, sum(chunk.data_bytes for chunk in chunks.values()), check)
+    sizes = [page.size for page in index.pages]
+    await run.save(done_bytes=sum(sizes[: run.task.cursor]), total_bytes=sum(sizes))
+    for number, page in itertools.islice(enumerate(index.pages), run.task.cursor, None):
+        await check_page(page)
+        await run.advance(page.size, cursor=number + 1)
     if run.task.problems:
         raise Corruption(
-            f"{run.task.problem_count} of its {len(chunks)} data objects cannot be used",
+            f"{run.task.problem_count} of its {len(index.packs)} objects are missing or damaged",
             where=f"backup {run.task.source.id}",
-            todo="Make a new backup, which uploads those chunks again",
+            todo="Make a new backup, which uploads their content again",
         )

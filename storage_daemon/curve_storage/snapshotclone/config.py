@@ -10,7 +10,7 @@ from pydantic import Field, model_validator
 from curve_storage.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
 from curve_storage.errors import ConfigError, InvalidArgument
 from curve_storage.objectstore import location, s3_options
-from curve_storage.units import MiB
+from curve_storage.units import GiB, MiB
 
 
 class StoreConfig(ConfigModel):
@@ -73,6 +73,21 @@ class SnapshotCloneConfig(ConfigModel):
     etcd: EtcdConfig = Field(description="The same etcd and prefix as the MDS uses")
     tls: TlsFiles | None = Field(default=None, description="A server certificate with the administrator role")
     store: StoreConfig | None = Field(default=None, description="Without a store, the service makes only copies")
+    encryption_keys: Path | None = Field(
+        default=None,
+        description="File with the keyring that encrypts and authenticates backups, which may change at any time",
+    )
+    allow_plain_backups: bool = Field(
+        default=False, description="Read backups that are not encrypted although there is a keyring"
+    )
+    collector_interval: float = Field(
+        default=86400.0,
+        gt=0,
+        description="Seconds between two passes of the collector. Backup data is deleted when two have found it unused",
+    )
+    verified_bytes_per_day: Size = Field(
+        default=100 * GiB, ge=MiB, description="Limit on the backup data that each pass of the collector verifies"
+    )
     rest: RestConfig | None = None
     bytes_per_second: Size = Field(
         default=128 * MiB, ge=0, description="Limit on the data that all tasks together transfer; 0 for none"

@@ -5,34 +5,40 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.client.backups import RESERVED_LABEL
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.errors import NoBackupStore, NotFound
+from curve_storage.errors import CurveError, NoBackupStore, NotFound
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.repository import Repository
 from curve_storage.snapshotclone.tasks import Task, TaskError, TaskTable
-from curve_storage.telemetry import metrics
+from curve_storage.telemetry import logs, metrics
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
+T = TypeVar("T")
 TASK_LABEL = "snapshotclone.task"
 """The label that marks a temporary snapshot. Its value is the ID of the task."""
 RESERVATION_SECONDS = 3600.0
 """How long a reserved snapshot waits for its backup."""
 IO_TIMEOUT_SECONDS = 60.0
 CHECKPOINT_SECONDS = 1.0
+MAX_UPLOADS = 4
+"""The number of backups that collect packs in memory at a time. They take turns."""
+MAX_LISTED_PROBLEMS = 500
 
 _transferred = metrics.counter(
     "curve_snapshotclone_transferred_bytes_total", "Data that tasks have transferred, uncompressed", ("kind",)
 )
+log = logs.get("snapshotclone")
 
 
 class TermContext:
@@ -48,6 +54,7 @@ class TermContext:
         self.table = table
         self.term = term
         self.buffers = asyncio.Semaphore(config.parallel_chunks)
+        self.uploads = asyncio.Semaphore(MAX_UPLOADS)
         self.rate_limit = TokenBucket(config.bytes_per_second, self.clock.monotonic())
         self._repository = repository
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -103,11 +110,43 @@ class TaskRun:
         self.context = context
         self.task = task
         self.waiting: TaskError | None = None
+        self.lost_uploads = 0
+        self._saved_at = context.clock.monotonic()
 
     async def save(self, **changes: Any) -> None:
-        task = replace(self.task, **changes)
-        await self.context.table.put(task)
-        self.task = task
+        self._saved_at = self.context.clock.monotonic()
+        await self.context.table.put(replace(self.task, **changes))
+        # Concurrent transfers may have made progress in the meantime.
+        self.task = replace(self.task, **changes)
+
+    async def advance(self, done_bytes: int, **changes: Any) -> None:
+        """Add to the task's progress, and store it now and then."""
+        self.task, self.waiting = replace(self.task, done_bytes=self.task.done_bytes + done_bytes, **changes), None
+        if self.context.clock.monotonic() - self._saved_at >= CHECKPOINT_SECONDS:
+            await self.save()
+
+    def report_problem(self, problem: str) -> None:
+        """Record something that is damaged or missing. The task lists the first ones, and the log has all."""
+        if problem not in (problems := self.task.problems):
+            log.warning("a backup is damaged", task=self.task.id, backup=self.task.source.id, problem=problem)
+            problems = (*problems, problem[:300])[:MAX_LISTED_PROBLEMS]
+            self.task = replace(self.task, problems=problems, problem_count=self.task.problem_count + 1)
+
+    async def patiently(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+        """Repeat a request to the backup store until it succeeds or fails for good, so that the step keeps its work."""
+        backoff = Backoff(0.2, 30.0)
+        while True:
+            try:
+                result = await request(*arguments)
+            except CurveError as error:
+                if not error.retryable:
+                    raise
+                self.waiting = TaskError.of(error)
+                log.warning("a request to the backup store failed; will retry", task=self.task.id, error=str(error))
+                await asyncio.sleep(backoff.next())
+            else:
+                self.waiting = None
+                return result
 
     @asynccontextmanager
     async def within_limits(self, size: int) -> AsyncIterator[None]:
@@ -130,8 +169,7 @@ class TaskRun:
         `remaining` has the bytes of data in each chunk, by chunk index. The rest of `total_bytes` counts as done,
         except for the `later_bytes` that further calls will transfer.
         """
-        context, clock = self.context, self.context.clock
-        indexes, width = sorted(remaining), context.config.parallel_chunks
+        indexes, width = sorted(remaining), self.context.config.parallel_chunks
         done = total_bytes - later_bytes - sum(remaining.values())
 
         async def move_limited(index: int) -> None:
@@ -139,16 +177,10 @@ class TaskRun:
                 await move(index)
 
         await self.save(done_bytes=done, total_bytes=total_bytes, cursor=min([self.task.cursor, *indexes[:1]]))
-        saved = clock.monotonic()
         for start in range(0, len(indexes), width):
             batch = indexes[start : start + width]
             await gather_or_cancel(map(move_limited, batch))
-            self.waiting = None
-            done += sum(remaining[index] for index in batch)
-            self.task = replace(self.task, done_bytes=done, cursor=batch[-1] + 1)
-            if clock.monotonic() - saved >= CHECKPOINT_SECONDS:
-                await self.save()
-                saved = clock.monotonic()
+            await self.advance(sum(remaining[index] for index in batch), cursor=batch[-1] + 1)
 
     @property
     def temporary_snapshot_name(self) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
+from curve_storage import keyring
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
@@ -13,11 +14,13 @@ from curve_storage.clock import Clock
 from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
+from curve_storage.encryption import Sealer
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.feature_level import LEVEL
 from curve_storage.objectstore.location import open_store
 from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server
 from curve_storage.rpc.server import create_server, listen
+from curve_storage.snapshotclone.collector import Collector
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.manager import Manager
@@ -32,11 +35,19 @@ from curve_storage.wire.channel import split_address
 
 _RETRY_SECONDS = 2.0
 _PROBE_SECONDS = 30.0
+_CHECKS_PER_WRITE = 120
+"""A bucket with versioning or object lock keeps every probe, so a working store is written to only once an hour."""
 _METRICS_SECONDS = 2.0
 
 _leader = metrics.gauge("curve_snapshotclone_leader", "1 while this instance runs the tasks")
-_store_up = metrics.gauge("curve_snapshotclone_store_up", "0 while a configured backup store cannot be listed")
+_store_up = metrics.gauge("curve_snapshotclone_store_up", "0 while a configured backup store fails its check")
+_store_writable = metrics.gauge("curve_snapshotclone_store_writable", "0 while the backup store refuses writes")
 log = logs.get("snapshotclone")
+
+
+def _read_sealer(config: SnapshotCloneConfig) -> Sealer:
+    """Load the keyring. Raise ConfigError if it is missing or invalid, so that backups never turn plain by accident."""
+    return Sealer(keyring.load(config.encryption_keys) if config.encryption_keys else None, config.allow_plain_backups)
 
 
 class SnapshotCloneDaemon:
@@ -53,18 +64,21 @@ class SnapshotCloneDaemon:
         self._repository: Repository | None = None
         if (store := config.store) is not None:
             self._store_options = store.read_options()
-            self._repository = Repository(open_store(store.location, PREFIX, self._store_options), store.timeout)
+            objects = open_store(store.location, PREFIX, self._store_options)
+            self._repository = Repository(objects, store.timeout, _read_sealer(config))
         self._store_error = "the backup store has not responded yet" if store else None
         self._manager: Manager | None = None
 
     def reload(self, config: SnapshotCloneConfig) -> None:
-        """Adopt the etcd endpoints of `config` and reread the store's credentials. Other changes need a restart."""
+        """Adopt the etcd endpoints of `config` and reread credentials and keys. Other changes need a restart."""
         if config.etcd.endpoints != self._etcd.endpoints:
             self._etcd.set_endpoints(config.etcd.endpoints)
         if self._config.store is not None:
             options = self._config.store.read_options()
             self._store_options.clear()
             self._store_options.update(options)
+        if self._repository is not None:
+            self._repository.sealer = _read_sealer(config)
 
     def ready(self) -> str | None:
         """Return why this instance could not run tasks, or None."""
@@ -108,11 +122,14 @@ class SnapshotCloneDaemon:
             manager = Manager(context)
             background = TaskSet()
             try:
+                if self._repository is not None:
+                    self._repository.expire_listing()
                 await manager.runner.resume()
                 self._manager = manager
                 background.spawn(self._expire_tasks(manager))
                 if self._repository is not None:
                     background.spawn(BackupCollector(manager.catalog, context).run())
+                    background.spawn(Collector(context).run())
                 await self._election.wait_lost()
             except CurveError as error:
                 log.error("failed to load the tasks from etcd; resigning and retrying", error=str(error))
@@ -131,13 +148,27 @@ class SnapshotCloneDaemon:
                 log.warning("failed to remove old tasks; will retry", error=str(error))
 
     async def _probe_store(self) -> None:
-        while self._repository is not None:
+        """Check that the store answers, and now and then that it keeps what is written to it.
+
+        A store that only refuses writes leaves the instance ready, because restores and deletions must go on.
+        """
+        checks_left = 0
+        _store_writable.set(1)
+        while (repository := self._repository) is not None:
             try:
-                await within(_PROBE_SECONDS, self._repository.list_deleting(), self._repository.where)
+                if checks_left:
+                    await within(_PROBE_SECONDS, repository.check_listing(), repository.where)
+                    checks_left -= 1
+                elif refusal := await within(_PROBE_SECONDS, repository.probe(), repository.where):
+                    log.warning("the backup store refuses writes, so no backup can be made", error=str(refusal))
+                    _store_writable.set(0)
+                else:
+                    checks_left = _CHECKS_PER_WRITE
+                    _store_writable.set(1)
                 self._store_error = None
             except CurveError as error:
-                self._store_error = str(error)
-                log.warning("cannot list the backup store; will retry", error=str(error))
+                self._store_error, checks_left = str(error), 0
+                log.warning("cannot use the backup store; will retry", error=str(error))
             await asyncio.sleep(_PROBE_SECONDS)
 
     async def _update_metrics(self) -> None:

@@ -1,10 +1,7 @@
-"""Map a directory tree to the chunks of a backup and back, without I/O. See docs/development/formats.md.
+"""Map a directory tree to the pieces of a backup and back, without I/O. See docs/development/formats.md.
 
-Metadata chunks list the items of the tree. Data chunks hold the bytes of all its extents, in the same order. Nothing in
+Metadata pieces list the items of the tree. Data pieces hold the bytes of all its extents, in the same order. Nothing in
 them refers to an inode number or an object, so a backup cannot name anything outside the directory that it restores.
-
-A resumed upload trusts the chunks that it has stored by their position. A release that divides a tree differently must
-therefore restart unfinished uploads.
 """
 
 from __future__ import annotations
@@ -12,8 +9,9 @@ from __future__ import annotations
 import hashlib
 import struct
 from array import array
-from collections.abc import Iterator
-from typing import Annotated, Final, NamedTuple
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
@@ -38,130 +36,229 @@ from curve_storage.fs.protocol.model import (
 )
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeItem, TreeLink, TreeSlice, TreeXattr
 from curve_storage.fs.snapshots.tree_reader import BYTES_PER_PAGE, ITEMS_PER_PAGE
-from curve_storage.snapshotclone.format import Content
+from curve_storage.snapshotclone import format
+from curve_storage.snapshotclone.format import MAX_PIECE_BYTES, PIECE_BYTES, Content, SourcePage, SourcePiece
 from curve_storage.units import KiB, MiB
 
-AVERAGE_CHUNK_BYTES: Final = MiB
-"""The average size in bytes of a backup chunk into which small extents are packed. Larger extents are not packed."""
-_MIN_EXTENT_WEIGHT: Final = KiB
-"""Smaller extents count as this many bytes, which limits their number in a chunk."""
-_METADATA_CHUNK_BYTES: Final = 512 * KiB
-_MAX_METADATA_CHUNK_BYTES: Final = MiB
+AVERAGE_PIECE_BYTES: Final = PIECE_BYTES
+"""The average size of a piece into which smaller parts of files are packed."""
+_MIN_PART_WEIGHT: Final = KiB
+"""Smaller parts count as this many bytes, which limits their number in a piece."""
+_METADATA_PIECE_BYTES: Final = 64 * KiB
+"""The average size of a metadata piece."""
+_PAGE_WEIGHT: Final = 4 * MiB
+"""The average memory that the pieces of a page take before they are read."""
+_PIECE_WEIGHT: Final = 4 * KiB
+_PART_WEIGHT: Final = 512
 _DATA_BYTES_PER_PAGE: Final = 4 * OBJECT_SIZE
-_VERSION: Final = struct.Struct("<QQ")
+_RANGE: Final = struct.Struct("<QQ")
 
 
 class Extent(msgspec.Struct, array_like=True, tag=5):
-    """A range of a file whose content is the next `length` bytes of the data chunks. It hides earlier ranges."""
+    """A range of a file whose content is the next `length` bytes of the data pieces."""
 
     index: Number
     offset: Number
     length: Annotated[int, msgspec.Meta(gt=0, le=OBJECT_SIZE)]
 
 
-class Hole(msgspec.Struct, array_like=True, tag=6):
-    """A range of a file that hides earlier extents and reads as zeros."""
-
-    index: Number
-    offset: Number
-    length: Annotated[int, msgspec.Meta(gt=0, le=CHUNK_SIZE)]
+BackupItem = TreeInode | TreeLink | TreeXattr | Extent
 
 
-BackupItem = TreeInode | TreeLink | TreeXattr | Extent | Hole
-Piece = bytes | tuple[TreeSlice, int]
-"""A part of a chunk: its bytes, or the slice and block number of the object that has them."""
-_decode: Final = msgspec.msgpack.Decoder(list[BackupItem]).decode
+class Part(NamedTuple):
+    """The bytes of a slice between two file offsets."""
+
+    item: TreeSlice
+    start: int
+    end: int
+
+
+Origin = bytes | list[Part]
+"""The content of a metadata piece, or where to find that of a data piece."""
 _encode: Final = msgspec.msgpack.encode
 
 
-class PackedChunk(NamedTuple):
-    """A chunk whose objects have not been read yet. See `StoredChunk` for `version`."""
+def visible_parts(items: Sequence[TreeSlice]) -> list[Part]:
+    """Return the data of a file's slices that no later slice hides, in the order of the offsets."""
+    parts: list[Part] = []
+    for item in items:
+        start, end = item.file_slice.offset, item.file_slice.end
+        first = bisect_right(parts, start, key=lambda part: part.end)
+        last = bisect_left(parts, end, key=lambda part: part.start)
+        before = [parts[first]._replace(end=start)] if first < last and parts[first].start < start else []
+        after = [parts[last - 1]._replace(start=end)] if first < last and parts[last - 1].end > end else []
+        parts[first:last] = [*before, *([] if item.file_slice.is_hole else [Part(item, start, end)]), *after]
+    return parts
 
-    content: Content
-    version: tuple[int, int]
-    size: int
-    pieces: list[Piece]
+
+def _split(parts: Iterable[Part], unit: int) -> Iterator[list[Part]]:
+    """Yield the runs of adjacent data that lie between two multiples of `unit`."""
+    run: list[Part] = []
+    for item, start, end in parts:
+        while start < end:
+            if run and (run[-1].end != start or not start % unit):
+                yield run
+                run = []
+            run.append(Part(item, start, min(end, start - start % unit + unit)))
+            start = run[-1].end
+    if run:
+        yield run
+
+
+def _hash(data: bytes) -> int:
+    return int.from_bytes(hashlib.sha256(data).digest()[:8]) >> 1
+
+
+class _PageCollector:
+    """Groups the pieces of one kind into pages, which end at places that do not depend on earlier pieces."""
+
+    def __init__(self, content: Content) -> None:
+        self._content = content
+        self._pieces: list[SourcePiece[Origin]] = []
+        self._key = self._weight = 0
+
+    def add(self, piece: SourcePiece[Origin], key: int, weight: int) -> Iterator[SourcePage[Origin]]:
+        if not self._pieces:
+            self._key = key
+        self._pieces.append(piece)
+        self._weight += weight + _PIECE_WEIGHT
+        if (key >> 32) % _PAGE_WEIGHT < weight + _PIECE_WEIGHT or self._weight >= 4 * _PAGE_WEIGHT:
+            yield from self.finish()
+
+    def finish(self) -> Iterator[SourcePage[Origin]]:
+        if pieces := self._pieces:
+            self._pieces, self._weight = [], 0
+            identity = hashlib.sha256(b"".join(piece.identity for piece in pieces)).digest()
+            size = sum(piece.size for piece in pieces) if self._content is Content.FILE_DATA else 0
+            yield SourcePage(self._content, self._key, identity, size, lambda: pieces)
+
+
+class _RelativeIndexes:
+    """Stores the indexes in each item as differences from the item before, so that a new file changes few items."""
+
+    def __init__(self) -> None:
+        self._index = self._parent = 0
+
+    def encode(self, item: BackupItem) -> bytes:
+        fields = [_TAGS[type(item)], *msgspec.structs.astuple(item)]
+        fields[1], self._index = item.index - self._index, item.index
+        if isinstance(item, TreeInode | TreeLink):
+            fields[2], self._parent = item.parent - self._parent, item.parent
+        return _encode(fields)
+
+    def decode(self, fields: list[Any]) -> BackupItem:
+        fields[1] = self._index = self._index + fields[1]
+        if fields[0] in (_TAGS[TreeInode], _TAGS[TreeLink]):
+            fields[2] = self._parent = self._parent + fields[2]
+        item: BackupItem = _decode_item(_encode(fields))
+        return item
+
+
+_TAGS: Final = {kind: kind.__struct_config__.tag for kind in (TreeInode, TreeLink, TreeXattr, Extent)}
+_decode_item: Final = msgspec.msgpack.Decoder(BackupItem).decode
 
 
 class Packer:
-    """Divides a tree into chunks.
+    """Divides a tree into pages of pieces.
 
-    Objects never change, so a data chunk is identified by the names of its objects without reading them. The same
-    names decide where a chunk ends. Adding or removing a file therefore changes only the chunks next to it.
+    The pieces follow from the content of the files, and not from how slices store it, so compaction and tiering change
+    none of them. Large files are cut at fixed offsets. Where a piece of small files ends depends on their inode
+    numbers, so adding or removing a file changes only the pieces next to it.
+
+    Objects never change and have random names, which therefore give a piece its identity without reading it.
     """
 
     def __init__(self) -> None:
-        self._items: list[BackupItem] = []
+        self._slices: list[TreeSlice] = []
+        self._indexes = _RelativeIndexes()
+        self._items: list[bytes] = []
         self._item_bytes = 0
-        self._pieces: list[Piece] = []
-        self._identities: list[bytes] = []
-        self._data_bytes = 0
+        self._parts: list[Part] = []
+        self._identity = hashlib.sha256()
+        self._data_bytes = self._data_key = 0
+        self._metadata_pages = _PageCollector(Content.FILE_METADATA)
+        self._data_pages = _PageCollector(Content.FILE_DATA)
 
-    def add(self, item: TreeItem) -> Iterator[PackedChunk]:
-        """Add the next item of the tree, and yield the chunks that it completes."""
-        if not isinstance(item, TreeSlice):
-            yield from self._add_item(item)
-            return
-        source, objects = item.file_slice, item.file_slice.objects
-        if objects is not None:
-            for block, start in enumerate(range(source.offset, source.end, OBJECT_SIZE)):
-                extent = Extent(item.index, start, min(OBJECT_SIZE, source.end - start))
-                identity = _encode([objects.name(item.ino, block), extent.length, objects.checksums])
-                yield from self._add_extent(extent, (item, block), identity)
-        elif source.data:
-            extent = Extent(item.index, source.offset, source.length)
-            yield from self._add_extent(extent, source.data, _encode([item.ino, source.offset, source.data]))
+    def add(self, item: TreeItem) -> Iterator[SourcePage[Origin]]:
+        """Add the next item of the tree, and yield the pages that it completes."""
+        if self._slices and not (isinstance(item, TreeSlice) and _chunk_of(item) == _chunk_of(self._slices[0])):
+            yield from self._end_chunk()
+        if isinstance(item, TreeSlice):
+            self._slices.append(item)
         else:
-            yield from self._add_item(Hole(item.index, source.offset, source.length))
+            yield from self._add_item(item)
 
-    def finish(self) -> Iterator[PackedChunk]:
-        """Yield the last chunks."""
-        yield from self._end_data_chunk()
-        yield from self._end_metadata_chunk()
+    def finish(self) -> Iterator[SourcePage[Origin]]:
+        """Yield the last pages."""
+        yield from self._end_chunk()
+        yield from self._end_data_piece()
+        yield from self._end_metadata_piece()
+        yield from self._data_pages.finish()
+        yield from self._metadata_pages.finish()
 
-    def _add_item(self, item: BackupItem) -> Iterator[PackedChunk]:
-        self._items.append(item)
-        self._item_bytes += len(_encode(item))
-        if self._item_bytes >= _METADATA_CHUNK_BYTES:
-            yield from self._end_metadata_chunk()
+    def _end_chunk(self) -> Iterator[SourcePage[Origin]]:
+        slices, self._slices = self._slices, []
+        identities = {id(item): hashlib.sha256(_encode([item.ino, item.file_slice])).digest() for item in slices}
+        for extent in _split(visible_parts(slices), OBJECT_SIZE):
+            start = extent[0].start
+            yield from self._add_item(Extent(slices[0].index, start, extent[-1].end - start))
+            for run in _split(extent, PIECE_BYTES):
+                identity = b"".join(identities[id(item)] + _RANGE.pack(start, end) for item, start, end in run)
+                yield from self._add_run(run, identity)
 
-    def _add_extent(self, extent: Extent, piece: Piece, identity: bytes) -> Iterator[PackedChunk]:
-        yield from self._add_item(extent)
-        if extent.length >= AVERAGE_CHUNK_BYTES or self._data_bytes + extent.length > OBJECT_SIZE:
-            yield from self._end_data_chunk()
-        digest = hashlib.sha256(identity).digest()
-        self._pieces.append(piece)
-        self._identities.append(digest)
-        self._data_bytes += extent.length
-        if int.from_bytes(digest) % AVERAGE_CHUNK_BYTES < max(extent.length, _MIN_EXTENT_WEIGHT):
-            yield from self._end_data_chunk()
+    def _add_run(self, run: list[Part], identity: bytes) -> Iterator[SourcePage[Origin]]:
+        length, key = run[-1].end - run[0].start, _hash(_RANGE.pack(run[0].item.ino, run[0].start))
+        if length == PIECE_BYTES or self._data_bytes + length > MAX_PIECE_BYTES:
+            yield from self._end_data_piece()
+        if not self._parts:
+            self._data_key = _hash(key.to_bytes(8))
+        self._parts += run
+        self._identity.update(identity)
+        self._data_bytes += length
+        if length == PIECE_BYTES or key % AVERAGE_PIECE_BYTES < max(length, _MIN_PART_WEIGHT):
+            yield from self._end_data_piece()
 
-    def _end_data_chunk(self) -> Iterator[PackedChunk]:
-        if self._pieces:
-            version = _version_of(b"".join(self._identities))
-            yield PackedChunk(Content.FILE_DATA, version, self._data_bytes, self._pieces)
-            self._pieces, self._identities, self._data_bytes = [], [], 0
+    def _end_data_piece(self) -> Iterator[SourcePage[Origin]]:
+        if parts := self._parts:
+            piece = SourcePiece[Origin](0, self._data_bytes, self._identity.digest(), parts)
+            self._parts, self._identity, self._data_bytes = [], hashlib.sha256(), 0
+            weight = sum(len(part.item.file_slice.data) + _PART_WEIGHT for part in parts)
+            yield from self._data_pages.add(piece, self._data_key, weight)
 
-    def _end_metadata_chunk(self) -> Iterator[PackedChunk]:
+    def _add_item(self, item: BackupItem) -> Iterator[SourcePage[Origin]]:
+        self._items.append(encoded := self._indexes.encode(item))
+        self._item_bytes += len(encoded)
+        # Equal items are common, and must not each end a piece.
+        if self._item_bytes >= 8 * _METADATA_PIECE_BYTES or (
+            self._item_bytes >= _METADATA_PIECE_BYTES // 8 and _hash(encoded) % _METADATA_PIECE_BYTES < len(encoded)
+        ):
+            yield from self._end_metadata_piece()
+
+    def _end_metadata_piece(self) -> Iterator[SourcePage[Origin]]:
         if self._items:
-            data = _encode(self._items)
-            yield PackedChunk(Content.FILE_METADATA, _version_of(data), len(data), [data])
+            data = _encode(list(map(msgspec.Raw, self._items)))
             self._items, self._item_bytes = [], 0
+            piece = SourcePiece[Origin](0, len(data), hashlib.sha256(data).digest(), data)
+            yield from self._metadata_pages.add(piece, _hash(piece.identity), len(data))
 
 
-def _version_of(identity: bytes) -> tuple[int, int]:
-    low, high = _VERSION.unpack_from(hashlib.sha256(identity).digest())
-    return low, high
+def _chunk_of(item: TreeSlice) -> tuple[int, int]:
+    """Return the file and the chunk of a slice. The slices of a chunk are consecutive in a tree, oldest first."""
+    return item.index, item.file_slice.offset // CHUNK_SIZE
 
 
-def decode_items(data: bytes) -> list[BackupItem]:
-    """Decode a metadata chunk. Raise Corruption if it is invalid."""
-    if len(data) > _MAX_METADATA_CHUNK_BYTES:
-        raise Corruption("a metadata chunk is too large")
-    try:
-        return _decode(data)
-    except (msgspec.MsgspecError, RecursionError) as error:
-        raise Corruption(f"a metadata chunk cannot be decoded ({error})") from error
+class ItemDecoder:
+    """Decodes the metadata pieces of a backup, which it must be given in order."""
+
+    def __init__(self) -> None:
+        self._indexes = _RelativeIndexes()
+
+    def decode(self, data: bytes) -> list[BackupItem]:
+        """Return the items of the next piece. Raise Corruption if it is invalid."""
+        try:
+            return [self._indexes.decode(fields) for fields in format.decode(data, list[list[Any]])]
+        except (msgspec.MsgspecError, LookupError, TypeError, OverflowError, RecursionError) as error:
+            raise Corruption("a metadata piece has an invalid item") from error
 
 
 class TreeTotals:
@@ -251,9 +348,9 @@ class PageBuilder:
 
     def add(self, item: BackupItem, data: bytes) -> None:
         """Add an item. `data` is the content of an extent, and otherwise empty."""
-        if not isinstance(item, Extent | Hole):
+        if not isinstance(item, Extent):
             self.items.append(item)
-        elif isinstance(item, Hole) or self._admit_inline(item):
+        elif self._admit_inline(item):
             self.items.append(TreeSlice(item.index, 0, Slice(item.offset, item.length, data=data)))
         else:
             objects = SliceObjects(0, len(self.objects), encode_checksums(data))

@@ -3,43 +3,51 @@
 from __future__ import annotations
 
 import asyncio
-import io
+import stat
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
-from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import TaskSet, ignore_exception
-from curve_storage.errors import Corruption, Unavailable
-from curve_storage.fs.protocol.model import QuotaUsage
-from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeItem, TreeSlice
-from curve_storage.snapshotclone import backup_steps, directory_format
+from curve_storage.errors import Corruption
+from curve_storage.fs.protocol.model import OBJECT_SIZE, QuotaUsage
+from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeSlice
+from curve_storage.snapshotclone import format
+from curve_storage.snapshotclone.backup_reader import BackupReader
 from curve_storage.snapshotclone.context import TaskRun
-from curve_storage.snapshotclone.directory_format import Extent, PageBuilder, TreeTotals
-from curve_storage.snapshotclone.format import BackupHeader, Content, StoredChunk
-from curve_storage.snapshotclone.tasks import TaskError
+from curve_storage.snapshotclone.directory_format import BackupItem, Extent, ItemDecoder, PageBuilder, TreeTotals
+from curve_storage.snapshotclone.format import Content, Index, Page, Piece
+
+_Segment = tuple[int, bytes | Corruption]
+"""The size of some consecutive data, and its content or why it is lost."""
 
 
-def declared_tree(header: BackupHeader, chunks: Sequence[StoredChunk]) -> SnapshotTree:
+def declared_tree(index: Index) -> SnapshotTree:
     """Return what a restore needs according to the backup's index, except for the number of inodes."""
+    header = index.header
     usage = QuotaUsage(header.used_bytes, header.files, header.size, header.max_files)
-    data_bytes = sum(chunk.data_bytes for chunk in chunks if chunk.content is Content.FILE_DATA)
-    return SnapshotTree(b"", usage, object_bytes=data_bytes)
+    return SnapshotTree(b"", usage, object_bytes=sum(p.size for p in index.pages if p.content is Content.FILE_DATA))
 
 
 class DirectoryReader:
-    """Reads a task's backup once. Methods raise Corruption if it is damaged, and wait while the store is down."""
+    """Reads a task's backup once. Methods raise Corruption if it is damaged, and wait while the store is down.
 
-    def __init__(self, run: TaskRun, chunks: Sequence[StoredChunk]) -> None:
+    In a partial restore, lost data reads as zeros, and the task lists the files that it belonged to.
+    """
+
+    def __init__(self, run: TaskRun, backup: BackupReader) -> None:
+        self.backup = backup
         self._run = run
-        self._declared = declared_tree(run.task.source, chunks)
-        self._metadata_chunks = [chunk for chunk in chunks if chunk.content is Content.FILE_METADATA]
-        self._data_chunks = deque(chunk for chunk in chunks if chunk.content is Content.FILE_DATA)
+        self._declared = declared_tree(backup.index)
         self._downloads = TaskSet(ignore_exception)
-        self._ahead: deque[asyncio.Task[bytes]] = deque()
-        self._current = io.BytesIO()
+        self._data = self._read(Content.FILE_DATA)
+        self._segment: _Segment = (0, b"")
+        self._taken = 0
         self._page = PageBuilder()
+        self._directories: dict[int, TreeInode] = {}
+        self._file: TreeInode | None = None
 
     async def aclose(self) -> None:
         await self._downloads.cancel_and_wait()
@@ -47,10 +55,9 @@ class DirectoryReader:
     async def check(self) -> SnapshotTree:
         """Check all metadata against the totals in the index, and return the description of the tree."""
         totals, declared = TreeTotals(), self._declared
-        for chunk in self._metadata_chunks:
-            data = await self._download(chunk)
+        async for items in self._read_items():
             try:
-                for item in directory_format.decode_items(data):
+                for item in items:
                     totals.add(item)
             except Corruption as error:
                 raise self._invalid(error.what) from error
@@ -66,13 +73,17 @@ class DirectoryReader:
     async def pages(self) -> AsyncIterator[list[TreeItem]]:
         """Yield the items of the tree, and report the progress. `check` must have succeeded."""
         run = self._run
-        await run.save(done_bytes=0, total_bytes=self._declared.object_bytes)
-        for chunk in self._metadata_chunks:
-            for item in directory_format.decode_items(await self._download(chunk)):
+        await run.save(done_bytes=0, total_bytes=self._declared.object_bytes, problems=(), problem_count=0)
+        async for items in self._read_items():
+            for item in items:
                 if self._page.is_full:
                     yield self._page.items
                     self._page.start_page()
-                self._page.add(item, await self._take(item.length) if isinstance(item, Extent) else b"")
+                if run.task.partial and isinstance(item, TreeInode):
+                    self._file = item
+                    if stat.S_ISDIR(item.mode):
+                        self._directories[item.index] = item
+                self._page.add(item, await self._take(item) if isinstance(item, Extent) else b"")
         yield self._page.items
         await run.save()  # A deposed instance stops here, before the directory gets its name.
 
@@ -81,35 +92,78 @@ class DirectoryReader:
         assert item.file_slice.objects is not None
         return self._page.objects[item.file_slice.objects.number]
 
-    async def _take(self, length: int) -> bytes:
-        """Return the data of the next extent."""
-        run = self._run
-        if not (data := self._current.read(length)):
-            while self._data_chunks and len(self._ahead) <= run.context.config.parallel_chunks:
-                self._ahead.append(self._downloads.spawn(self._download(self._data_chunks.popleft())))
-            self._current = io.BytesIO(await self._ahead.popleft())
-            data = self._current.read(length)
-        if len(data) != length:
-            raise self._invalid("an extent crosses the end of its data chunk")
-        run.task = replace(run.task, done_bytes=run.task.done_bytes + length)
-        return data
-
-    async def _download(self, chunk: StoredChunk) -> bytes:
-        # Repeating the whole step after an outage would discard everything that has been restored so far.
-        run, backoff = self._run, Backoff(0.2, 30.0)
-        while True:
+    async def _read_items(self) -> AsyncIterator[list[BackupItem]]:
+        decoder = ItemDecoder()
+        async for _, data in self._read(Content.FILE_METADATA):
+            if isinstance(data, Corruption):
+                raise data
             try:
-                async with run.within_limits(chunk.data_bytes):
-                    data = await backup_steps.download(run, chunk)
-                break
-            except Unavailable as error:
-                run.waiting = TaskError.of(error)
-            await asyncio.sleep(backoff.next())
-        run.waiting = None
-        if len(data) != chunk.data_bytes:
-            raise self._invalid("a chunk does not have the size that its index declares")
-        return data
+                items = await asyncio.to_thread(decoder.decode, data)
+            except Corruption as error:
+                raise self._invalid(error.what) from error
+            yield items
+
+    async def _take(self, extent: Extent) -> bytes:
+        """Return the data of the next extent."""
+        data, lost = bytearray(), dict[str, tuple[int, int]]()
+        while len(data) < extent.length:
+            if self._taken == self._segment[0]:
+                self._segment, self._taken = await anext(self._data), 0
+            size, content = self._segment
+            length = min(size - self._taken, extent.length - len(data))
+            if not isinstance(content, Corruption):
+                data += memoryview(content)[self._taken : self._taken + length]
+            elif self._run.task.partial:
+                start = extent.offset + len(data)
+                lost[content.where] = lost.get(content.where, (start, 0))[0], start + length - 1
+                data += bytes(length)
+            else:
+                raise content
+            self._taken += length
+        for where, (first, last) in lost.items():
+            self._run.report_problem(f"{self._path_of(extent)}, bytes {first} to {last}: {where}")
+        self._run.task = replace(self._run.task, done_bytes=self._run.task.done_bytes + extent.length)
+        return bytes(data)
+
+    def _path_of(self, extent: Extent) -> str:
+        """Return the path of an extent's file, whose inode precedes it directly."""
+        names, inode = [], self._file
+        while inode is not None and inode.index:
+            names.append(inode.name.decode(errors="replace"))
+            inode = self._directories.get(inode.parent)
+        return format.printable("/".join(reversed(names))) or f"file {extent.index}"
+
+    async def _read(self, content: Content) -> AsyncIterator[_Segment]:
+        """Yield the pieces of one kind in order, and download the next ones in the meantime."""
+        ahead: deque[asyncio.Task[list[_Segment]]] = deque()
+        async for download in self._plan(content):
+            ahead.append(self._downloads.spawn(download))
+            if len(ahead) > self._run.context.config.parallel_chunks:
+                for segment in await ahead.popleft():
+                    yield segment
+        for task in ahead:
+            for segment in await task:
+                yield segment
+
+    async def _plan(self, content: Content) -> AsyncIterator[Coroutine[Any, Any, list[_Segment]]]:
+        async def lose(page: Page, error: Corruption) -> list[_Segment]:
+            return [(page.size, error)]
+
+        # Repeating the whole step after an outage would discard everything that has been restored so far.
+        for page in (each for each in self.backup.index.pages if each.content is content and each.size):
+            try:
+                pieces = await self._run.patiently(self.backup.list_pieces, page)
+            except Corruption as error:
+                yield lose(page, error)
+                continue
+            for batch in format.in_batches(pieces, OBJECT_SIZE):
+                yield self._run.patiently(self._download, page, batch)
+
+    async def _download(self, page: Page, pieces: Sequence[Piece]) -> list[_Segment]:
+        async with self._run.within_limits(sum(piece.size for piece in pieces)):
+            results = await self.backup.read_pieces(page, pieces)
+        return [(piece.size, result) for piece, result in zip(pieces, results, strict=True)]
 
     def _invalid(self, cause: str) -> Corruption:
-        where = f"backup {self._run.task.source.id}"
+        where = f"{self._run.context.repository.where}/index/{self._run.task.source.id}"
         return Corruption(f"cannot use the backup: {cause}", where=where, todo="Use another backup")

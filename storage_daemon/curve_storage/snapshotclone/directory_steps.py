@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
-from functools import partial
 
 from msgspec.structs import replace
 
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import (
     Aborted,
@@ -30,22 +30,21 @@ from curve_storage.errors import (
 from curve_storage.fs.admin import quotas
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
-from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.model import OBJECT_SIZE, ROOT_INO
 from curve_storage.fs.protocol.requests.directories import Lookup
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree
 from curve_storage.fs.snapshots import capture, catalog, object_copier, restore
 from curve_storage.proto import filesystems_pb2
 from curve_storage.snapshotclone import backup_steps
-from curve_storage.snapshotclone.backup_steps import SourceChunk, Uploader
+from curve_storage.snapshotclone.backup_reader import BackupReader
 from curve_storage.snapshotclone.context import IO_TIMEOUT_SECONDS, TASK_LABEL, TaskRun, TermContext
-from curve_storage.snapshotclone.directory_format import PackedChunk, Packer, Piece
+from curve_storage.snapshotclone.directory_format import Origin, Packer, Part
 from curve_storage.snapshotclone.directory_reader import DirectoryReader, declared_tree
-from curve_storage.snapshotclone.format import BackupHeader
+from curve_storage.snapshotclone.format import BackupHeader, SourcePiece
 from curve_storage.snapshotclone.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.uploader import Uploader
 from curve_storage.telemetry import logs, metrics
 
-_CHUNKS_PER_BATCH = 16
-"""An upload prepares about this many chunks at a time. Their inline data stays in memory until they are stored."""
 _PARALLEL_OBJECTS = 16
 
 _files = metrics.counter(
@@ -134,8 +133,13 @@ async def take_snapshot(run: TaskRun) -> None:
     await run.save(source=_with_snapshot(source, snapshot))
 
 
-async def add_chunks(run: TaskRun, uploader: Uploader) -> None:
-    """Add the chunks of the task's directory in its snapshot."""
+async def upload(run: TaskRun) -> None:
+    await backup_steps.upload(_add_pages, run)
+    _files.labels("backup").inc(run.task.source.files)
+
+
+async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
+    """Add the pages of the task's directory in its snapshot."""
     source, name = run.task.source, run.task.snapshot or run.temporary_snapshot_name
     async with _open_session(run.context, source.volume_path) as session, catalog.pinned(session, name) as snapshot:
         if snapshot.id != source.sn:
@@ -144,40 +148,45 @@ async def add_chunks(run: TaskRun, uploader: Uploader) -> None:
                 where=source.filesystem,
                 todo="Back it up again",
             )
-        tree, reader, done = _find_tree(snapshot, source.volume_path), _ChunkReader(session), 0
-        async for batch in _pack(session, snapshot, tree):
-            chunks = [
-                SourceChunk(position, each.version, each.size, each.content, partial(reader.read, each))
-                for position, each in enumerate(batch, len(uploader.stored))
-            ]
-            earlier, done = done, done + sum(each.size for each in batch)
-            await uploader.add(chunks, earlier_bytes=earlier, later_bytes=max(0, tree.usage.bytes - done))
-    _files.labels("backup").inc(source.files)
+        tree, reader, packer = _find_tree(snapshot, source.volume_path), _PieceReader(session), Packer()
+        await run.save(done_bytes=0, total_bytes=tree.usage.bytes)
+        async for items in catalog.read_pages(session.metadata, snapshot, tree):
+            # One slice can become hundreds of pieces.
+            async for item in cooperatively(items, 16):
+                for page in packer.add(item):
+                    await uploader.add(page, reader.read)
+        for page in packer.finish():
+            await uploader.add(page, reader.read)
 
 
-async def _pack(
-    session: MaintenanceSession, snapshot: Snapshot, tree: SnapshotTree
-) -> AsyncIterator[list[PackedChunk]]:
-    packer, batch = Packer(), list[PackedChunk]()
-    async for page in catalog.read_pages(session.metadata, snapshot, tree):
-        batch += (chunk for item in page for chunk in packer.add(item))
-        if len(batch) >= _CHUNKS_PER_BATCH:
-            yield batch
-            batch = []
-    yield [*batch, *packer.finish()]
-
-
-class _ChunkReader:
-    """Reads the content of chunks from a file system's stores, and verifies its checksums."""
+class _PieceReader:
+    """Reads the content of pieces from a file system's stores, and verifies its checksums."""
 
     def __init__(self, session: MaintenanceSession) -> None:
         self._session = session
-        self._read_object = object_copier.reader_of(session)
+        self._read_range = object_copier.range_reader_of(session)
         self._slots = asyncio.Semaphore(_PARALLEL_OBJECTS)
 
-    async def read(self, chunk: PackedChunk) -> bytes:
+    async def read(self, pieces: Sequence[SourcePiece[Origin]]) -> list[bytes]:
+        found = await self._read_parts(
+            [part for each in pieces if isinstance(each.origin, list) for part in each.origin]
+        )
+        return [
+            origin if isinstance(origin, bytes) else b"".join(found[id(part)] for part in origin)
+            for origin in (each.origin for each in pieces)
+        ]
+
+    async def _read_parts(self, parts: list[Part]) -> dict[int, bytes]:
+        """Return the bytes of each part by its `id`, with one request for the parts that start in the same object."""
+        groups: dict[tuple[int, int], list[Part]] = {}
+        for part in parts:
+            groups.setdefault((id(part.item), (part.start - part.item.file_slice.offset) // OBJECT_SIZE), []).append(
+                part
+            )
         try:
-            return b"".join(await gather_or_cancel(map(self._read_piece, chunk.pieces)))
+            return dict(
+                pair for pairs in await gather_or_cancel(map(self._read_group, groups.values())) for pair in pairs
+            )
         except Corruption:
             # In the wrong store, every object would seem to be lost.
             await self._session.stores.check_all()
@@ -189,20 +198,24 @@ class _ChunkReader:
                 todo="Check that the snapshotclone service can reach every store of the file system",
             ) from None
 
-    async def _read_piece(self, piece: Piece) -> bytes:
-        if isinstance(piece, bytes):
-            return piece
+    async def _read_group(self, parts: list[Part]) -> list[tuple[int, bytes]]:
+        start = parts[0].start
         async with self._slots, asyncio.timeout(IO_TIMEOUT_SECONDS):
-            return await self._read_object(*piece)
+            data = await self._read_range(parts[0].item, start, parts[-1].end)
+        return [(id(part), data[part.start - start : part.end - start]) for part in parts]
 
 
-async def clean_up(run: TaskRun) -> None:
-    """Delete the temporary snapshot, and also the objects of a backup that has failed or is to be deleted."""
+async def delete_temporary_snapshot(run: TaskRun) -> None:
     if run.task.temporary_snapshot:
         with suppress(NotFound):
             async with admin_access(run.context.cluster, run.task.source.filesystem) as (_, metadata):
                 await catalog.delete(metadata, run.temporary_snapshot_name)
-    await backup_steps.delete_if_discarded(run)
+
+
+async def clean_up(run: TaskRun) -> None:
+    """Delete the temporary snapshot, and the index if the backup has failed. The collector deletes the rest."""
+    await delete_temporary_snapshot(run)
+    await backup_steps.delete_if_failed(run)
 
 
 async def delete_orphaned_snapshots(context: TermContext) -> None:
@@ -226,7 +239,7 @@ async def check_metadata(run: TaskRun) -> None:
 
 
 async def _open_backup(run: TaskRun) -> aclosing[DirectoryReader]:
-    return aclosing(DirectoryReader(run, await run.context.repository.read_chunks(run.task.source.id)))
+    return aclosing(DirectoryReader(run, await BackupReader.open(run.context.repository, run.task.source.id)))
 
 
 # ---- Restores
@@ -258,7 +271,7 @@ async def check_target(context: TermContext, task: Task) -> None:
         raise InvalidArgument(
             "a quota directory has no poolset, owner, labels or rate limits", where=target.path, todo="Leave them out"
         )
-    tree = declared_tree(task.source, await context.repository.read_chunks(task.source.id))
+    tree = declared_tree(await context.repository.read_index(task.source.id))
     async with _open_session(context, target.path) as session:
         try:
             await restore.check_fits(session, _target_of(target), [tree], copy=True)
@@ -273,6 +286,8 @@ async def fill(run: TaskRun) -> None:
     async with _open_session(run.context, task.target.path) as session:
         if not await restore.is_restored(session, target, origin):
             async with await _open_backup(run) as reader:
+                if not task.partial:
+                    await reader.backup.check_known_damage()
                 tree = await reader.check()
                 await restore.fill(session, target, tree, reader.pages(), origin=origin, read=reader.read_object)
             _files.labels("restore").inc(task.source.files)

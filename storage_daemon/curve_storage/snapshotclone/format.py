@@ -1,4 +1,8 @@
-"""The format of backups: their IDs, indexes and data objects. See docs/development/formats.md."""
+"""The format of backups, without I/O. docs/development/formats.md specifies it.
+
+A backup is a tree. Its *index* lists *pages*, each page lists *pieces* of data, and each names what is below it by its
+SHA-256. Pages and pieces are stored as *blobs* in larger objects, the *packs*, which the backups of a volume share.
+"""
 
 from __future__ import annotations
 
@@ -6,28 +10,46 @@ import hashlib
 import re
 import struct
 import uuid
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Annotated, TypeVar
+from typing import Annotated, Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 import zstandard
+from msgspec import Meta
+from msgspec.structs import replace
 
-from curve_storage.errors import Corruption, NewerVersion
-from curve_storage.fs.protocol.model import Number, Uint32
-from curve_storage.units import CHUNK_SIZE
+from curve_storage.encryption import CHECKSUM_BYTES, Cipher, Sealer
+from curve_storage.errors import Corruption
+from curve_storage.fs.protocol.model import Number
+from curve_storage.keyring import KEY_BYTES
+from curve_storage.units import CHUNK_SIZE, GiB, KiB, MiB
 
 T = TypeVar("T")
-VERSION = 1
-MAX_HEADER_BYTES = 64 * 1024
+PIECE_BYTES: Final = 256 * KiB
+"""The size of a volume's pieces, and so the least that a changed block uploads."""
+MAX_PIECE_BYTES: Final = MiB
+VOLUME_PAGE_BYTES: Final = 256 * MiB
+"""The part of a volume that one page describes."""
+MAX_PACK_BYTES: Final = 32 * MiB
+MAX_HEADER_BYTES: Final = 64 * KiB
 """An index's header lies within this many bytes from its start."""
-CHUNKS_PER_SECTION = 4096
+MAX_INDEX_BYTES: Final = GiB
+RECORDS_PER_SECTION: Final = 512
 """The length of each section of an index's list but the last. msgspec blocks all threads while it handles one."""
-_MAGIC = b"CURVEBAK"
-_SECTION = struct.Struct("<8sII")
-_DIGEST_BYTES = 32
-_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_OBJECT = re.compile(r"data-[0-9a-f]{16}/([0-9a-f]{8})-([0-9a-f]{16})-([0-9a-f]{64})-[0-9a-f]+")
+_MAX_SECTION_BYTES: Final = 128 * MiB
+_MAX_CREATED_MS: Final = 253_000_000_000_000
+"""A time in the year 9987. Python cannot represent dates after 9999."""
+_LOOKUP_BYTES: Final = 8
+_LENGTH: Final = struct.Struct("<I")
+_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+DATA_PACK: Final = b"p"
+LIST_PACK: Final = b"l"
+
+PackId = Annotated[bytes, Meta(min_length=17, max_length=17)]
+"""DATA_PACK or LIST_PACK, 12 bytes that identify the attempt that wrote the pack, and its number in that attempt."""
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,7 +64,7 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     poolset: str = ""
     size: Number = 0
     sn: Number = 0
-    created_ms: Number = 0
+    created_ms: Annotated[int, Meta(ge=0, le=_MAX_CREATED_MS)] = 0
     labels: dict[str, str] = {}
     volume_labels: dict[str, str] = {}
     stored_bytes: Number = 0
@@ -51,35 +73,145 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     used_bytes: Number = 0
     files: Number = 0
     max_files: Number = 0
+    key: str = ""
 
 
 class Content(IntEnum):
-    """What a chunk holds."""
+    """What the pieces of a page hold."""
 
     VOLUME = 0
     FILE_METADATA = 1
     FILE_DATA = 2
 
 
-class StoredChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One chunk of a backup.
+class Blob(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The bytes of a pack that hold one piece."""
+
+    pack: PackId
+    offset: Annotated[int, Meta(ge=0, le=MAX_PACK_BYTES)]
+    length: Annotated[int, Meta(gt=0, le=2 * MAX_PIECE_BYTES)]
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A unit of content, which can be read and verified on its own.
 
     Attributes:
-        index: The chunk's position in the volume. For a directory, its position in the backup that uploaded it.
-        version: Equal in two snapshots only if the content is equal. For a volume, the chunk's ID and its version.
-        data_bytes: The size of the chunk's written blocks.
-        length: The size of its data object.
-        uploader: The `uploader_of` the backup that uploaded the object.
-        digest: The SHA-256 of the object.
+        number: In a volume, the piece's offset divided by PIECE_BYTES. Otherwise 0.
+        digest: The SHA-256 of its content.
+        blobs: Its copies. Zeros have none, data has one, and what describes other data has two.
+        hint: Lets the next backup recognize unchanged content without reading it (see `make_hint`).
     """
 
-    index: Uint32
-    version: tuple[int, int]
-    data_bytes: Annotated[int, msgspec.Meta(ge=0, le=CHUNK_SIZE)]
-    length: Annotated[int, msgspec.Meta(gt=0, le=2 * CHUNK_SIZE)]
-    uploader: bytes
+    number: Number
+    size: Annotated[int, Meta(gt=0, le=MAX_PIECE_BYTES)]
     digest: bytes
-    content: Content = Content.VOLUME
+    blobs: Annotated[tuple[Blob, ...], Meta(max_length=2)]
+    hint: bytes
+
+
+class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """A run of pieces.
+
+    Attributes:
+        key: In a volume, the page's offset divided by VOLUME_PAGE_BYTES. In a directory, a hash of where it starts.
+        size: The total size of its pieces.
+        listing: The piece that holds the list of these pieces.
+        uses: The bytes that its pieces, without `listing`, take in each pack.
+    """
+
+    content: Content
+    key: Number
+    size: Annotated[int, Meta(ge=0, le=8 * GiB)]
+    listing: Piece
+    uses: dict[PackId, Number]
+
+    def packs(self) -> list[bytes]:
+        return [*self.uses, *(blob.pack for blob in self.listing.blobs)]
+
+
+class _Packs(msgspec.Struct, array_like=True, tag=1):
+    """The record of an index that has the key of one attempt, and the lengths of some of its packs."""
+
+    key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+    lengths: dict[PackId, Annotated[int, Meta(gt=0, le=MAX_PACK_BYTES)]]
+
+
+@dataclass
+class Index:
+    """Everything that is needed to read a backup.
+
+    Attributes:
+        keys: The key of the packs of each attempt, by `attempt_of`.
+        packs: The length of each pack that the backup uses.
+    """
+
+    header: BackupHeader
+    keys: dict[bytes, bytes] = field(default_factory=dict, repr=False)
+    packs: dict[bytes, int] = field(default_factory=dict)
+    pages: list[Page] = field(default_factory=list)
+
+    def cipher(self, pack: bytes) -> Cipher:
+        return Cipher(self.keys[attempt_of(pack)], encrypts=bool(self.header.key))
+
+    def used_bytes(self) -> Counter[bytes]:
+        """Return how many bytes of each pack the backup uses. A blob counts once for each piece that it holds."""
+        used = Counter[bytes]()
+        for page in self.pages:
+            used.update(page.uses)
+            used.update(uses_of([page.listing]))
+        return used
+
+
+def uses_of(pieces: Iterable[Piece]) -> dict[bytes, int]:
+    """Return the bytes that pieces take in each pack."""
+    uses = Counter[bytes]()
+    for blob in {blob: None for piece in pieces for blob in piece.blobs}:
+        uses[blob.pack] += blob.length
+    return dict(uses)
+
+
+class SourcePiece(NamedTuple, Generic[T]):
+    """A piece of a snapshot that has not been read yet.
+
+    Attributes:
+        identity: Equal for two pieces only if their content is equal, whatever has happened to the cluster.
+        origin: What the source needs to read it.
+    """
+
+    number: int
+    size: int
+    identity: bytes
+    origin: T
+
+
+class SourcePage(NamedTuple, Generic[T]):
+    """A page of a snapshot. Its identity is equal for two pages only if all their pieces are equal."""
+
+    content: Content
+    key: int
+    identity: bytes
+    progress_bytes: int
+    list_pieces: Callable[[], Sequence[SourcePiece[T]]]
+
+
+P = TypeVar("P", bound=Piece | SourcePiece[Any])
+
+
+def in_batches(pieces: Iterable[P], limit: int = CHUNK_SIZE) -> Iterator[list[P]]:
+    """Yield the pieces in lists of at most `limit` bytes, which are transferred together."""
+    batch: list[P] = []
+    size = 0
+    for piece in pieces:
+        if batch and size + piece.size > limit:
+            yield batch
+            batch, size = [], 0
+        batch.append(piece)
+        size += piece.size
+    if batch:
+        yield batch
+
+
+# ---- IDs
 
 
 def make_id(random: bytes, cluster_id: str, volume_id: int | str, volume_created_ms: int) -> str:
@@ -97,87 +229,222 @@ def is_id(text: str) -> bool:
 
 
 def series_of(backup_id: str) -> str:
-    """Return the part of the ID that all backups of one volume have in common. Only those share data objects."""
+    """Return the part of the ID that all backups of one volume have in common. Only those share packs."""
     return backup_id[19:].replace("-", "")
 
 
 def uploader_of(backup_id: str) -> bytes:
-    """Return the random part of the ID, which is in the name of every data object that this backup uploads."""
+    """Return the random part of the ID, with which the ID of each attempt to upload this backup begins."""
     return uuid.UUID(backup_id).bytes[:8]
 
 
-def data_prefix(backup_id: str) -> str:
-    return f"data-{series_of(backup_id)}/"
+def attempt_of(pack: bytes) -> bytes:
+    return pack[1:13]
 
 
-def object_name(backup_id: str, chunk: StoredChunk) -> str:
-    return f"{data_prefix(backup_id)}{chunk.index:08x}-{chunk.uploader.hex()}-{chunk.digest.hex()}-{chunk.length:x}"
+# ---- Hints
 
 
-def parse_object_name(name: str) -> tuple[int, bytes, bytes] | None:
-    """Return the (chunk index, uploader, digest) of a data object, or None for any other name."""
-    match = _OBJECT.fullmatch(name)
-    return (int(match[1], 16), bytes.fromhex(match[2]), bytes.fromhex(match[3])) if match else None
+def lookup_of(identity: bytes) -> bytes:
+    """Return the `lookup_in` of the hints for `identity`."""
+    return hashlib.sha256(b"lookup" + identity).digest()[:_LOOKUP_BYTES]
 
 
-def encode_chunk(data: bytes | bytearray) -> tuple[bytes, bytes]:
-    """Return the data object for a chunk's content, and its digest."""
-    encoded = zstandard.ZstdCompressor(level=1).compress(data)
-    return encoded, hashlib.sha256(encoded).digest()
+def lookup_in(hint: bytes) -> bytes:
+    return hint[:_LOOKUP_BYTES]
 
 
-def decode_chunk(encoded: bytes, digest: bytes) -> bytes:
-    """Return a chunk's content, which may omit zeros at the end. Raise Corruption if the object is damaged."""
-    if hashlib.sha256(encoded).digest() != digest:
-        raise Corruption("its checksum does not match")
+def make_hint(identity: bytes, digest: bytes) -> bytes:
+    """Return the statement that the source with this identity has the content with this digest.
+
+    An identity is equal only for equal content. That of a chunk or an object contains random numbers that never leave
+    the cluster, so whoever changes a plain backup cannot make later backups adopt other content for it.
+    """
+    return lookup_of(identity) + hashlib.sha256(b"proof" + identity + digest).digest()[:16]
+
+
+# ---- Packs
+
+
+class PackBuilder:
+    """Collects the blobs of one pack."""
+
+    def __init__(self, pack: bytes, cipher: Cipher) -> None:
+        self.id = pack
+        self.data = bytearray()
+        self._cipher = cipher
+
+    def add(self, compressed: bytes) -> Blob:
+        offset = len(self.data)
+        sealed = self._cipher.seal(_nonce(self.id, offset), compressed)
+        self.data += _LENGTH.pack(len(sealed))
+        self.data += sealed
+        return Blob(self.id, offset, len(self.data) - offset)
+
+
+def _nonce(pack: bytes, offset: int) -> bytes:
+    return pack[13:] + offset.to_bytes(8, "little")
+
+
+def compress(data: bytes) -> bytes:
+    return zstandard.ZstdCompressor(level=1).compress(data)
+
+
+def decompress(compressed: bytes, limit: int) -> bytes:
+    """Return the content of a Zstandard frame. Raise Corruption if it is invalid or exceeds `limit` bytes."""
     try:
-        if not 0 <= zstandard.frame_content_size(encoded) <= CHUNK_SIZE:
-            raise Corruption("it is larger than a chunk")
-        return zstandard.ZstdDecompressor().decompress(encoded)
+        if not 0 <= zstandard.frame_content_size(compressed) <= limit:
+            raise Corruption("its content is larger than it may be")
+        return zstandard.ZstdDecompressor().decompress(compressed)
     except zstandard.ZstdError as error:
         raise Corruption(f"it cannot be decompressed ({error})") from error
 
 
-def encode_index(header: BackupHeader, chunks: Sequence[StoredChunk]) -> bytes:
-    starts = range(0, len(chunks) + 1, CHUNKS_PER_SECTION)
-    sections = [_encode_section(chunks[start : start + CHUNKS_PER_SECTION]) for start in starts]
-    return b"".join([_encode_section(header), *sections])
+def _unseal_blob(cipher: Cipher, pack: bytes, offset: int, stored: bytes) -> bytes:
+    if stored[: _LENGTH.size] != _LENGTH.pack(max(0, len(stored) - _LENGTH.size)):
+        raise Corruption("it is truncated or damaged")
+    return cipher.unseal(_nonce(pack, offset), stored[_LENGTH.size :])
 
 
-def decode_header(data: bytes) -> BackupHeader:
-    """Decode the beginning of an index. Raise Corruption or NewerVersion."""
-    return _decode_section(data, 0, BackupHeader)[0]
+def decode_blob(cipher: Cipher, piece: Piece, blob: Blob, stored: bytes) -> bytes:
+    """Return the verified content of a piece, given the bytes of one of its blobs. Raise Corruption."""
+    data = decompress(_unseal_blob(cipher, blob.pack, blob.offset, stored), piece.size)
+    if len(data) != piece.size or hashlib.sha256(data).digest() != piece.digest:
+        raise Corruption("its content does not match its hash")
+    return data
 
 
-def decode_chunks(data: bytes) -> list[StoredChunk]:
-    """Decode the list of chunks in a whole index. Raise Corruption or NewerVersion."""
-    chunks: list[StoredChunk] = []
-    _, start = _decode_section(data, 0, BackupHeader)
+def check_pack(cipher: Cipher, pack: bytes, length: int, data: bytes) -> None:
+    """Authenticate every blob of a pack that should have `length` bytes. Raise Corruption."""
+    if len(data) != length:
+        raise Corruption(f"it has {len(data)} bytes instead of {length}")
+    offset = 0
+    while offset < length:
+        end = offset + _LENGTH.size + int.from_bytes(data[offset : offset + _LENGTH.size], "little")
+        _unseal_blob(cipher, pack, offset, data[offset:end])
+        offset = end
+
+
+# ---- Pages
+
+
+def encode_pieces(pieces: Sequence[Piece]) -> bytes:
+    return msgspec.msgpack.encode(pieces)
+
+
+def decode_pieces(index: Index, page: Page, data: bytes) -> list[Piece]:
+    """Decode the content of a page's `listing`. Raise Corruption unless it agrees with the index."""
+    pieces = decode(data, list[Piece])
+    if sum(piece.size for piece in pieces) != page.size or uses_of(pieces) != page.uses:
+        raise Corruption("a page does not match its entry in the index")
+    zeros = {(piece.size, piece.digest) for piece in pieces if not piece.blobs}
+    if any(hashlib.sha256(bytes(size)).digest() != digest for size, digest in zeros):
+        raise Corruption("a piece that is not zeros is stored nowhere")
+    if page.content is Content.VOLUME:
+        start, end = page.key * VOLUME_PAGE_BYTES, min((page.key + 1) * VOLUME_PAGE_BYTES, index.header.size)
+        for piece in pieces:
+            if piece.size > PIECE_BYTES or not start <= piece.number * PIECE_BYTES <= end - piece.size:
+                raise Corruption("a piece lies outside its page or overlaps another")
+            start = (piece.number + 1) * PIECE_BYTES
+    return pieces
+
+
+# ---- Indexes
+
+
+def encode_index(index: Index, sealer: Sealer) -> bytes:
+    """Serialize an index. Characters of its description that cannot be printed are replaced."""
+    lengths: dict[bytes, list[dict[bytes, int]]] = {}
+    for pack, length in index.packs.items():
+        parts = lengths.setdefault(attempt_of(pack), [{}])
+        if len(parts[-1]) == RECORDS_PER_SECTION:
+            parts.append({})
+        parts[-1][pack] = length
+    records: list[_Packs | Page] = [_Packs(index.keys[key], part) for key, parts in lengths.items() for part in parts]
+    records += index.pages
+    starts = range(0, len(records) + 1, RECORDS_PER_SECTION)
+    header = replace(_printable(index.header), key="")
+    sections, purpose = [], _purpose(header.id)
+    for value in [header, *(records[start : start + RECORDS_PER_SECTION] for start in starts)]:
+        envelope = sealer.seal(compress(msgspec.msgpack.encode(value)), purpose)
+        sections += [_LENGTH.pack(len(envelope)), envelope]
+        purpose = envelope[-CHECKSUM_BYTES:]
+    return b"".join(sections)
+
+
+def decode_header(data: bytes, backup_id: str, sealer: Sealer) -> BackupHeader:
+    """Decode and validate the beginning of an index. Raise Corruption, NewerVersion or WrongKey."""
+    body, key = next(_sections(data, backup_id, sealer))
+    header = decode(decompress(body, MAX_HEADER_BYTES), BackupHeader)
+    if header.id != backup_id or not header.name or header != _printable(header):
+        raise Corruption("its description is invalid")
+    return replace(header, key=key)
+
+
+def decode_index(data: bytes, backup_id: str, sealer: Sealer) -> Index:
+    """Decode and validate a whole index. Raise Corruption, NewerVersion or WrongKey."""
+    index, left = Index(decode_header(data, backup_id, sealer)), MAX_INDEX_BYTES
+    sections = _sections(data, backup_id, sealer)
+    next(sections)
+    for body, key in sections:
+        if key != index.header.key:
+            raise Corruption("its sections have different keys")
+        left -= len(section := decompress(body, min(left, _MAX_SECTION_BYTES)))
+        for record in (records := decode(section, list[_Packs | Page])):
+            if isinstance(record, Page):
+                _check_page(index, record)
+                index.pages.append(record)
+            else:
+                index.packs |= record.lengths
+                index.keys |= dict.fromkeys(map(attempt_of, record.lengths), record.key)
+        if len(records) != RECORDS_PER_SECTION:
+            break
+    return index
+
+
+def _check_page(index: Index, page: Page) -> None:
+    if not (page.listing.blobs and all(map(index.packs.__contains__, page.packs()))):
+        raise Corruption("a page uses a pack that the index does not list")
+    if (page.content is Content.VOLUME) == bool(index.header.filesystem):
+        raise Corruption("it mixes a volume and files")
+    if page.content is Content.VOLUME and index.pages and page.key <= index.pages[-1].key:
+        raise Corruption("its pages are out of order")
+
+
+def _purpose(backup_id: str) -> bytes:
+    return f"index/{backup_id}".encode()
+
+
+def _sections(data: bytes, backup_id: str, sealer: Sealer) -> Iterator[tuple[bytes, str]]:
+    """Yield the message and the key of each section, each of which is bound to the one before it."""
+    start, purpose = 0, _purpose(backup_id)
     while True:
-        section, start = _decode_section(data, start, list[StoredChunk])
-        chunks += section
-        if len(section) != CHUNKS_PER_SECTION:
-            return chunks
+        body = start + _LENGTH.size
+        start = body + int.from_bytes(data[start:body], "little")
+        if len(data) < start:
+            raise Corruption("it is truncated or damaged")
+        yield sealer.unseal(data[body:start], purpose)
+        purpose = data[start - CHECKSUM_BYTES : start]
 
 
-def _encode_section(value: object) -> bytes:
-    body = msgspec.msgpack.encode(value, order="deterministic")
-    section = _SECTION.pack(_MAGIC, VERSION, len(body)) + body
-    return section + hashlib.sha256(section).digest()
-
-
-def _decode_section(data: bytes, start: int, kind: type[T]) -> tuple[T, int]:
-    """Return the value of the section at `start`, and the offset of the next section."""
-    body = start + _SECTION.size
-    if len(data) < body:
-        raise Corruption("it is truncated")
-    magic, version, length = _SECTION.unpack_from(data, start)
-    end = body + length
-    if magic != _MAGIC or hashlib.sha256(data[start:end]).digest() != data[end : end + _DIGEST_BYTES]:
-        raise Corruption("its checksum does not match")
-    if version > VERSION:
-        raise NewerVersion(f"the backup has format {version}, which is newer than this release", todo="Upgrade Curve")
+def decode(data: bytes, kind: type[T]) -> T:
+    """Decode MessagePack from the store. Raise Corruption unless it is a valid `kind`."""
     try:
-        return msgspec.msgpack.decode(data[body:end], type=kind), end + _DIGEST_BYTES
-    except msgspec.MsgspecError as error:
-        raise Corruption(f"it cannot be decoded ({error})") from error
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        raise Corruption(f"it cannot be decoded ({printable(str(error))[:200]})") from error
+
+
+def printable(text: str) -> str:
+    """Replace the characters with which stored text could start a new line or control a terminal."""
+    return text if text.isprintable() else "".join(each if each.isprintable() else "\ufffd" for each in text)
+
+
+def _printable(header: BackupHeader) -> BackupHeader:
+    changes: dict[str, object] = {}
+    for name, value in msgspec.structs.asdict(header).items():
+        if isinstance(value, str):
+            changes[name] = printable(value)
+        elif isinstance(value, dict):
+            changes[name] = {printable(label): printable(text) for label, text in value.items()}
+    return replace(header, **changes)

@@ -29,7 +29,7 @@ from curve_storage.snapshotclone.catalog import Catalog, error_message
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.snapshotclone.runner import TaskRunner, step_after_failure
-from curve_storage.snapshotclone.tasks import CLEAN_UP, TargetVolume, Task, TaskError
+from curve_storage.snapshotclone.tasks import CLEAN_UP, DELETE_SNAPSHOT, TargetVolume, Task, TaskError
 from curve_storage.snapshotclone.volume_steps import STAGING_DIRECTORY, get_restore_time
 from curve_storage.units import format_size
 
@@ -65,7 +65,7 @@ class Manager:
         backup_id = format.make_id(secrets.token_bytes(8), source.cluster_id, subject, created_ms)
         series = format.series_of(backup_id)
         async with self.context.lock(f"{series}@{name}"):
-            siblings = await self.catalog.list_backups(lambda other: format.series_of(other) == series)
+            siblings = await self.catalog.list_backups(series=series)
             live = (each for each in siblings if each.state in (pb.STATE_RUNNING, pb.STATE_DONE))
             existing = next((each for each in live if each.name == name), None)
             if existing is None:
@@ -104,10 +104,10 @@ class Manager:
                     )
             if backup.id not in self.context.table.tasks:
                 return await self.runner.submit(Task(id=backup.id, kind="delete", source=_header_of(backup)))
-            if (task := self.runner.get(backup.id)).kind == "delete":
+            if (task := self.runner.get(backup.id)).kind == "delete" and not task.error:
                 return task
             return await self.runner.redirect(
-                backup.id, kind="delete", step=CLEAN_UP, error=None, done_bytes=0, total_bytes=0
+                backup.id, kind="delete", step=DELETE_SNAPSHOT, error=None, done_bytes=0, total_bytes=0
             )
 
     async def verify(self, reference: str) -> Task:
@@ -120,9 +120,10 @@ class Manager:
                     return task
             return await self._submit(Task(id=str(uuid.uuid4()), kind="verify", source=source))
 
-    async def restore(self, reference: str, target: TargetVolume, *, user: str = "") -> Task:
+    async def restore(self, reference: str, target: TargetVolume, *, user: str = "", allow_loss: bool = False) -> Task:
+        """Start a restore. With `allow_loss`, data that is lost reads as zeros, and the task lists it."""
         source = _finished_header(await self.catalog.find(reference))
-        task = Task(id="", kind="restore", source=source, target=target, user=user)
+        task = Task(id="", kind="restore", source=source, target=target, user=user, partial=allow_loss)
         return await (self._create_directory(task) if source.filesystem else self._create_volume(task))
 
     async def copy(self, volume: mds_pb2.VolumeRef, sn: int, target: TargetVolume, *, user: str = "") -> Task:
@@ -238,7 +239,7 @@ class Manager:
         if len(msgspec.json.encode(task)) > _MAX_RECORD_BYTES:
             raise InvalidArgument(f"the labels exceed {format_size(_MAX_RECORD_BYTES)}", todo="Use shorter labels")
         async with self.context.lock(f"use of {task.source.id}"):
-            if (other := self.context.table.tasks.get(task.source.id)) and other.kind == "delete":
+            if (other := self.context.table.tasks.get(task.source.id)) and other.kind == "delete" and not other.error:
                 raise _being_deleted(task.source.id)
             return await self.runner.submit(task)
 
@@ -263,7 +264,7 @@ def _request_of(task: Task) -> tuple[object, ...]:
     source, target = task.source, task.target
     sn = 0 if task.temporary_snapshot else source.sn
     settings = target.size, target.max_files, target.poolset, target.owner
-    return task.kind, source.id, source.volume_id, sn, settings, task.user
+    return task.kind, source.id, source.volume_id, sn, settings, task.user, task.partial
 
 
 def _finished_header(backup: pb.Backup) -> BackupHeader:

@@ -1,123 +1,415 @@
-"""Read, write and list the backups in an object store.
+"""Read, write and list the objects of the backups in a store. Everything that is read is validated here.
 
-An object store cannot fence a deposed instance, so the layout makes its late requests harmless. A data object's name
-contains its checksum, so a late upload writes the same bytes. The name also contains the ID of the uploading backup,
-so it is never used again after it has become garbage, and a late deletion cannot hit a newer backup.
+An object store cannot fence a deposed instance, so the layout makes its late requests harmless. A pack's name contains
+a random ID of the attempt that wrote it. It is therefore never written with other content, and never used again after
+it has become garbage.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterator, Sequence
-from contextlib import contextmanager
-from itertools import chain
-from typing import TypeVar
+import re
+import secrets
+import uuid
+from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Final, TypeVar
 
-from curve_storage.aio.pacing import cooperatively
-from curve_storage.errors import Corruption, NewerVersion, NotFound, Unavailable
-from curve_storage.objectstore.api import ObjectStore
+from curve_storage.aio.pacing import batches, cooperatively
+from curve_storage.aio.tasks import gather_or_cancel, ignore_exception
+from curve_storage.encryption import Sealer, WrongKey
+from curve_storage.errors import Corruption, CurveError, NewerVersion, NotFound, PermissionDenied, Unavailable
+from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.snapshotclone import format
-from curve_storage.snapshotclone.format import BackupHeader, StoredChunk
-from curve_storage.units import GiB
+from curve_storage.snapshotclone.format import BackupHeader, Blob, Index, Page, Piece
+from curve_storage.telemetry import logs, metrics
+from curve_storage.units import KiB
 
 T = TypeVar("T")
-PREFIX = "volume-backups"
+PREFIX: Final = "volume-backups"
 """The directory below the configured location that holds all objects."""
-DAMAGED_SUFFIX = ".damaged"
-"""The suffix of a marker next to a data object that later backups must not reuse."""
-_INDEX = "index/"
-_DELETING = "deleting/"
-_MAX_INDEX_BYTES = GiB
-_DELETE_BATCH = 500
+UNREADABLE: Final = (Corruption, NewerVersion, WrongKey)
+"""The errors for an object that exists but cannot be used."""
+DAMAGED: Final = "damaged-"
+"""The start of the name of a marker for a pack that later backups must not use. The pack's name follows."""
+MARKS: Final = "marks-"
+"""The start of the name of the collector's list of a series' unused objects."""
+_CHECKPOINT: Final = "checkpoint-"
+_OBJECT: Final = re.compile(r"(damaged-)?(pack|list)-[0-9a-f]{32}|(checkpoint|marks)-[0-9a-f]{16}")
+_SERIES_DIRECTORY: Final = re.compile(r"data-([0-9a-f]{16})/")
+_DELETE_BATCH: Final = 500
+_DELETE_PAUSES: Final = (1.0, 4.0, 0.0)
+"""The seconds to wait after each attempt to delete an index."""
+_PARALLEL_READS: Final = 8
+_MAX_GAP_BYTES: Final = 64 * KiB
+"""Blobs of a pack that are at most this far apart are read with one request."""
+_LISTING_SECONDS_PER_PAGE: Final = 2.0
+"""For how long the list of backups is reused, for each full 1,000 of them. This bounds the rate of requests."""
+
+_damaged = metrics.counter(
+    "curve_snapshotclone_damaged_objects_total", "Times that a backup object was found to be missing or damaged"
+)
+_verified = metrics.counter("curve_snapshotclone_verified_bytes_total", "Stored data that was read only to verify it")
+log = logs.get("snapshotclone")
+
+
+def pack_name(pack: bytes) -> str:
+    """Return the name of a pack within the directory of its series."""
+    return ("pack-" if pack.startswith(format.DATA_PACK) else "list-") + pack[1:].hex()
+
+
+def checkpoint_name(backup_id: str) -> str:
+    """Return the name of the object that a backup writes first, within the directory of its series."""
+    return _CHECKPOINT + format.uploader_of(backup_id).hex()
+
+
+def backups_among(series: str, names: Iterable[str]) -> set[str]:
+    """Return the IDs of the backups that have begun, according to the names of a series' objects."""
+    return {str(uuid.UUID(name.removeprefix(_CHECKPOINT) + series)) for name in names if name.startswith(_CHECKPOINT)}
 
 
 class Repository:
-    """The backups in one store. Every method raises Unavailable if a request fails or exceeds `timeout` seconds."""
+    """The backups in one store. Every method raises Unavailable if a request fails or exceeds `timeout` seconds.
 
-    def __init__(self, store: ObjectStore, timeout: float) -> None:
+    A *series* is the directory of the objects that the backups of one volume share.
+    """
+
+    def __init__(self, store: DirectoryListingStore, timeout: float, sealer: Sealer | None = None) -> None:
         self._store = store
         self._timeout = timeout
+        self._sealer = sealer or Sealer()
         self._prepared = False
         self._headers: dict[str, BackupHeader] = {}
+        self._ids: dict[str, set[str]] = {}
+        self._deleted_during_listing: set[str] = set()
+        self._listing: asyncio.Task[None] | None = None
+        self._listing_expires = 0.0
+        self._probe_name = secrets.token_hex(8)
         self.where = store.where
 
-    async def list_ids(self) -> set[str]:
-        """Return the IDs of all backups that have an index."""
-        ids = await self._list_ids(_INDEX)
-        self._headers = {key: header for key, header in self._headers.items() if key in ids}
-        return ids
+    @property
+    def sealer(self) -> Sealer:
+        return self._sealer
 
-    async def list_deleting(self) -> set[str]:
-        """Return the IDs of the backups that any cluster has begun to delete."""
-        return await self._list_ids(_DELETING)
+    @sealer.setter
+    def sealer(self, sealer: Sealer) -> None:
+        if sealer != self._sealer:
+            self._sealer, self._headers = sealer, {}
 
-    async def list_objects(self, backup_id: str) -> dict[str, int]:
-        """Return the names and sizes of the data objects and damage markers of all backups of the same volume."""
-        return await self._list(format.data_prefix(backup_id))
+    # ---- Indexes
+
+    async def list_ids(self, series: str = "") -> set[str]:
+        """Return the IDs of the backups that have an index, in all series or in one.
+
+        In a store with thousands of backups, changes by other processes take up to some minutes to appear.
+        """
+        if asyncio.get_running_loop().time() >= self._listing_expires:
+            if self._listing is None or self._listing.done():
+                self._listing = asyncio.create_task(self._list_indexes())
+                self._listing.add_done_callback(ignore_exception)
+            # A long listing must be able to finish although each of its callers gives up earlier.
+            await asyncio.shield(self._listing)
+        return set(self._ids.get(series, ())) if series else set().union(*self._ids.values())
+
+    def expire_listing(self) -> None:
+        """Make `list_ids` ask the store again, because another instance may have changed it."""
+        self._listing, self._listing_expires = None, 0.0
+
+    async def _list_indexes(self) -> None:
+        self._deleted_during_listing = deleted = set[str]()
+        listed = {name async for name in cooperatively(await self._list("index")) if format.is_id(name)}
+        # A listing can be wrong, so a known backup counts as deleted only when a request for it says so.
+        for backup_id in set().union(*self._ids.values()) - listed:
+            if not await self.has_index(backup_id):
+                self._forget(backup_id)
+        async for backup_id in cooperatively(listed):
+            if backup_id not in deleted:
+                self._remember(backup_id)
+        self._listing_expires = asyncio.get_running_loop().time() + len(listed) // 1000 * _LISTING_SECONDS_PER_PAGE
+
+    def _remember(self, backup_id: str) -> None:
+        self._ids.setdefault(format.series_of(backup_id), set()).add(backup_id)
+
+    def _forget(self, backup_id: str) -> None:
+        self._headers.pop(backup_id, None)
+        self._ids.get(series := format.series_of(backup_id), set()).discard(backup_id)
+        if not self._ids.get(series):
+            self._ids.pop(series, None)
+
+    async def has_index(self, backup_id: str) -> bool:
+        try:
+            with suppress(Corruption):
+                await self._get(f"index/{backup_id}", 0, 1)
+        except NotFound:
+            return False
+        return True
 
     async def read_header(self, backup_id: str) -> BackupHeader:
-        """Return a backup's description, from a cache if possible. Raise NotFound, Corruption or NewerVersion."""
-        if backup_id not in self._headers:
-            self._headers[backup_id] = (await self._read_index(backup_id, format.MAX_HEADER_BYTES))[0]
-        return self._headers[backup_id]
+        """Return a backup's description, from a cache if possible. Raise NotFound or one of UNREADABLE."""
+        if (header := self._headers.get(backup_id)) is None:
+            with self._naming(name := f"index/{backup_id}"):
+                header = format.decode_header(await self._get(name, 0, format.MAX_HEADER_BYTES), backup_id, self.sealer)
+            if backup_id in self._ids.get(format.series_of(backup_id), ()):
+                self._headers[backup_id] = header
+        return header
 
-    async def read_chunks(self, backup_id: str) -> list[StoredChunk]:
-        """Return a backup's chunks in order. Raise NotFound, Corruption or NewerVersion."""
-        _, data = await self._read_index(backup_id, _MAX_INDEX_BYTES)
-        with self._naming(_INDEX + backup_id):
-            return await asyncio.to_thread(format.decode_chunks, data)
+    async def read_index(self, backup_id: str) -> Index:
+        """Return a backup's index. Raise NotFound or one of UNREADABLE."""
+        try:
+            return await self._read_index(f"index/{backup_id}", backup_id)
+        except Corruption as error:
+            self._headers.pop(backup_id, None)
+            _report(error)
+            raise
 
-    async def write_index(self, header: BackupHeader, chunks: Sequence[StoredChunk]) -> None:
-        self._headers.pop(header.id, None)
-        index = await asyncio.to_thread(format.encode_index, header, chunks)
-        await self._limited(self._store.put(_INDEX + header.id, index))
-
-    async def read_data(self, backup_id: str, chunk: StoredChunk) -> bytes:
-        """Return a chunk's verified content. Raise Corruption, naming the object, if it is missing or damaged."""
-        name = format.object_name(backup_id, chunk)
+    async def _read_index(self, name: str, backup_id: str) -> Index:
         with self._naming(name):
+            data = await self._get(name, 0, format.MAX_INDEX_BYTES)
+            return await asyncio.to_thread(format.decode_index, data, backup_id, self.sealer)
+
+    async def write_index(self, index: Index) -> None:
+        """Store an index, with which its backup begins to exist."""
+        await self._write_index(f"index/{index.header.id}", index)
+        self._headers.pop(index.header.id, None)
+        self._remember(index.header.id)
+
+    async def _write_index(self, name: str, index: Index) -> None:
+        await self._put(name, await asyncio.to_thread(format.encode_index, index, self.sealer))
+
+    async def delete_index(self, backup_id: str) -> None:
+        """Delete a backup, whose packs stay until the collector finds them unused.
+
+        Raises:
+            PermissionDenied: The store serves the index but does not delete it, so the backup remains intact.
+        """
+        for pause in _DELETE_PAUSES:
+            cause = "the store reports success but keeps the object"
             try:
-                encoded = bytes(await self._limited(self._store.get(name, 0, chunk.length)))
-            except NotFound:
-                raise Corruption("it is missing") from None
-            return await asyncio.to_thread(format.decode_chunk, encoded, chunk.digest)
+                await self._limited(self._store.delete([f"index/{backup_id}"]))
+            except Unavailable as error:
+                cause = error.what
+            if not await self.has_index(backup_id):
+                self._deleted_during_listing.add(backup_id)
+                self._forget(backup_id)
+                return
+            await asyncio.sleep(pause)
+        raise PermissionDenied(
+            f"cannot delete the backup, which can still be restored: {cause}",
+            where=f"{self.where}/index/{backup_id}",
+            todo="Check whether the store's credentials, policy and object lock allow deletions, and delete it again",
+        )
 
-    async def write_data(self, backup_id: str, chunk: StoredChunk, encoded: bytes) -> None:
-        await self._limited(self._store.put(format.object_name(backup_id, chunk), encoded))
+    # ---- Checkpoints
 
-    async def mark_damaged(self, backup_id: str, chunk: StoredChunk) -> None:
-        await self._limited(self._store.put(format.object_name(backup_id, chunk) + DAMAGED_SUFFIX, b""))
+    async def write_checkpoint(self, index: Index) -> None:
+        """Store the part of a backup that has been uploaded so far."""
+        await self._write_index(_checkpoint_path(index.header.id), index)
 
-    async def mark_deleting(self, backup_id: str) -> None:
-        await self._limited(self._store.put(_DELETING + backup_id, b""))
+    async def read_checkpoint(self, backup_id: str) -> Index | None:
+        with suppress(NotFound, *UNREADABLE):
+            return await self._read_index(_checkpoint_path(backup_id), backup_id)
+        return None
 
-    async def delete(self, backup_id: str, objects: list[str]) -> None:
-        """Delete the given data objects, then the backup's index, and then its deletion marker."""
-        batches = (objects[start : start + _DELETE_BATCH] for start in range(0, len(objects), _DELETE_BATCH))
-        for batch in chain(batches, [[_INDEX + backup_id], [_DELETING + backup_id]]):
-            await self._limited(self._store.delete(batch))
+    # ---- Packs
 
-    async def _read_index(self, backup_id: str, length: int) -> tuple[BackupHeader, bytes]:
+    async def write_pack(self, series: str, pack: bytes, data: bytearray) -> None:
+        await self._put(_path(series, pack_name(pack)), memoryview(data))
+
+    async def read_blobs(self, index: Index, wanted: Sequence[tuple[Piece, Blob]]) -> list[bytes | Corruption]:
+        """Return the verified content of each (piece, one of its blobs), or the error that names its object.
+
+        Later backups do not use a pack in which this finds damage.
+        """
+        results: dict[int, bytes | Corruption] = {}
+        runs = _adjacent_runs([blob for _, blob in wanted])
+
+        async def read_runs() -> None:
+            for run in runs:
+                # The first reply may have been damaged on its way.
+                for _ in range(2):
+                    results.update(zip(run, await self._read_run(index, [wanted[each] for each in run]), strict=True))
+                    if not (run := [each for each in run if isinstance(results[each], Corruption)]):
+                        break
+
+        await gather_or_cancel(read_runs() for _ in range(min(_PARALLEL_READS, len(wanted))))
+        failed = {wanted[number][1].pack: each for number, each in results.items() if isinstance(each, Corruption)}
+        for pack, error in failed.items():
+            await self._mark_damaged(index, pack, error)
+        return [results[number] for number in range(len(wanted))]
+
+    async def _read_run(self, index: Index, wanted: Sequence[tuple[Piece, Blob]]) -> list[bytes | Corruption]:
+        pack, start = wanted[0][1].pack, wanted[0][1].offset
+        name, end = _pack_path(index, pack), max(blob.offset + blob.length for _, blob in wanted)
+        try:
+            stored = await self._get_pack(name, start, end - start)
+        except Corruption as error:
+            return [self._named(error, name)] * len(wanted)
+
+        def decode(piece: Piece, blob: Blob) -> bytes | Corruption:
+            try:
+                return format.decode_blob(cipher, piece, blob, stored[blob.offset - start :][: blob.length].tobytes())
+            except Corruption as error:
+                return self._named(error, name)
+
+        cipher = index.cipher(pack)
+        return await asyncio.to_thread(lambda: [decode(piece, blob) for piece, blob in wanted])
+
+    async def read_pieces(self, index: Index, pieces: Sequence[Piece]) -> list[bytes | Corruption]:
+        """Return the verified content of each piece from any of its blobs, or the error that names its object."""
+        results: dict[int, bytes | Corruption] = {}
+        for copy in range(2):
+            numbers = [
+                number
+                for number, piece in enumerate(pieces)
+                if copy < len(piece.blobs) and not isinstance(results.get(number), bytes)
+            ]
+            wanted = [(pieces[number], pieces[number].blobs[copy]) for number in numbers]
+            results.update(zip(numbers, await self.read_blobs(index, wanted), strict=True))
+        return [results[number] if piece.blobs else bytes(piece.size) for number, piece in enumerate(pieces)]
+
+    async def read_page(self, index: Index, page: Page) -> list[Piece]:
+        """Return the pieces of a page. Raise Corruption, naming the object, if they cannot be read."""
+        (data,) = await self.read_pieces(index, [page.listing])
+        if isinstance(data, Corruption):
+            raise data
+        with self._naming(f"index/{index.header.id}"):
+            return format.decode_pieces(index, page, data)
+
+    async def verify_pack(self, index: Index, pack: bytes) -> bool:
+        """Read a whole pack and return whether it is intact. If it is not, later backups do not use it."""
+        name, length = _pack_path(index, pack), index.packs[pack]
+        for _ in range(2):
+            try:
+                data = (await self._get_pack(name, 0, length + 1)).tobytes()
+                _verified.inc(len(data))
+                await asyncio.to_thread(format.check_pack, index.cipher(pack), pack, length, data)
+            except Corruption as error:
+                damage = self._named(error, name)
+            else:
+                return True
+        await self._mark_damaged(index, pack, damage)
+        return False
+
+    async def find_unusable(self, index: Index, objects: Mapping[str, int]) -> set[bytes]:
+        """Return the packs of an index that are marked as damaged, missing or truncated, given `list_objects`."""
+        unusable = set()
+        async for pack, length in cooperatively(index.packs.items()):
+            name = pack_name(pack)
+            if DAMAGED + name in objects or (objects.get(name) != length and not await self._has_length(index, pack)):
+                unusable.add(pack)
+        return unusable
+
+    async def _has_length(self, index: Index, pack: bytes) -> bool:
+        with suppress(Corruption):
+            if len(await self._get_pack(_pack_path(index, pack), index.packs[pack] - 1, 2)) == 1:
+                return True
+        return await self.verify_pack(index, pack)
+
+    async def _mark_damaged(self, index: Index, pack: bytes, error: Corruption) -> None:
+        _report(error)
+        # The credentials may allow only reading. A marker needs no authentication, since it only causes more uploads.
+        with suppress(CurveError):
+            await self._put(_path(format.series_of(index.header.id), DAMAGED + pack_name(pack)), b"")
+
+    async def _get_pack(self, name: str, offset: int, length: int) -> memoryview:
+        try:
+            return memoryview(await self._limited(self._store.get(name, offset, length)))
+        except NotFound:
+            raise Corruption("it is missing") from None
+
+    # ---- Series
+
+    async def next_series(self, after: str) -> str | None:
+        """Return the first series after `after` that has a known backup or any object."""
         await self._prepare()
-        with self._naming(_INDEX + backup_id):
-            data = bytes(await self._limited(self._store.get(_INDEX + backup_id, 0, length)))
-            header = format.decode_header(data)
-            if header.id != backup_id:
-                raise Corruption(f"it belongs to backup {header.id}")
-        return header, data
+        found = {series for series in self._ids if series > after}
+        start = f"data-{after}/z" if after else ""
+        while page := await self._limited(self._store.listing(start)):
+            listed = {match[1] for name, _ in page if (match := _SERIES_DIRECTORY.match(name)) and match[1] > after}
+            if listed or not start < page[-1][0] < "data.":
+                found |= listed
+                break
+            start = page[-1][0]
+        return min(found, default=None)
 
-    async def _list_ids(self, prefix: str) -> set[str]:
-        names = (name.removeprefix(prefix) for name in await self._list(prefix))
-        return {name async for name in cooperatively(names) if format.is_id(name)}
+    async def list_objects(self, series: str) -> dict[str, int]:
+        """Return the names and sizes of the objects of a series. Names that the format does not define are left out."""
+        listed = await self._list(f"data-{series}")
+        return {name: size async for name, size in cooperatively(listed.items()) if _OBJECT.fullmatch(name)}
 
-    async def _list(self, prefix: str) -> dict[str, int]:
+    async def delete_objects(self, series: str, names: Iterable[str]) -> None:
+        async for batch in batches(names, _DELETE_BATCH):
+            await self._limited(self._store.delete([_path(series, name) for name in batch]))
+
+    async def write_sealed(self, series: str, name: str, message: bytes) -> None:
+        path, sealer = _path(series, name), self.sealer
+        await self._put(path, await asyncio.to_thread(lambda: sealer.seal(format.compress(message), path.encode())))
+
+    async def read_sealed(self, series: str, name: str, limit: int) -> bytes:
+        """Return a message of `write_sealed` that has at most `limit` bytes. Raise NotFound or one of UNREADABLE."""
+        with self._naming(path := _path(series, name)):
+            data, sealer = await self._get(path, 0, limit), self.sealer
+            return await asyncio.to_thread(lambda: format.decompress(sealer.unseal(data, path.encode())[0], limit))
+
+    # ---- The store
+
+    async def check_listing(self) -> None:
+        """Make one cheap request, to find out whether the store answers."""
+        await self._prepare()
+        await self._limited(self._store.listing("", directory="probe"))
+
+    async def probe(self) -> CurveError | None:
+        """Write, list and read an object, and return the error if the store answers but accepts no writes.
+
+        Raises:
+            Unavailable: The store does not answer, or does not list or return what it has accepted.
+        """
+        await self.check_listing()
+        name, content = f"probe/{self._probe_name}", secrets.token_bytes(32)
+        try:
+            await self._put(name, content)
+        except CurveError as error:
+            await self.check_listing()
+            return error
+        try:
+            if (await self._list("probe")).get(self._probe_name) != len(content):
+                fault = "does not list an object that it has just stored"
+            elif await self._get(name, 8, 16) != content[8:24]:
+                fault = "does not return the requested range of an object"
+            else:
+                return None
+        except (NotFound, Corruption):
+            fault = "does not return an object that it has just stored"
+        finally:
+            with suppress(CurveError):
+                await self._limited(self._store.delete([name]))
+        raise Unavailable(
+            f"cannot keep backups in this store: it {fault}",
+            where=self.where,
+            todo="Use a store with consistent listings and range reads, and bypass any cache in front of it",
+        )
+
+    async def _list(self, directory: str) -> dict[str, int]:
+        """Return the sizes of the objects in a directory, by their names within it."""
         await self._prepare()
         found: dict[str, int] = {}
-        after = prefix
-        while after.startswith(prefix) and (page := await self._limited(self._store.listing(after))):
-            found.update((name, size) for name, size in page if name.startswith(prefix))
-            after = page[-1][0]
+        after, prefix = "", f"{directory}/"
+        while page := await self._limited(self._store.listing(after, directory=directory)):
+            if (last := max(name for name, _ in page)) <= after:
+                raise Unavailable(
+                    "the store repeats a page of a listing", where=self.where, todo="Check the store and any proxy"
+                )
+            found.update((name.removeprefix(prefix), size) for name, size in page if name.startswith(prefix))
+            after = last
         return found
+
+    async def _get(self, name: str, offset: int, length: int) -> bytes:
+        await self._prepare()
+        return bytes(await self._limited(self._store.get(name, offset, length)))
+
+    async def _put(self, name: str, data: bytes | memoryview) -> None:
+        await self._prepare()
+        await self._limited(self._store.put(name, data))
 
     async def _prepare(self) -> None:
         # This happens only once, because a directory that disappears later is an outage and not an empty store.
@@ -128,20 +420,55 @@ class Repository:
     async def _limited(self, request: Awaitable[T]) -> T:
         return await within(self._timeout, request, self.where)
 
+    def _named(self, error: Corruption, name: str) -> Corruption:
+        return Corruption(
+            f"cannot use this backup object: {error.what}",
+            where=f"{self.where}/{name}",
+            todo=error.todo
+            or "Recover the object from a copy of the store, use another backup, or restore what is left with "
+            "`curve backup restore --partial`",
+        )
+
     @contextmanager
     def _naming(self, name: str) -> Iterator[None]:
-        """Add the object's name to errors about its content."""
-        where = f"{self.where}/{name}"
+        """Add the object's name to errors about the content of an index or a sealed message."""
         try:
             yield
-        except Corruption as error:
-            raise Corruption(
-                f"cannot use this backup object: {error.what}",
-                where=where,
-                todo=error.todo or "Recover the object from a copy of the store, or use another backup",
+        except UNREADABLE as error:
+            todo = error.todo or "Recover the object from a copy of the store, or use another backup"
+            raise type(error)(
+                f"cannot use this backup object: {error.what}", where=f"{self.where}/{name}", todo=todo
             ) from error
-        except NewerVersion as error:
-            raise NewerVersion(error.what, where=where, todo=error.todo) from error
+
+
+def _report(error: Corruption) -> None:
+    _damaged.inc()
+    log.error("found a missing or damaged backup object", error=str(error))
+
+
+def _path(series: str, name: str) -> str:
+    return f"data-{series}/{name}"
+
+
+def _pack_path(index: Index, pack: bytes) -> str:
+    return _path(format.series_of(index.header.id), pack_name(pack))
+
+
+def _checkpoint_path(backup_id: str) -> str:
+    return _path(format.series_of(backup_id), checkpoint_name(backup_id))
+
+
+def _adjacent_runs(blobs: Sequence[Blob]) -> Iterator[list[int]]:
+    """Yield the positions of the blobs that one request can read, in the order of their offsets."""
+    run: list[int] = []
+    for position in sorted(range(len(blobs)), key=lambda each: (blobs[each].pack, blobs[each].offset)):
+        blob, last = blobs[position], blobs[run[-1] if run else position]
+        if blob.pack != last.pack or blob.offset > last.offset + last.length + _MAX_GAP_BYTES:
+            yield run
+            run = []
+        run.append(position)
+    if run:
+        yield run
 
 
 async def within(seconds: float, request: Awaitable[T], where: str) -> T:

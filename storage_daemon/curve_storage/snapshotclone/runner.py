@@ -19,7 +19,7 @@ from curve_storage.errors import CurveError, Internal, NotFound, NotLeader, Over
 from curve_storage.proto import snapshots_pb2
 from curve_storage.snapshotclone import backup_steps, directory_steps, volume_steps
 from curve_storage.snapshotclone.context import TaskRun, TermContext
-from curve_storage.snapshotclone.tasks import CLEAN_UP, ENDED, Kind, Task, TaskError
+from curve_storage.snapshotclone.tasks import CLEAN_UP, DELETE_SNAPSHOT, ENDED, Kind, Task, TaskError
 from curve_storage.telemetry import logs, metrics
 
 MAX_TASKS = 10_000
@@ -27,10 +27,10 @@ Steps = Mapping[str, Callable[[TaskRun], Awaitable[None]]]
 STEPS: Mapping[Kind, Steps] = {
     "backup": {
         "snapshot": TaskRun.take_snapshot,
-        "upload": partial(backup_steps.upload, backup_steps.add_volume_chunks),
+        "upload": partial(backup_steps.upload, backup_steps.add_volume_pages),
         CLEAN_UP: backup_steps.clean_up,
     },
-    "delete": {CLEAN_UP: backup_steps.clean_up},
+    "delete": {DELETE_SNAPSHOT: TaskRun.delete_temporary_snapshot, "delete": backup_steps.delete},
     "verify": {"verify": backup_steps.verify},
     "restore": {
         "create": volume_steps.create,
@@ -51,10 +51,10 @@ STEPS: Mapping[Kind, Steps] = {
 DIRECTORY_STEPS: Mapping[Kind, Steps] = {
     "backup": {
         "snapshot": directory_steps.take_snapshot,
-        "upload": partial(backup_steps.upload, directory_steps.add_chunks),
+        "upload": directory_steps.upload,
         CLEAN_UP: directory_steps.clean_up,
     },
-    "delete": {CLEAN_UP: directory_steps.clean_up},
+    "delete": {DELETE_SNAPSHOT: directory_steps.delete_temporary_snapshot, "delete": backup_steps.delete},
     "verify": {"verify": backup_steps.verify, "check metadata": directory_steps.check_metadata},
     "restore": {"fill": directory_steps.fill},
 }
@@ -201,11 +201,8 @@ class TaskRunner:
 
     async def forget(self, task: Task) -> None:
         """Remove an ended task, after cleaning up once more whatever late requests of a deposed instance created."""
-        run = TaskRun(self._context, task)
-        # An administrator may have recovered a deleted backup from a copy of the store.
-        is_recovered = task.kind == "delete" and await backup_steps.is_complete(run)
-        if not is_recovered and (clean_up := _steps_of(task).get(CLEAN_UP)):
-            await clean_up(run)
+        if clean_up := _steps_of(task).get(CLEAN_UP):
+            await clean_up(TaskRun(self._context, task))
         async with self._context.lock(task.id):
             if self._table.tasks.get(task.id) == task:
                 await self._table.remove(task.id)

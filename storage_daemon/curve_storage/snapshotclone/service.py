@@ -46,10 +46,9 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
     async def List(self, request: pb.ListBackupsRequest, context: Any) -> pb.ListBackupsReply:
         reply, size = pb.ListBackupsReply(), 0
         catalog = self._authorize(context, caller_identity.VIEWER).catalog
-        for backup in await catalog.list_backups(lambda key: key > request.start_after):
+        for backup in await catalog.list_backups(lambda key: key > request.start_after, name=request.name):
             if (
                 request.volume_path in ("", backup.volume_path)
-                and request.name in ("", backup.name)
                 and dict(request.labels).items() <= {**backup.volume_labels, **backup.labels}.items()
             ):
                 if size >= PAGE_BYTES:
@@ -69,7 +68,8 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
 
     async def Restore(self, request: pb.RestoreRequest, context: Any) -> pb.Task:
         manager = self._authorize(context)
-        return _describe(manager, await manager.restore(request.backup, _target(request.target)))
+        task = await manager.restore(request.backup, _target(request.target), allow_loss=request.partial)
+        return _describe(manager, task)
 
     async def Copy(self, request: pb.CopyRequest, context: Any) -> pb.Task:
         manager = self._authorize(context)
@@ -118,4 +118,5 @@ def _describe(manager: Manager, task: Task) -> pb.Task:
         error=error_message(manager.runner.get_error(task)),
         volume_id=task.volume_id,
         problems=task.problems,
+        problem_count=task.problem_count,
     )

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Literal
+from contextlib import suppress
+from typing import Literal, TypeVar
 
 import crc32c
 import msgspec
@@ -14,10 +15,14 @@ from curve_storage.errors import CurveError, NotLeader
 from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.telemetry import logs
 
+T = TypeVar("T")
 _PREFIX = b"snapshotclone/task/"
+_STATE_PREFIX = b"snapshotclone/state/"
 Kind = Literal["backup", "delete", "verify", "restore", "copy", "clone"]
 CLEAN_UP = "clean up"
 """The last step of tasks that create something. It also runs after a failure."""
+DELETE_SNAPSHOT = "delete snapshot"
+"""The first step of a deletion, which may have interrupted a backup."""
 ENDED = "ended"
 
 log = logs.get("snapshotclone")
@@ -62,6 +67,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         cursor: All chunks before this index have been transferred.
         temporary_snapshot: Whether the task takes a snapshot of its own.
         snapshot: The name of the existing file system snapshot that the task backs up, or of its reserved snapshot.
+        has_index: Whether the backup may have written its index.
+        partial: Whether the restore writes zeros for lost data instead of failing.
         volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
         restored_ms: When the cluster's metadata had last been restored as the task began.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.
@@ -79,6 +86,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     temporary_snapshot: bool = False
     snapshot: str = ""
     full: bool = False
+    has_index: bool = False
+    partial: bool = False
     flatten: bool = False
     volume_id: int = 0
     restored_ms: int = 0
@@ -133,9 +142,22 @@ class TaskTable:
         """Prove that no other instance has been active up to this moment."""
         await self._commit({})
 
-    async def _commit(self, changes: dict[str, Task | None]) -> None:
+    async def read_state(self, name: str, kind: type[T]) -> T | None:
+        """Return a record of `write_state`, or None if there is none or it is damaged."""
+        pairs, _ = await self._etcd.get_prefix(_STATE_PREFIX + name.encode())
+        for pair in pairs:
+            if pair.value[:4] == _checksum(pair.value[4:]):
+                with suppress(msgspec.DecodeError):
+                    return msgspec.json.decode(pair.value[4:], type=kind)
+        return None
+
+    async def write_state(self, name: str, value: msgspec.Struct) -> None:
+        """Store the progress of the service's background work."""
+        await self._commit({}, {_STATE_PREFIX + name.encode(): msgspec.json.encode(value)})
+
+    async def _commit(self, changes: dict[str, Task | None], states: dict[bytes, bytes] | None = None) -> None:
         async def commit() -> None:
-            bodies = {
+            bodies = (states or {}) | {
                 _PREFIX + key.encode(): msgspec.json.encode(task) if task else b"" for key, task in changes.items()
             }
             async with self._writing:

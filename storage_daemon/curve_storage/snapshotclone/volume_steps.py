@@ -8,13 +8,15 @@ like those of any previous writer.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
+import itertools
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.errors import (
     Aborted,
+    Corruption,
     FailedPrecondition,
     Fenced,
     FullCopyRequired,
@@ -23,8 +25,9 @@ from curve_storage.errors import (
     ResourceExhausted,
 )
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
-from curve_storage.snapshotclone.backup_steps import download
+from curve_storage.snapshotclone.backup_reader import BackupReader
 from curve_storage.snapshotclone.context import IO_TIMEOUT_SECONDS, TaskRun, TermContext, data_bytes, read_chunk
+from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page, Piece
 from curve_storage.snapshotclone.tasks import Task
 from curve_storage.units import CHUNK_SIZE, KiB
 
@@ -79,34 +82,84 @@ async def create(run: TaskRun) -> None:
 
 
 async def fill_from_backup(run: TaskRun) -> None:
-    chunks = {chunk.index: chunk for chunk in await run.context.repository.read_chunks(run.task.source.id)}
-    sizes = {index: chunk.data_bytes for index, chunk in chunks.items()}
-    await _fill(run, sizes, lambda index: download(run, chunks[index]))
+    reader = await BackupReader.open(run.context.repository, run.task.source.id)
+    if not run.task.partial:
+        # A provisioner repeats a failed restore, which should not download everything each time.
+        await reader.check_known_damage()
+    total = later = sum(page.size for page in reader.index.pages)
+    async with _open_staged(run) as volume:
+        for page in reader.index.pages:
+            later -= page.size
+            if (page.key + 1) * VOLUME_PAGE_BYTES > run.task.cursor * CHUNK_SIZE:
+                await _restore_page(run, reader, page, volume, total, later)
+
+
+async def _restore_page(
+    run: TaskRun, reader: BackupReader, page: Page, volume: BlockVolume, total_bytes: int, later_bytes: int
+) -> None:
+    def lose(start: int, end: int, error: Corruption) -> None:
+        if not run.task.partial:
+            raise error
+        run.report_problem(f"bytes {start} to {min(end, run.task.source.size) - 1}: {error.where}")
+
+    async def move(index: int) -> None:
+        results = zip(chunks[index], await reader.read_pieces(page, chunks[index]), strict=True)
+        for (_, cause), group in itertools.groupby(enumerate(results), _run_of):
+            pieces, contents = zip(*(each for _, each in group), strict=True)
+            start = pieces[0].number * PIECE_BYTES
+            if cause:
+                lose(start, start + len(pieces) * PIECE_BYTES, contents[0])
+            else:
+                await _write(volume, start, b"".join(data.ljust(PIECE_BYTES, b"\0") for data in contents))
+
+    chunks: dict[int, list[Piece]] = {}
+    try:
+        for piece in await reader.list_pieces(page):
+            if piece.blobs and (index := piece.number * PIECE_BYTES // CHUNK_SIZE) >= run.task.cursor:
+                chunks.setdefault(index, []).append(piece)
+    except Corruption as error:
+        lose(page.key * VOLUME_PAGE_BYTES, (page.key + 1) * VOLUME_PAGE_BYTES, error)
+    sizes = {index: sum(piece.size for piece in pieces) for index, pieces in chunks.items()}
+    await run.transfer(sizes, total_bytes, move, later_bytes)
+
+
+def _run_of(numbered: tuple[int, tuple[Piece, bytes | Corruption]]) -> tuple[int, str]:
+    """Return a value that is equal for adjacent pieces that were all read, or were all lost with the same object."""
+    position, (piece, result) = numbered
+    return piece.number - position, result.where if isinstance(result, Corruption) else ""
 
 
 async def fill_from_snapshot(run: TaskRun) -> None:
+    async def move(index: int) -> None:
+        await _write(volume, index * CHUNK_SIZE, await read_chunk(reader, chunks[index]))
+
     async with await run.open_snapshot() as reader:
         chunks = {chunk.index: chunk async for chunk in reader.chunks() if chunk.bitmap}
         sizes = {index: data_bytes(chunk) for index, chunk in chunks.items()}
-        await _fill(run, sizes, lambda index: read_chunk(reader, chunks[index]))
+        async with _open_staged(run) as volume:
+            remaining = {index: size for index, size in sizes.items() if index >= run.task.cursor}
+            await run.transfer(remaining, sum(sizes.values()), move)
 
 
-async def _fill(run: TaskRun, sizes: Mapping[int, int], read: Callable[[int], Awaitable[bytes]]) -> None:
-    async def move(index: int) -> None:
-        data = await read(index)
-        await gather_or_cancel(
-            volume.write(index * CHUNK_SIZE + start, memoryview(data)[start:end]) for start, end in nonzero_ranges(data)
-        )
+async def _write(volume: BlockVolume, offset: int, data: bytes) -> None:
+    await gather_or_cancel(
+        volume.write(offset + start, memoryview(data)[start:end]) for start, end in nonzero_ranges(data)
+    )
 
+
+@asynccontextmanager
+async def _open_staged(run: TaskRun) -> AsyncIterator[BlockVolume]:
+    """Open the staged volume. Write to it only within `TaskRun.transfer`.
+
+    That begins with a commit. A successor can therefore only attach later, and so fences this epoch.
+    """
     epoch = await _take_over(run, "writer")
     try:
         volume = await BlockVolume.open(
             run.context.cluster, path=_staged(run.task).path, epoch=epoch, timeout=IO_TIMEOUT_SECONDS
         )
         try:
-            # `transfer` begins with a commit. A successor can therefore only attach later, and so fences this epoch.
-            remaining = {index: size for index, size in sizes.items() if index >= run.task.cursor}
-            await run.transfer(remaining, sum(sizes.values()), move)
+            yield volume
         finally:
             await volume.close(grace=0)
     except Fenced as error:

@@ -27,6 +27,7 @@ class CutRequest(msgspec.Struct):
         version: Orders the cuts of a volume, starting at 1. A cut has no effect unless its version is the highest yet.
         sn: The number that writes must carry from now on. It is greater than every snapshot in `live`.
         hold_ms: For how long the volume's writes go unanswered, unless RELEASE arrives first.
+        stamp: Random bytes, which the copyset's leader chooses when it proposes the cut. See `ChunkChanges`.
     """
 
     group: int
@@ -35,6 +36,7 @@ class CutRequest(msgspec.Struct):
     sn: SequenceNumber
     live: list[SequenceNumber]
     hold_ms: int = 0
+    stamp: bytes = b""
 
 
 class ReleaseRequest(msgspec.Struct):
@@ -147,9 +149,12 @@ class ChunkChanges(msgspec.Struct, array_like=True):
             contents in all snapshots in which it has the same version.
         changed: The blocks that differ from the base, including discarded ones.
         allocated: The blocks that have data. All others read as zeros.
+        stamp: The stamp of the cut that made this version final, or empty if it is unknown. After the disks are set
+            back to an earlier state, a version can come about again with other contents, but never with the same stamp.
     """
 
     chunk: int
     version: int
     changed: bytes
     allocated: bytes
+    stamp: bytes = b""

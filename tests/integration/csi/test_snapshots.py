@@ -229,7 +229,7 @@ def test_snapshot_is_copied_into_another_poolset(site: LocalInstallation, tmp_pa
 
 def test_damaged_backup_object_is_named_and_the_claim_stays_pending(site: LocalInstallation) -> None:
     take(site, "damaged", volumeSnapshotClassName="curve-backup")
-    (data,) = [path for path in site.bucket.rglob("data-*/*") if path.is_file()]
+    data = max(site.bucket.rglob("data-*/pack-*"), key=lambda path: path.stat().st_mtime)
     data.write_bytes(data.read_bytes()[:-1])
     site.plane.apply(claim("copy", snapshot="damaged"))
     site.until("an event names the object", lambda: data.name in site.kubectl("get", "events"))

@@ -179,6 +179,16 @@ CurveBackupStoreUnavailable:
   - {curve_snapshotclone_store_up: 0, curve_snapshotclone_leader: 1}
   quiet:
   - {curve_snapshotclone_store_up: 0 0 1, curve_snapshotclone_leader: 1}
+CurveBackupDamaged:
+  firing:
+  - curve_snapshotclone_damaged_objects_total: 0 0 1
+  quiet:
+  - curve_snapshotclone_damaged_objects_total: 3 3 0 0
+CurveBackupCollectorFailing:
+  firing:
+  - curve_snapshotclone_collector_errors_total: 0x9 1x9 2x9
+  quiet:
+  - curve_snapshotclone_collector_errors_total: 0x9 1x9
 CurveSnapshotScheduleFailing:
   firing:
   - curve_operator_failing_snapshot_schedules: 1

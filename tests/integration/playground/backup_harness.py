@@ -25,6 +25,7 @@ from curve_storage.objectstore.location import open_store
 from curve_storage.playground import Playground
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.snapshotclone.collector import Collector
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.daemon import SnapshotCloneDaemon
@@ -100,6 +101,11 @@ class Instance:
 
     async def delete(self, backup: str) -> None:
         await self.finish(await self.manager.delete_backup(backup))
+
+    async def collect(self) -> None:
+        """Run the two passes of the collector that delete unused data."""
+        for _ in range(2):
+            await Collector(self.manager.context).run_pass()
 
 
 class Site:

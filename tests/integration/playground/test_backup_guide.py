@@ -31,7 +31,7 @@ async def test_killed_upload_resumes_and_a_new_cluster_restores_it_from_the_buck
     playground: Playground, curve: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = [each.words[1:] for block in blocks(ROOT / GUIDE) if block.language == "sh" for each in commands(block)]
-    create, verify, find, restore, show, delete = steps
+    create, verify, find, restore, show, delete, restore_partial = steps
     with s3_server(tmp_path) as endpoint:
         for name, value in {**KEYS, "AWS_ENDPOINT_URL": endpoint}.items():
             monkeypatch.setenv(name, value)
@@ -52,7 +52,7 @@ async def test_killed_upload_resumes_and_a_new_cluster_restores_it_from_the_buck
         content |= await site.write("/db", image(5))
         print(curve(*create).stdout, curve(*verify).stdout, curve("backup", "tasks").stdout)
         assert curve(*create, check=False).returncode == 5
-        assert len(site.files()) == 25 + 1 + 2 and not await site.snapshots()
+        assert len(site.files("index/*")) == 2 and not await site.snapshots()
         with urlopen(f"http://{site.layout.address('snapshotclone.http')}/metrics") as page:  # noqa: ASYNC210
             assert b'curve_snapshotclone_finished_tasks_total{kind="backup",result="done"} 2.0' in page.read()
         await site.cluster.close()
@@ -74,8 +74,10 @@ async def test_killed_upload_resumes_and_a_new_cluster_restores_it_from_the_buck
         await site.cluster.close()
 
         curve("backup", "delete", first.id)
-        os.unlink(victim := min(site.files("data-*/*")))
+        os.unlink(victim := min(site.files("data-*/pack-*"), key=lambda file: file.stat().st_size))
         damaged = curve(*verify, check=False)
-        assert damaged.returncode == 8 and victim.name in damaged.stdout and "1 of its 25" in damaged.stdout
+        assert damaged.returncode == 8 and victim.name in damaged.stdout and "1 of its" in damaged.stdout
+        rest = curve(*restore_partial, check=False)
+        assert rest.returncode == 8 and f"bytes {5 * CHUNK_SIZE} to " in rest.stdout and victim.name in rest.stdout
         curve(*delete)
-        assert not site.files()
+        assert not site.files("index/*")

@@ -25,7 +25,7 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import DAEMON_MODULES
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
-from curve_storage.snapshotclone import context, service
+from curve_storage.snapshotclone import context, service, uploader
 from curve_storage.snapshotclone.repository import Repository
 from curve_storage.snapshotclone.tasks import TargetVolume
 from curve_storage.units import GiB
@@ -37,6 +37,8 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.slow,
 ]
+OBJECTS_PER_BACKUP = 5
+"""A small first backup has an index, a checkpoint, a data pack and two list packs."""
 OPTIONS = PlaygroundOptions(chunkservers=1, pool_size=24 * GiB, sparse=True, volumehost=False)
 
 
@@ -75,7 +77,7 @@ def flip_bit(file: Path, offset: int = 40) -> None:
 
 async def test_request_returns_before_the_upload_and_later_writes_are_not_in_the_backup(site: Site) -> None:
     content = await site.create("/db", image(0, 1, 63))
-    active = await site.elect(pause := Pause(method="listing", name="data-"))
+    active = await site.elect(pause := Pause(method="put", name="data-"))
     backup = await active.start_backup("a")
     assert backup.state == pb.STATE_RUNNING and not site.files()
     await site.write("/db", image(1, 2))
@@ -86,22 +88,21 @@ async def test_request_returns_before_the_upload_and_later_writes_are_not_in_the
 
 
 @pytest.mark.parametrize("order", ["abc", "bca"])
-async def test_changed_chunk_uploads_one_object_and_deletion_keeps_shared_ones(site: Site, order: str) -> None:
+async def test_changed_piece_uploads_one_pack_and_deletion_keeps_shared_ones(site: Site, order: str) -> None:
     active = await site.elect()
     contents = {"a": await site.create("/db", image(0, 1, 2))}
     await active.back_up("a")
     before = site.files()
     contents["b"] = contents["a"] | await site.write("/db", image(1))
     await active.back_up("b")
-    assert sorted(file.parent.name[:4] for file in site.files() - before) == ["data", "inde"]
+    assert sum(file.stat().st_size for file in site.files() - before) < 0.6 * PIECE
     contents["c"] = contents["b"] | await site.write("/db", image(1) | {2: b""})
     await active.back_up("c")
     for name in order:
         await active.delete(f"/db@{name}")
         del contents[name]
-        assert len(site.files("data-*/*")) == len(
-            {data for each in contents.values() for data in each.values() if data}
-        )
+        await active.collect()
+        assert len(site.files("data-*/checkpoint-*")) == len(contents)
         for kept, content in contents.items():
             await site.check_backup(active, f"/db@{kept}", content)
     assert not site.files()
@@ -135,15 +136,16 @@ async def test_backups_of_old_snapshot_rollback_clone_and_recreated_volume_have_
 async def test_bad_object_is_named_is_never_restored_and_is_not_reused(site: Site, damage: Any) -> None:
     active, content = await site.elect(), await site.create("/db", image(0, 1, 2))
     await active.back_up("a")
-    damage(victim := max(site.files("data-*/*")))
+    damage(victim := max(site.files("data-*/pack-*")))
     verified = await active.finish(await active.manager.verify("/db@a"), check=False)
     assert verified.error.code == "corruption" and [str(victim) in each for each in verified.problems] == [True]
     restored = await active.finish(await active.manager.restore("/db@a", TargetVolume(path="/new")), check=False)
     assert restored.error.where == str(victim) and list(await site.volumes()) == ["/db"]
-    assert (await active.back_up("b")).total_bytes == PIECE
+    assert (await active.back_up("b")).source.uploaded_bytes > PIECE
     await active.delete("/db@a")
+    await active.collect()
     await site.check_backup(active, "/db@b", content)
-    assert len(site.files()) == 4
+    assert len(site.files()) == OBJECTS_PER_BACKUP
 
 
 async def test_damaged_index_is_listed_and_protects_the_data_that_it_may_use(site: Site) -> None:
@@ -156,8 +158,10 @@ async def test_damaged_index_is_listed_and_protects_the_data_that_it_may_use(sit
     assert (await active.finish(await active.manager.verify(second.id), check=False)).error.where == str(index)
     await active.manager.runner.expire(0)
     await active.delete(first.id)
-    assert len(site.files("data-*/*")) == 2
+    await active.collect()
+    assert site.files("data-*/pack-*")
     await active.delete(second.id)
+    await active.collect()
     assert not site.files()
 
 
@@ -199,6 +203,7 @@ async def test_task_resumes_from_every_step_and_the_deposed_instance_does_no_har
             await site.check_backup(new, "/db@b", content)
             await new.delete("/db@b")
         elif kind == "delete":
+            await new.collect()
             assert not site.files()
             await new.back_up("a")
 
@@ -217,7 +222,14 @@ async def test_task_resumes_from_every_step_and_the_deposed_instance_does_no_har
         assert [each.name for each in await new.manager.catalog.list_backups()] == ["a"]
         await new.finish(await new.manager.verify("/db@a"))
         await new.manager.runner.expire(0)
-        assert (list(await site.volumes()), await site.snapshots(), len(site.files())) == (["/db"], [], 3)
+        # An index that the deposed instance has written after the deletion describes a complete backup.
+        for late in await new.manager.catalog.list_backups(name="b"):
+            await site.check_backup(new, late.id, content)
+            await new.delete(late.id)
+            await new.manager.runner.expire(0)
+        await new.collect()
+        assert (list(await site.volumes()), await site.snapshots()) == (["/db"], [])
+        assert len(site.files()) == OBJECTS_PER_BACKUP
         await new.close()
         return True
 
@@ -231,60 +243,47 @@ async def test_task_resumes_from_every_step_and_the_deposed_instance_does_no_har
         if not await interrupt(Pause(step)):
             break
     print(f"{kind}: interrupted at {step} points")
-    assert step >= 5
-
-
-async def test_deposed_deletion_keeps_the_objects_that_its_successor_is_uploading(site: Site) -> None:
-    active, _ = await site.elect(), await site.create("/db", image(0))
-    await active.back_up("a")
-    await active.close()
-    old = await site.elect(late := Pause(method="listing", name="data-"))
-    deletion = await old.manager.delete_backup("/db@a")
-    await until(lambda: late.reached)
-    await old.depose()
-    new = await site.elect(uploading := Pause(method="put", name="index/"))
-    await new.finish(deletion)
-    await new.start_backup("b")
-    await until(lambda: uploading.reached)
-    late.resume.set()
-    await until(lambda: old.manager.runner.get_error(deletion))
-    assert len(site.files("data-*/*")) == 1
+    assert step >= 4
 
 
 async def test_backup_survives_that_another_cluster_deletes_its_parent(site: Site) -> None:
     content = await site.create("/db", image(0, 1))
     active = await site.elect(pause := Pause(1, "put", "index/"))
-    parent, objects = await active.back_up("a"), site.files()
+    parent = await active.back_up("a")
     backup = await active.start_backup("b")
     await until(lambda: pause.reached)
-    await Repository(DirectoryStore(site.objects), 60).mark_deleting(parent.id)
+    await Repository(DirectoryStore(site.objects), 60).delete_index(parent.id)
     pause.resume.set()
     await active.finish(backup)
-    for file in objects:
-        file.unlink()
+    await active.collect()
     await site.check_backup(active, backup.id, content)
 
 
 @pytest.mark.parametrize(
     ("fault", "words"), [("hung", "did not respond"), ("broken", "cannot be used"), ("full", "full")]
 )
-async def test_backup_waits_for_a_faulty_store_and_resumes_where_it_was(site: Site, fault: str, words: str) -> None:
+async def test_backup_waits_for_a_faulty_store_and_resumes_where_it_was(
+    site: Site, fault: str, words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(uploader, "PACK_BYTES", PIECE // 2)
     content, uploads, healed = await site.create("/db", image(0, 1, 2)), [], False
 
     async def misbehave(method: str, *arguments: Any) -> None:
-        if method == "put" and uploads and not healed:
+        if method != "put" or "/pack-" not in arguments[0]:
+            return
+        if uploads and not healed:
             if fault == "full":
                 (site.objects / arguments[0]).write_bytes(arguments[1][:100])
                 raise errors.NoSpace("the store is full")
             await asyncio.Event().wait() if fault == "hung" else site.objects.rename(site.store / "unmounted")
-        elif method == "put":
+        else:
             uploads.append(arguments[0])
 
     active = await site.elect(misbehave, timeout=3, parallel_chunks=1)
     backup = await active.start_backup("a")
     await until(lambda: active.manager.runner.get_error(active.manager.runner.get(backup.id)))
     waiting = await active.manager.catalog.find(backup.id)
-    assert (waiting.state, waiting.percent) == (pb.STATE_RUNNING, 33) and words in waiting.error.what
+    assert waiting.state == pb.STATE_RUNNING and words in waiting.error.what
     await site.write("/db", image(2))
     if fault == "broken":
         with pytest.raises(errors.Unavailable):
@@ -292,7 +291,7 @@ async def test_backup_waits_for_a_faulty_store_and_resumes_where_it_was(site: Si
         (site.store / "unmounted").rename(site.objects)
     healed = True
     await active.finish(backup)
-    assert len(uploads) == 4
+    assert len(uploads) == 3
     await site.check_backup(active, backup.id, content)
 
 
@@ -308,6 +307,8 @@ async def test_cancelled_tasks_leave_nothing_and_a_backup_in_use_cannot_be_delet
         await active.delete("/db@a")
     for task in (restore, await active.start_backup("b", full=True)):
         assert (await active.finish(await active.manager.cancel(task.id), check=False)).error.code == "cancelled"
+    await active.close()
+    await (await site.elect()).collect()
     assert (list(await site.volumes()), await site.snapshots(), site.files()) == (["/db"], [], before)
 
 
@@ -319,11 +320,11 @@ async def test_wrong_clock_affects_neither_backups_nor_expiry_nor_the_rate_limit
             return next(self.times)
 
     content, began = await site.create("/db", image(0, 1, 2, 3)), time.monotonic()
-    active = await site.elect(clock=JumpingClock(), bytes_per_second=2 * PIECE)
+    active = await site.elect(clock=JumpingClock(), bytes_per_second=4 * PIECE)
     first = await active.back_up("a")
     assert time.monotonic() - began >= 1 and abs(first.source.created_ms / 1000 - time.time()) < 600
     content |= await site.write("/db", image(1))
-    assert (await active.back_up("b")).total_bytes == PIECE
+    assert PIECE // 2 < (await active.back_up("b")).source.uploaded_bytes < PIECE
     for _ in range(3):
         await active.manager.runner.expire(3600)
     assert len(active.manager.runner.list_tasks()) == 2
@@ -417,7 +418,7 @@ async def test_standby_serves_every_rest_action_and_users_cannot_reach_each_othe
     await call("CleanCloneTask", UUID=lazy)
     assert (await call("GetCloneTasks", UUID=lazy))["TotalCount"] == 0
     await call("DeleteSnapshot", UUID=backup)
-    await until(lambda: not site.files())
+    await until(lambda: not site.files("index/*"))
 
 
 async def test_restore_of_the_metadata_stops_a_task_without_touching_its_volume(site: Site) -> None:

@@ -126,8 +126,8 @@ def test_killed_upload_resumes_and_a_new_cluster_restores_the_files_from_the_buc
         assert [(each.name, each.read_text()) for each in (mount / "rest").iterdir()] == [("loose", "outside")]
         curve("backup", "delete", "shared/@tuesday")
 
-        os.unlink(victim := min(bucket.glob("data-*/*")))
+        os.unlink(victim := max(bucket.glob("data-*/pack-*"), key=lambda file: file.stat().st_size))
         damaged = curve("backup", "verify", second["id"], check=False)
         assert damaged.returncode == 8 and victim.name in damaged.stdout
         curve("backup", "delete", second["id"])
-        assert not any(bucket.glob("*/*"))
+        assert not any(bucket.glob("index/*"))

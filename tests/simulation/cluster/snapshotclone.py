@@ -6,8 +6,11 @@ from curve_storage.config import EtcdConfig
 from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
+from curve_storage.encryption import Sealer
+from curve_storage.keyring import Keyring
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone import rest_actions
+from curve_storage.snapshotclone.collector import Collector
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.manager import Manager
@@ -18,6 +21,8 @@ from tests.simulation.cluster.world import MDS
 from tests.simulation.fs.store import Store
 from tests.simulation.runtime.etcd import ADDRESS as ETCD
 
+KEYRING = Keyring("k1", {"k1": bytes(range(32))})
+
 
 class BackupService:
     """The active instance of the snapshotclone service. Create it with `start`."""
@@ -26,6 +31,7 @@ class BackupService:
         self._admin = admin
         self.manager = manager
         self.runner = manager.runner
+        self.collector = Collector(manager.context)
         self.store = store
 
     @classmethod
@@ -38,7 +44,7 @@ class BackupService:
         election = EtcdElection(etcd, SNAPSHOTCLONE_ELECTION, config.name, config.advertise, ttl, admin.process)
         await election.campaign()
         table = TaskTable(etcd, FencedStore(etcd, election))
-        context = TermContext(config, admin.connection, table, Repository(store, 60), election.term)
+        context = TermContext(config, admin.connection, table, Repository(store, 60, Sealer(KEYRING)), election.term)
         service = cls(admin, Manager(context), store)
         await service.runner.resume()
         return service
@@ -49,18 +55,27 @@ class BackupService:
         assert not (check and task.error), task.error
         return task
 
-    async def start_backup(self, path: str) -> str:
-        request = backups_pb2.CreateBackupRequest(volume=mds_pb2.VolumeRef(path=path), name="backup")
+    async def start_backup(self, path: str, name: str = "backup") -> str:
+        request = backups_pb2.CreateBackupRequest(volume=mds_pb2.VolumeRef(path=path), name=name)
         return (await self.manager.create_backup(request)).id
 
-    async def back_up(self, path: str) -> str:
-        return (await self.finish(await self.start_backup(path))).id
+    async def back_up(self, path: str, name: str = "backup") -> str:
+        return (await self.finish(await self.start_backup(path, name))).id
 
     async def restore(self, backup: str, path: str) -> None:
         await self.finish((await self.manager.restore(backup, TargetVolume(path=path))).id)
 
     async def delete(self, backup: str) -> None:
         await self.finish((await self.manager.delete_backup(backup)).id)
+
+    async def collect(self) -> None:
+        """Run the two passes of the collector that delete unused data."""
+        for _ in range(2):
+            await self._admin.call(lambda request, timeout: self.collector.run_pass(), None)
+
+    def names(self, kind: str) -> list[str]:
+        """Return the names of the store's objects of one kind, such as `pack` or `list`."""
+        return sorted(name for name in self.store.objects if f"/{kind}-" in name)
 
     async def rest(self, user: str, action: str, **parameters: str) -> rest_actions.Reply:
         return await rest_actions.perform(self.manager, user, {"Action": action, "Version": "0.0.6"} | parameters)

@@ -62,13 +62,14 @@ class FilesAdministrator(Administrator):
             await self.write_files(a=40_000, b=40_000, c=40_000, small=100)
         self.service = await BackupService.start(self, self.bucket, ttl=3)
 
-    async def write_files(self, **lengths: int) -> None:
-        """Overwrite the beginning of files in CLAIM with random data, and create them if necessary."""
+    async def write_files(self, **contents: int | bytes) -> None:
+        """Overwrite the beginning of files in CLAIM with this data or so many random bytes, and create them."""
         async with open_session(self.connection, FILESYSTEM) as session:
             metadata, objects = session.metadata, _objects_of(session)
             top = (await paths.resolve(metadata, CLAIM)).ino
-            for text, length in lengths.items():
-                name, data = text.encode(), self.world.rng.randbytes(length)
+            for text, content in contents.items():
+                data = self.world.rng.randbytes(content) if isinstance(content, int) else content
+                name, length = text.encode(), len(data)
                 create = CreateInode(top, name, stat.S_IFREG, 0, 0, 0, 1, or_open=True)
                 ino, written = (await metadata.execute(top, create)).inode.ino, Slice(0, length, data=data)
                 if length > INLINE_LIMIT:

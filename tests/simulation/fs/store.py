@@ -43,6 +43,10 @@ class Store:
         self.on_delete: Callable[[str], None] = lambda name: None
         self.on_upload: Callable[[Any], None] = lambda process: None
 
+    def may_replace(self, name: str) -> bool:
+        """Return whether an object may be written again with other data. Only some objects of backups may."""
+        return name.startswith("index/") or "/checkpoint-" in name or "/marks-" in name
+
     async def prepare(self) -> None:
         await self._ask(lambda: None)
 
@@ -51,7 +55,9 @@ class Store:
             if name not in self.objects and self.full:
                 self.world.counts["uploads refused"] += 1
                 raise NoSpace("the store is full", where=self.where)
-            if self.objects.setdefault(name, data) != data:
+            if self.may_replace(name):
+                self.objects[name] = data
+            elif self.objects.setdefault(name, data) != data:
                 self.world.fail(f"the object {name} is written again with other data")
 
         self.on_upload(RUNNING.process)
@@ -73,9 +79,10 @@ class Store:
 
         await self._ask(delete)
 
-    async def listing(self, after: str) -> list[tuple[str, int]]:
+    async def listing(self, after: str, directory: str = "") -> list[tuple[str, int]]:
         def listing() -> list[tuple[str, int]]:
-            return sorted((name, len(data)) for name, data in self.objects.items() if name > after)[:_NAMES_PER_PAGE]
+            names = sorted(name for name in self.objects if name > after and directory in ("", name.partition("/")[0]))
+            return [(name, len(self.objects[name])) for name in names[:_NAMES_PER_PAGE]]
 
         return await self._ask(listing)
 

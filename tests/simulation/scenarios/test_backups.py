@@ -11,11 +11,13 @@ from curve_csi.block.volume_id import DIRECTORY as CSI_DIRECTORY
 from curve_operator.names import STORE_DIRECTORY
 from curve_storage import snapshot_space
 from curve_storage.client.copyset_client import CopysetClient
-from curve_storage.errors import SnapshotSpaceFull
+from curve_storage.errors import PermissionDenied, SnapshotSpaceFull, Unavailable
 from curve_storage.mds.snapshots import admission
 from curve_storage.mds.state.restore_findings import LOST_AND_FOUND
-from curve_storage.proto import mds_pb2
-from curve_storage.units import GiB
+from curve_storage.proto import backups_pb2, mds_pb2
+from curve_storage.snapshotclone.format import PIECE_BYTES
+from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.units import CHUNK_SIZE, GiB
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.scenarios.test_snapshot_operations import Steps, simulated
@@ -46,10 +48,11 @@ def test_backup_and_restore_survive_a_crash_at_every_step(victim: str, monkeypat
             await service.restore(backup := await service.back_up("/v"), "/restored")
             has_crashed = steps.disarm()
             await admin.expect({"/restored": "abc."})
-            assert (await admin.snapshots(), len(service.store.objects)) == ([], 3)
+            assert (await admin.snapshots(), len(service.names("checkpoint"))) == ([], 1)
             await service.delete(backup)
             await admin.delete("/restored")
             await admin.settle()
+            await service.collect()
             assert not service.store.objects
             if not has_crashed:
                 break
@@ -64,18 +67,12 @@ async def test_resumed_upload_does_not_adopt_a_truncated_object(admin: Administr
     service = await BackupService.start(admin)
     store = service.store
     await admin.create("/v", "abcd")
-    store.on_upload = lambda _: setattr(store, "full", len(store.objects) == 2)
+    store.on_upload = lambda _: setattr(store, "full", bool(service.names("pack")))
     backup = await service.start_backup("/v")
     await admin.until("the upload waits", lambda: service.runner.get_error(service.runner.get(backup)))
-    name = min(store.objects)
+    (name,) = service.names("pack")
     store.objects[name] = store.objects[name][:9]
-    put = store.put
-
-    async def overwrite(name: str, data: bytes) -> None:
-        store.objects.pop(name, None)
-        await put(name, data)
-
-    store.put, store.on_upload, store.full = overwrite, lambda _: None, False
+    store.on_upload, store.full = lambda _: None, False
     await service.finish(backup)
     await service.restore(backup, "/restored")
     await admin.expect({"/restored": "abcd"})
@@ -99,11 +96,59 @@ async def test_expired_deletion_keeps_a_recovered_backup(admin: Administrator) -
 async def test_failing_clean_up_does_not_block_the_expiry_of_later_tasks(admin: Administrator) -> None:
     service = await BackupService.start(admin)
     await admin.create("/v", "a...")
-    await service.delete(deleted := await service.back_up("/v"))
+    await service.delete(await service.back_up("/v"))
+    service.store.on_upload = lambda _: setattr(service.store, "away", len(service.names("list")) == 4)
+    failed = await service.start_backup("/v")
+    await admin.until("the upload waits", lambda: service.runner.get_error(service.runner.get(failed)))
+    await service.runner.redirect(failed, has_index=True)
+    await service.manager.cancel(failed)
+    service.store.on_upload, service.store.away = lambda _: None, False
+    await service.finish(failed, check=False)
     await service.back_up("/v")
     service.store.away = True
     await service.runner.expire(0)
-    assert [task.id for task in service.runner.list_tasks()] == [deleted]
+    assert [task.id for task in service.runner.list_tasks()] == [failed]
+
+
+@simulated
+async def test_refused_deletion_fails_and_leaves_the_backup_restorable(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "abcd")
+    backup = await service.back_up("/v")
+
+    def refuse(name: str) -> None:
+        raise Unavailable("AccessDenied")
+
+    service.store.on_delete = refuse
+    for _ in range(2):
+        deletion = await service.finish((await service.manager.delete_backup(backup)).id, check=False)
+        assert deletion.error.code == PermissionDenied.code
+    await service.collect()
+    assert (await service.manager.catalog.find("/v@backup")).state == backups_pb2.STATE_DONE
+    await service.restore(backup, "/restored")
+    await admin.expect({"/restored": "abcd"})
+    service.store.on_delete = lambda name: None
+    await service.delete(backup)
+    assert not await service.manager.catalog.list_backups()
+
+
+@simulated
+async def test_partial_restore_lists_what_is_lost_until_the_next_backup_heals_it(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "ab.d")
+    await service.back_up("/v", "first")
+    before = service.names("pack")
+    await admin.write("/v", "..c.")
+    backup, manager = await service.back_up("/v"), service.manager
+    (victim,) = set(service.names("pack")) - set(before)
+    del service.store.objects[victim]
+    failed = await service.finish((await manager.restore(backup, TargetVolume(path="/new"))).id, check=False)
+    assert failed.error.where.endswith(victim) and "--partial" in failed.error.todo
+    task = await service.finish((await manager.restore(backup, TargetVolume(path="/new"), allow_loss=True)).id)
+    assert task.problems == (f"bytes {CHUNK_SIZE} to {CHUNK_SIZE + PIECE_BYTES - 1}: /store/{victim}",)
+    await service.back_up("/v", "third")
+    await service.restore(backup, "/healed")
+    await admin.expect({"/new": "ab.d", "/healed": "abcd"})
 
 
 @simulated

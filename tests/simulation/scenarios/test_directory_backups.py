@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import itertools
 import stat
 from collections.abc import Awaitable, Callable
@@ -27,7 +28,7 @@ from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.protocol.model import Slice, SliceObjects
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice
-from curve_storage.snapshotclone import context, directory_format, directory_steps, format
+from curve_storage.snapshotclone import context, directory_format, directory_reader, format, uploader
 from curve_storage.snapshotclone.directory_format import Extent
 from curve_storage.snapshotclone.tasks import TargetVolume, Task
 from tests.simulation.fs.backups import CLAIM, FilesAdministrator, run_scenario
@@ -41,11 +42,13 @@ TARGET = TargetVolume(path=f"{FILESYSTEM}/restored")
 
 @pytest.fixture(autouse=True)
 def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make a few small files need several chunks, batches, pages and checkpoints."""
-    monkeypatch.setattr(directory_format, "AVERAGE_CHUNK_BYTES", 40_000)
-    monkeypatch.setattr(directory_format, "_METADATA_CHUNK_BYTES", 100)
+    """Make a few small files need several pieces, packs, pages and checkpoints."""
+    monkeypatch.setattr(directory_format, "AVERAGE_PIECE_BYTES", 1)
+    monkeypatch.setattr(directory_format, "_METADATA_PIECE_BYTES", 100)
+    monkeypatch.setattr(directory_format, "_PAGE_WEIGHT", 12_000)
     monkeypatch.setattr(directory_format, "ITEMS_PER_PAGE", 4)
-    monkeypatch.setattr(directory_steps, "_CHUNKS_PER_BATCH", 2)
+    monkeypatch.setattr(directory_reader, "OBJECT_SIZE", 40_000)
+    monkeypatch.setattr(uploader, "PACK_BYTES", 40_000)
     monkeypatch.setattr(context, "CHECKPOINT_SECONDS", 0.0)
 
 
@@ -102,12 +105,13 @@ def test_task_survives_a_crash_of_the_service_at_every_step(operation: str, monk
                 assert await admin.read_files("restored") == admin.files
                 await admin.remove("restored")
             else:
+                await service.collect()
                 assert not admin.bucket.objects and not await admin.snapshots()
             if not is_interrupted:
                 break
             step, is_interrupted = step + 1, False
         print(f"{operation}: {step} steps")
-        assert step >= 10
+        assert step >= (5 if operation == "delete" else 10)
         await admin.check_nothing_leaks()
 
     run_scenario(scenario)
@@ -124,6 +128,7 @@ async def test_incremental_backups_can_be_deleted_in_any_order(admin: FilesAdmin
             assert uploaded // 40_000 == (3 if name == "a" else 1)
         for name in order:
             await admin.service.delete(made.pop(name)[0])
+            await admin.service.collect()
             for backup, files in made.values():
                 await admin.check_backup(backup, files)
         assert not admin.bucket.objects
@@ -133,17 +138,41 @@ async def test_incremental_backups_can_be_deleted_in_any_order(admin: FilesAdmin
 @simulated
 async def test_each_damaged_or_missing_object_is_named_and_not_restored_or_reused(admin: FilesAdministrator) -> None:
     backup, manager, objects = await admin.back_up("one"), admin.service.manager, admin.bucket.objects
-    for name, intact in [each for each in objects.items() if each[0].startswith("data-")]:
+    for name in admin.service.names("pack") + admin.service.names("list"):
+        intact = objects[name]
         for damaged in ({name: intact[::-1]}, {}):
             del objects[name]
             objects.update(damaged)
             assert name in (await failure_of(admin, manager.verify(backup))).problems[0]
-            assert name in (await failure_of(admin, manager.restore(backup, TARGET))).error.where
+            if "/pack-" in name:
+                assert name in (await failure_of(admin, manager.restore(backup, TARGET))).error.where
+            else:
+                await admin.check_backup(backup, admin.files)
         objects[name] = intact
     assert await admin.directories() == [CLAIM]
     second = admin.service.runner.get(await admin.back_up("two")).source
     assert second.uploaded_bytes == second.stored_bytes
     await admin.check_nothing_leaks()
+
+
+@simulated
+async def test_partial_restore_names_the_files_that_have_lost_data(admin: FilesAdministrator) -> None:
+    backup, service = await admin.back_up("one"), admin.service
+    del admin.bucket.objects[victim := service.names("pack")[1]]
+    task = await service.finish((await service.manager.restore(backup, TARGET, allow_loss=True)).id)
+    assert task.problems == (f"b, bytes 0 to 39999: /store/{victim}",)
+    assert await admin.read_files("restored") == admin.files | {b"b": bytes(40_000)}
+
+
+@simulated
+async def test_file_whose_objects_were_rewritten_uploads_only_what_has_changed(admin: FilesAdministrator) -> None:
+    """Compaction and tiering store the same data under other names."""
+    await admin.write_files(large=4 * format.PIECE_BYTES)
+    await admin.back_up("one")
+    await admin.write_files(large=admin.files[b"large"][:-1] + b"!", a=admin.files[b"a"])
+    second = await admin.back_up("two")
+    assert admin.service.runner.get(second).source.uploaded_bytes < 1.01 * format.PIECE_BYTES
+    await admin.check_backup(second, admin.files)
 
 
 @simulated
@@ -154,12 +183,13 @@ async def test_backup_waits_for_an_unreachable_store_and_names_a_lost_object(adm
     await admin.write_files(a=10)
     store.away = False
     await admin.service.finish(backup)
-    victim = min(store.objects)
+    victim = sorted(store.objects)[1]
     store.objects[victim], intact = b"damaged", store.objects[victim]
     # An incremental backup does not read unchanged objects.
     await admin.check_backup(await admin.back_up("two"), admin.files)
     before = set(admin.bucket.objects)
     failed = await admin.service.finish(await admin.start_backup("three", full=True), check=False)
+    await admin.service.collect()
     assert victim in failed.error.where and set(admin.bucket.objects) == before and not await admin.snapshots()
     store.objects[victim] = intact
     await admin.check_backup(backup, files)
@@ -180,7 +210,7 @@ async def test_tasks_keep_their_progress_while_the_bucket_is_unreachable(admin: 
         await service.manager.catalog.list_backups()
     bucket.away = False
     await service.finish(backup)
-    assert len(uploads) == len(bucket.objects) + 1
+    assert len(service.names("pack")) <= 7 and len(service.names("list")) == 2
 
     uploads.clear()
     await admin.until_waiting(task := (await service.manager.restore(backup, TARGET)).id)
@@ -239,14 +269,25 @@ async def test_forged_backup_creates_nothing_and_leaves_other_directories_alone(
     file, extent = replace(top, index=1, name=b"f", mode=stat.S_IFREG, size=4), Extent(1, 0, 4)
 
     async def forge(*items: Any, files: int = 2, used_bytes: int = 4) -> str:
-        key, chunks = format.make_id(bytes(8), "elsewhere", next(numbers), 0), []
-        contents = {format.Content.FILE_METADATA: msgspec.msgpack.encode(items), format.Content.FILE_DATA: b"evil"}
+        key, repository = format.make_id(bytes(8), "elsewhere", next(numbers), 0), manager.context.repository
+        header = format.BackupHeader(
+            id=key, name="forged", filesystem="x", files=files, used_bytes=used_bytes, key="k1"
+        )
+        index = format.Index(header, {bytes(12): bytes(32)})
+        builder = format.PackBuilder(pack := format.DATA_PACK + bytes(16), index.cipher(pack))
+
+        def add(data: bytes) -> format.Piece:
+            return format.Piece(0, len(data), hashlib.sha256(data).digest(), (builder.add(format.compress(data)),), b"")
+
+        encode = directory_format._RelativeIndexes().encode
+        encoded = [each if isinstance(each, TreeSlice) else msgspec.Raw(encode(each)) for each in items]
+        contents = {format.Content.FILE_METADATA: msgspec.msgpack.encode(encoded), format.Content.FILE_DATA: b"evil"}
         for content, data in contents.items():
-            encoded, digest = format.encode_chunk(data)
-            chunks.append(format.StoredChunk(0, (0, 0), len(data), len(encoded), bytes(8), digest, content))
-            await manager.context.repository.write_data(key, chunks[-1], encoded)
-        header = format.BackupHeader(id=key, name="forged", filesystem="x", files=files, used_bytes=used_bytes)
-        await manager.context.repository.write_index(header, chunks)
+            listing = add(format.encode_pieces(pieces := [add(data)]))
+            index.pages.append(format.Page(content, 0, len(data), listing, format.uses_of(pieces)))
+        index.packs[pack] = len(builder.data)
+        await repository.write_pack(format.series_of(key), pack, builder.data)
+        await repository.write_index(index)
         return key
 
     await admin.check_backup(await forge(top, file, extent), {b"f": b"evil"})

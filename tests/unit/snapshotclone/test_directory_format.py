@@ -1,7 +1,9 @@
-"""Tests of how a directory tree is divided into the chunks of a backup, and of the checks when it is read back."""
+"""Tests of how a directory tree is divided into the pieces of a backup, and of the checks when it is read back."""
 
 from __future__ import annotations
 
+import random
+import re
 import stat
 from collections.abc import Iterable
 
@@ -15,24 +17,22 @@ from curve_storage.fs.protocol.snapshots import TreeInode, TreeItem, TreeLink, T
 from curve_storage.snapshotclone.directory_format import (
     BackupItem,
     Extent,
-    Hole,
-    PackedChunk,
+    ItemDecoder,
     Packer,
     PageBuilder,
     TreeTotals,
-    decode_items,
 )
-from curve_storage.snapshotclone.format import Content
+from curve_storage.snapshotclone.format import MAX_PIECE_BYTES, PIECE_BYTES, Content, SourcePiece
 from curve_storage.units import KiB, MiB
 
 TOP = TreeInode(0, 0, b"", stat.S_IFDIR | 0o755, 1, 2, 3, 4, 5, 4096)
 FILE = replace(TOP, index=1, name=b"f", mode=stat.S_IFREG | 0o644, size=100)
 
 
-def pack(items: Iterable[TreeItem], content: Content = Content.FILE_DATA) -> list[PackedChunk]:
+def pack(items: Iterable[TreeItem], content: Content = Content.FILE_DATA) -> list[SourcePiece]:
     packer = Packer()
-    chunks = [*(chunk for item in items for chunk in packer.add(item)), *packer.finish()]
-    return [chunk for chunk in chunks if chunk.content is content]
+    pages = [*(page for item in items for page in packer.add(item)), *packer.finish()]
+    return [piece for page in pages if page.content is content for piece in page.list_pieces()]
 
 
 def files(inos: Iterable[int], length: int = 64 * KiB) -> list[TreeSlice]:
@@ -41,42 +41,74 @@ def files(inos: Iterable[int], length: int = 64 * KiB) -> list[TreeSlice]:
     return [TreeSlice(index, ino, Slice(0, length, SliceObjects(7, ino))) for index, ino in enumerate(inos)]
 
 
-def test_stored_items_and_chunk_boundaries_do_not_change() -> None:
-    """Existing backups and unfinished uploads depend on them."""
+def test_stored_items_and_piece_boundaries_do_not_change() -> None:
+    """Existing backups depend on the items, and share less with later ones if the boundaries move."""
     slices = [Slice(9, 5 * MiB, SliceObjects(7, 8)), Slice(0, 2, data=b"ab"), Slice(1, 3)]
     items = [TOP, TreeLink(1, 0, b"l"), TreeXattr(1, b"k", b"v"), *(TreeSlice(1, 50, each) for each in slices)]
-    (chunk,) = pack(items, Content.FILE_METADATA)
-    assert msgspec.msgpack.decode(chunk.pieces[0]) == [
+    (piece,) = pack(items, Content.FILE_METADATA)
+    assert msgspec.msgpack.decode(piece.origin) == [
         [1, 0, 0, b"", 0o40755, 1, 2, 3, 4, 5, 4096, 0, b"", []],
         [2, 1, 0, b"l"],
-        [3, 1, b"k", b"v"],
-        [5, 1, 9, 4 * MiB],
-        [5, 1, 9 + 4 * MiB, MiB],
-        [5, 1, 0, 2],
-        [6, 1, 1, 3],
+        [3, 0, b"k", b"v"],
+        [5, 0, 0, 1],
+        [5, 0, 9, 4 * MiB - 9],
+        [5, 0, 4 * MiB, MiB + 9],
     ]
-    assert [chunk.size for chunk in pack(items)] == [4 * MiB, MiB, 2]
-    assert [len(chunk.pieces) for chunk in pack(files(range(100)))] == [5, 15, 12, 26, 20, 12, 10]
+    assert [piece.size for piece in pack(items)] == [PIECE_BYTES - 8, *[PIECE_BYTES] * 19, 9]
+    assert [len(piece.origin) for piece in pack(files(range(30)))] == [1, 16, 3, 4, 2, 4]
 
 
 @pytest.mark.parametrize("length", [INLINE_LIMIT, 64 * KiB])
-def test_added_or_removed_file_changes_only_neighbouring_chunks(length: int) -> None:
-    before = {chunk.version for chunk in pack(files(range(400), length))}
+def test_added_or_removed_file_changes_only_neighbouring_pieces(length: int) -> None:
+    before = {piece.identity for piece in pack(files(range(400), length))}
     for inos in ([5000, *range(400)], [*range(100), *range(101, 400)]):
         after = pack(files(inos, length))
-        assert len(after) > 3 and max(chunk.size for chunk in after) <= OBJECT_SIZE
-        assert 1 <= sum(chunk.version not in before for chunk in after) <= 2
+        assert len(after) > 3 and max(piece.size for piece in after) <= MAX_PIECE_BYTES
+        assert sum(piece.identity not in before for piece in after) <= 2
 
 
-def test_different_data_has_a_different_version() -> None:
+def test_added_file_changes_little_of_the_metadata() -> None:
+    def pieces(numbers: list[int]) -> set[bytes]:
+        items = (replace(FILE, index=index, name=b"%d" % each, mtime=each) for index, each in enumerate(numbers, 1))
+        return {piece.origin for piece in pack([TOP, *items], Content.FILE_METADATA)}
+
+    before = pieces([*range(20_000)])
+    assert len(before) > 4 and len(pieces([99_999, *range(20_000)]) - before) == 1
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_pieces_follow_from_the_content_and_not_from_the_slices(seed: int) -> None:
+    rng, content, slices = random.Random(seed), bytearray(2 * MiB), []
+    for number in range(1, 30):
+        start = rng.randrange(0, len(content), 4 * KiB)
+        length = min(rng.choice((1, 4 * KiB, 300 * KiB)), len(content) - start)
+        content[start : start + length] = (data := bytes([rng.choice((0, number, number))]) * length)
+        slices.append(Slice(start, length, data=data if data[0] else b""))
+    compacted = [Slice(run.start(), len(run[0]), data=run[0]) for run in re.finditer(rb"[^\0]+", bytes(content))]
+
+    def read(slices: list[Slice]) -> list[bytes]:
+        items = [TreeSlice(1, 50, each) for each in slices]
+        return [pack(items, Content.FILE_METADATA)[0].origin] + [
+            b"".join(
+                item.file_slice.data[start - item.file_slice.offset :][: end - start] for item, start, end in parts
+            )
+            for parts in (piece.origin for piece in pack(items))
+        ]
+
+    assert read(slices) == read(compacted) and b"".join(read(slices)[1:]) == content.replace(b"\0", b"")
+
+
+def test_different_data_has_a_different_identity() -> None:
     slices = [Slice(0, 1, data=data) for data in (b"a", b"b")]
     slices += [Slice(0, 1, SliceObjects(*fields)) for fields in ((1, 1), (1, 2), (2, 1), (1, 1, b"crc!"))]
-    assert len({pack([TreeSlice(1, 50, each)])[0].version for each in slices}) == len(slices)
+    assert len({pack([TreeSlice(1, 50, each)])[0].identity for each in slices}) == len(slices)
 
 
-def test_large_metadata_is_split_into_chunks_that_can_be_read() -> None:
-    items = [TreeXattr(index, b"k", bytes(64 * KiB)) for index in range(40)]
-    assert [item for chunk in pack(items, Content.FILE_METADATA) for item in decode_items(chunk.pieces[0])] == items
+def test_large_metadata_is_split_into_pieces_that_can_be_read() -> None:
+    items = [each for n in range(40) for each in (TreeXattr(n, b"k", bytes(64 * KiB)), TreeLink(n, n % 7, b"l"))]
+    pieces, decoder = pack(items, Content.FILE_METADATA), ItemDecoder()
+    assert [item for piece in pieces for item in decoder.decode(piece.origin)] == items
+    assert max(piece.size for piece in pieces) <= MAX_PIECE_BYTES
 
 
 def test_totals_count_overwritten_data_as_the_quota_does() -> None:
@@ -103,16 +135,19 @@ def test_totals_count_preallocated_ranges_once() -> None:
         replace(FILE, target=b"t" * 4096),
         TreeLink(1, 0, b"l"),
         TreeXattr(0, b"k", bytes(65 * KiB)),
-        Hole(0, CHUNK_SIZE - 1, 2),
+        Extent(0, CHUNK_SIZE - 1, 2),
         Extent(0, 0, OBJECT_SIZE + 1),
         TreeSlice(0, 50, Slice(0, 1, SliceObjects(1, 1))),
+        [],
+        [5, "index"],
+        [5, 2**64 - 1, 0, 1],
     ],
 )
 def test_invalid_item_is_refused(item: BackupItem) -> None:
     totals = TreeTotals()
     totals.add(TOP)
     with pytest.raises(Corruption):
-        totals.add(*decode_items(msgspec.msgpack.encode([item])))
+        totals.add(*ItemDecoder().decode(msgspec.msgpack.encode([item])))
 
 
 def test_file_cannot_put_unlimited_data_on_the_metaservers() -> None:

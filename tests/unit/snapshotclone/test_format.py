@@ -1,39 +1,177 @@
-"""Tests of the backup format."""
+"""Tests of the backup format, the envelopes and the keyring."""
 
 from __future__ import annotations
 
+import hashlib
+import json
+from typing import Any
+
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from curve_storage.errors import Corruption, NewerVersion
+from curve_storage import encryption, keyring
+from curve_storage.encryption import Cipher, Sealer, WrongKey
+from curve_storage.errors import ConfigError, Corruption, NewerVersion
+from curve_storage.keyring import Keyring
 from curve_storage.snapshotclone import format
+from curve_storage.snapshotclone.format import PIECE_BYTES, Blob, Content, Index, Page, Piece
 from curve_storage.snapshotclone.volume_steps import nonzero_ranges
-from curve_storage.units import CHUNK_SIZE, KiB
+from curve_storage.units import GiB, KiB
+from tests.unit.snapshotclone.rig import KEYRING
 
-HEADER = format.BackupHeader(id=format.make_id(b"12345678", "cluster", 7, 1), labels={"claim": "db"})
-CHUNKS = [format.StoredChunk(3, (9, 0), 4096, 20, format.uploader_of(HEADER.id), bytes(32))]
+HEADER = format.BackupHeader(id=format.make_id(b"12345678", "cluster", 7, 1), name="a", size=GiB, labels={"c": "db"})
+PACK = format.LIST_PACK + bytes(16)
+PAGE = Page(Content.VOLUME, 0, 0, Piece(0, 9, bytes(32), (Blob(PACK, 0, 20),), b""), {})
+SEALERS = pytest.mark.parametrize("sealer", [Sealer(), Sealer(KEYRING)], ids=["plain", "encrypted"])
 
 
-def test_damage_or_truncation_at_any_byte_of_an_index_is_detected() -> None:
-    data = format.encode_index(HEADER, CHUNKS)
-    assert (format.decode_header(data), format.decode_chunks(data)) == (HEADER, CHUNKS)
+def index_of(*pages: Page, **header: Any) -> Index:
+    return Index(replace(HEADER, **header), {format.attempt_of(PACK): bytes(32)}, {PACK: 20}, list(pages))
+
+
+def with_checksum(envelope: bytes) -> bytes:
+    return envelope[:-32] + hashlib.sha256(envelope[:-32]).digest()
+
+
+@SEALERS
+def test_damage_or_truncation_at_any_byte_of_an_index_is_detected(sealer: Sealer) -> None:
+    data = format.encode_index(index_of(PAGE), sealer)
+    assert format.decode_index(data, HEADER.id, sealer) == index_of(PAGE, key=sealer.active_key)
     for offset, byte in enumerate(data):
         for damaged in (data[:offset], data[:offset] + bytes([byte ^ 2]) + data[offset + 1 :]):
             with pytest.raises(Corruption):
-                format.decode_chunks(damaged)
+                format.decode_index(damaged, HEADER.id, sealer)
+
+
+@pytest.mark.parametrize("count", [0, 2 * format.RECORDS_PER_SECTION - 1, 2 * format.RECORDS_PER_SECTION])
+def test_index_is_encoded_in_sections_and_none_can_go_missing_or_be_exchanged(count: int) -> None:
+    index, sealer = index_of(*(replace(PAGE, key=key) for key in range(count)), key="k1"), Sealer(KEYRING)
+    data, other = (format.encode_index(index, sealer) for _ in range(2))
+    assert format.decode_index(data, HEADER.id, sealer) == index
+    assert data.count(encryption.MAGIC) == 2 + (count + 1) // format.RECORDS_PER_SECTION
+    last = data.rindex(encryption.MAGIC) - 4
+    for changed in (data[:last], data[:last] + other[last:]):
+        with pytest.raises(Corruption):
+            format.decode_index(changed, HEADER.id, sealer)
+    with pytest.raises(Corruption, match="authentication"):
+        format.decode_header(data, format.make_id(bytes(8), "cluster", 7, 1), sealer)
 
 
 def test_index_of_a_newer_release_is_not_reported_as_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as newer:
-        newer.setattr(format, "VERSION", format.VERSION + 1)
-        data = format.encode_index(HEADER, CHUNKS)
+        newer.setattr(encryption, "VERSION", encryption.VERSION + 1)
+        data = format.encode_index(index_of(), Sealer())
     with pytest.raises(NewerVersion):
-        format.decode_header(data)
+        format.decode_header(data, HEADER.id, Sealer())
 
 
-def test_object_that_expands_beyond_a_chunk_is_refused() -> None:
-    with pytest.raises(Corruption, match="larger"):
-        format.decode_chunk(*format.encode_chunk(bytes(CHUNK_SIZE + 1)))
+def test_forger_who_repairs_the_checksum_fails_at_any_byte() -> None:
+    sealer = Sealer(KEYRING)
+    envelope = sealer.seal(b"secret", b"purpose")
+    assert b"secret" not in envelope and sealer.unseal(envelope, b"purpose") == (b"secret", "k1")
+    for offset, byte in enumerate(envelope[:-32]):
+        with pytest.raises((Corruption, WrongKey, NewerVersion)):
+            sealer.unseal(with_checksum(envelope[:offset] + bytes([byte ^ 1]) + envelope[offset + 1 :]), b"purpose")
+
+
+def test_missing_wrong_or_absent_key_is_named_and_is_not_corruption() -> None:
+    encrypted, plain = Sealer(KEYRING).seal(b"x", b""), Sealer().seal(b"x", b"")
+    for sealer in (Sealer(), Sealer(Keyring("k2", {"k2": bytes(32)})), Sealer(Keyring("k1", {"k1": bytes(32)}))):
+        with pytest.raises(WrongKey, match="'k1'"):
+            sealer.unseal(encrypted, b"")
+    with pytest.raises(WrongKey, match="allowPlainBackups"):
+        Sealer(KEYRING).unseal(plain, b"")
+    assert Sealer(KEYRING, allow_plain=True).unseal(plain, b"") == (b"x", "")
+    assert Sealer(keyring.with_new_key(KEYRING, bytes(32))).unseal(encrypted, b"") == (b"x", "k1")
+
+
+def test_stored_envelope_format_does_not_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(encryption.secrets, "token_bytes", bytes)
+    assert Sealer(KEYRING).seal(b"message", b"purpose")[-32:-24].hex() == "e9650bba6aabdcb4"
+
+
+def test_keyring_keeps_old_keys_and_errors_quote_none() -> None:
+    rotated = keyring.parse(keyring.with_new_key(KEYRING, b"2" * 32).encode().encode(), "file")
+    assert rotated == Keyring("k2", KEYRING.keys | {"k2": b"2" * 32}) and "2222" not in repr(rotated)
+    key = json.loads(KEYRING.encode())["keys"]["k1"]
+    for active, keys in (("k2", {"k1": key}), ("k1", {"k1": key[:8]}), ("k1", {key: "k1"}), ("k1", key)):
+        with pytest.raises(ConfigError) as raised:
+            keyring.parse(json.dumps({"active": active, "keys": keys}).encode(), "file")
+        assert key[:8] not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"created_ms": 2**62},
+        {"files": -1},
+        {"name": ""},
+        {"id": format.make_id(bytes(8), "cluster", 7, 1)},
+        {"labels": {"csi.claim": "a/b\n---\nkind: ClusterRoleBinding"}},
+        {"volume_path": "/\x1b[2J"},
+        {"owner": msgspec.Raw(b"\xa2\xff\xfe")},
+    ],
+)
+def test_forged_description_counts_as_damaged(change: dict[str, Any]) -> None:
+    body = format.compress(msgspec.msgpack.encode(msgspec.structs.asdict(HEADER) | change))
+    envelope = Sealer().seal(body, f"index/{HEADER.id}".encode())
+    with pytest.raises(Corruption, match=r"invalid|decoded"):
+        format.decode_header(len(envelope).to_bytes(4, "little") + envelope, HEADER.id, Sealer())
+
+
+def test_label_that_cannot_be_printed_does_not_make_a_backup_unreadable() -> None:
+    data = format.encode_index(index_of(volume_labels={"note": "a\nb"}), Sealer())
+    assert format.decode_header(data, HEADER.id, Sealer()).volume_labels == {"note": "a\ufffdb"}
+
+
+@pytest.mark.parametrize(
+    "pages",
+    [
+        [replace(PAGE, uses={format.DATA_PACK + bytes(16): 1})],
+        [replace(PAGE, content=Content.FILE_DATA)],
+        [replace(PAGE, listing=replace(PAGE.listing, size=GiB))],
+        [PAGE, PAGE],
+    ],
+)
+def test_forged_list_of_pages_counts_as_damaged(pages: list[Page]) -> None:
+    with pytest.raises(Corruption):
+        format.decode_index(format.encode_index(index_of(*pages), Sealer()), HEADER.id, Sealer())
+
+
+def test_page_cannot_place_a_piece_elsewhere_or_hide_one() -> None:
+    zeros = Piece(5, PIECE_BYTES, hashlib.sha256(bytes(PIECE_BYTES)).digest(), (), b"")
+
+    def decode(*pieces: Piece, key: int = 0) -> list[Piece]:
+        page = replace(PAGE, key=key, size=PIECE_BYTES * len(pieces))
+        return format.decode_pieces(index_of(), page, format.encode_pieces(pieces))
+
+    assert decode(zeros) == [zeros]
+    for pieces, key in (
+        ([zeros], 1),
+        ([replace(zeros, number=4096)], 4),
+        ([zeros, zeros], 0),
+        ([replace(zeros, digest=bytes(32))], 0),
+        ([replace(zeros, blobs=PAGE.listing.blobs)], 0),
+    ):
+        with pytest.raises(Corruption):
+            decode(*pieces, key=key)
+
+
+@pytest.mark.parametrize("encrypts", [False, True])
+def test_blob_must_be_at_its_place_and_have_its_size_and_hash(encrypts: bool) -> None:
+    builder = format.PackBuilder(PACK, cipher := Cipher(bytes(32), encrypts=encrypts))
+    first, second = (builder.add(format.compress(b"data")) for _ in range(2))
+    piece, pack = Piece(0, 4, hashlib.sha256(b"data").digest(), (first,), b""), bytes(builder.data)
+    assert format.decode_blob(cipher, piece, first, pack[: first.length]) == b"data"
+    assert (b"data" in pack) != encrypts
+    for wrong, blob in ((piece, second), (replace(piece, size=3), first), (replace(piece, digest=bytes(32)), first)):
+        with pytest.raises(Corruption):
+            format.decode_blob(cipher, wrong, blob, pack[: first.length])
+    format.check_pack(cipher, PACK, len(pack), pack)
+    for offset, byte in enumerate(pack):
+        with pytest.raises(Corruption):
+            format.check_pack(cipher, PACK, len(pack), pack[:offset] + bytes([byte ^ 1]) + pack[offset + 1 :])
 
 
 def test_rebuilt_cluster_that_repeats_ids_shares_no_objects_with_the_old_one() -> None:
@@ -45,9 +183,3 @@ def test_restore_skips_only_runs_of_zeros() -> None:
     unit = 64 * KiB
     data = bytes(2 * unit - 1) + b"ab" + bytes(2 * unit) + b"c"
     assert list(nonzero_ranges(data)) == [(unit, 3 * unit), (4 * unit, len(data))]
-
-
-def test_forged_index_with_impossible_numbers_counts_as_damaged() -> None:
-    for header, chunk in ((replace(HEADER, files=-1), CHUNKS[0]), (HEADER, replace(CHUNKS[0], length=1 << 40))):
-        with pytest.raises(Corruption):
-            format.decode_chunks(format.encode_index(header, [chunk]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
@@ -85,7 +86,7 @@ class SnapshotService:
                 "must be greater than all its snapshots",
                 where=f"volume {meta.volume}",
             )
-        await self._propose(copyset, meta)
+        await self._propose(copyset, msgspec.structs.replace(meta, stamp=secrets.token_bytes(16)))
         cuts = copyset.layers.volumes.get(meta.volume)
         if cuts is not None and cuts.older_chunks is None:
             await self._propose(copyset, survey(copyset, meta.volume))
@@ -153,4 +154,6 @@ def chunk_changes(copyset: Copyset, chunk: int, volume: int, base: int | None, s
         changed |= allocated_blocks(copyset, locate(copyset, chunk, volume, base, ALL_BLOCKS))
         if stack.origin is None or stack.origin.sn <= base:
             changed &= stack.owned_between(base, snapshot)
-    return ChunkChanges(chunk, stack.version(snapshot), to_bitmap(changed), to_bitmap(allocated))
+    version = stack.version(snapshot)
+    stamp = copyset.layers.volumes[volume].stamp_of(version)
+    return ChunkChanges(chunk, version, to_bitmap(changed), to_bitmap(allocated), stamp)

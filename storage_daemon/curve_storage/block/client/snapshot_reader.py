@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 
@@ -35,12 +35,15 @@ class ChunkChange:
         version: If two snapshots of a volume have the same version at an index, they have the same data there.
         bitmap: Bit n is set if block n of the chunk is included.
         chunk_id: The ID of the chunk, or 0 if the snapshot has none at this index.
+        stamp: Unless it is empty, it tells equal versions apart that came about before and after the cluster's disks
+            were set back to an earlier state.
     """
 
     index: int
     version: int
     bitmap: int
     chunk_id: int
+    stamp: bytes = b""
 
     def extents(self) -> list[tuple[int, int]]:
         """Return the (offset in the volume, length) of each run of blocks, in bytes."""
@@ -201,7 +204,7 @@ class SnapshotReader:
             return await self._query(segment, base.snapshot.sn)
         # The segment is new or was rolled back, so every block with data in either snapshot may differ.
         pairs = zip(await self._query(segment, None), await base._query(segment, None), strict=True)
-        return [ChunkChange(new.index, new.version, new.bitmap | old.bitmap, new.chunk_id) for new, old in pairs]
+        return [replace(new, bitmap=new.bitmap | old.bitmap) for new, old in pairs]
 
     async def _query(self, segment: int, base_sn: int | None) -> list[ChunkChange]:
         """Return one result for each chunk of a segment."""
@@ -216,6 +219,6 @@ class SnapshotReader:
             found |= {each.chunk: each for each in msgspec.msgpack.decode(reply, type=list[ChunkChanges])}
         born = self._segments[segment][0]
         return [
-            ChunkChange(index, max(born, found[chunk].version), int.from_bytes(found[chunk].changed, "little"), chunk)
-            for index, (_, chunk) in enumerate(chunks, first)
+            ChunkChange(index, max(born, each.version), int.from_bytes(each.changed, "little"), each.chunk, each.stamp)
+            for index, each in enumerate((found[chunk] for _, chunk in chunks), first)
         ]

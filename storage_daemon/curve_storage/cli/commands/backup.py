@@ -47,6 +47,7 @@ BACKUP_COLUMNS = (
     Column("CREATED", lambda r: short_time(r["created"])),
     Column("SIZE", lambda r: size(r["size"] or r["used_bytes"]), right=True),
     Column("UPLOADED", lambda r: size(r["uploaded_bytes"]), right=True),
+    Column("KEY", lambda r: r["key"] or "-"),
     Column("ID", lambda r: r["id"]),
 )
 TASK_COLUMNS = (
@@ -88,6 +89,11 @@ def _show_result(result: pb.Task | pb.Backup, output: Format, text: str) -> None
     if result.state == pb.STATE_RUNNING:
         text = f"Started task {result.id}. Follow it with `curve backup tasks`."
     show(message_to_dict(result), output, lambda out: out.print(Text(text)))
+
+
+def _list_problems(task: pb.Task) -> list[str]:
+    more = task.problem_count - len(task.problems)
+    return [*task.problems, *([f"... and {more} more, which the service's log lists"] if more > 0 else [])]
 
 
 def _show_list(rows: list[dict[str, Any]], columns: tuple[Column, ...], output: Format, empty: str) -> None:
@@ -226,7 +232,7 @@ def verify(backup: BackupArgument, config: ConfigOption = None, output: OutputOp
     if task.state == pb.STATE_DONE:
         _show_result(task, output, f"Backup {task.source} is intact ({size(task.total_bytes)} of data).")
     elif isinstance(error := to_exception(task.error), Corruption):
-        _show_result(task, output, "\n".join([*task.problems, str(error)]))
+        _show_result(task, output, "\n".join([*_list_problems(task), str(error)]))
         raise typer.Exit(EXIT_DAMAGED)
     else:
         raise error
@@ -241,6 +247,13 @@ def restore(
         int | None, typer.Option(min=0, max=MAX_INT64, help="The new directory's limit on files; 0 for none.")
     ] = None,
     poolset: Annotated[str, typer.Option(help="Poolset that provides the space. Default: the default poolset.")] = "",
+    partial: Annotated[
+        bool,
+        typer.Option(
+            "--partial",
+            help="If the backup is damaged, restore zeros for what is lost, list it, and exit with the status 8.",
+        ),
+    ] = False,
     label: LabelOption = None,
     wait: WaitOption = True,
     config: ConfigOption = None,
@@ -257,12 +270,16 @@ def restore(
             target.owner = found.owner
             recent = await client.rpc.ListTasks(mds_pb2.Empty())
             finished = {each.id for each in recent.tasks if each.state == pb.STATE_DONE}
-            task = await client.rpc.Restore(pb.RestoreRequest(backup=found.id, target=target))
+            task = await client.rpc.Restore(pb.RestoreRequest(backup=found.id, target=target, partial=partial))
             if task.id in finished:
                 raise AlreadyExists("the backup was already restored here", where=path, todo="Choose another path")
             if wait:
                 task = await _follow(client, task.id, f"Restoring {backup}")
-        _show_result(task, output, f"Restored {task.source} as {task.target}.")
+        if not task.problems:
+            return _show_result(task, output, f"Restored {task.source} as {task.target}.")
+        summary = f"Restored {task.source} as {task.target} in part. What is listed above is lost and reads as zeros."
+        _show_result(task, output, "\n".join([*_list_problems(task), summary]))
+        raise typer.Exit(EXIT_DAMAGED)
 
     run(work())
 
@@ -271,7 +288,7 @@ def restore(
 def delete(
     backup: BackupArgument, wait: WaitOption = True, config: ConfigOption = None, output: OutputOption = Format.TABLE
 ) -> None:
-    """Delete a backup and the data that no other backup uses. Backups can be deleted in any order."""
+    """Delete a backup, in any order. The data that no other backup uses is deleted one to two days later."""
 
     async def work() -> None:
         async with _connect(config) as client:

@@ -23,12 +23,21 @@ _STORE_TIMEOUT: Final = 120.0
 
 def reader_of(session: MaintenanceSession) -> ObjectReader:
     """Return a reader for the objects of a file system's snapshots."""
-    objects = _open_slice_store(session)
+    read_range = range_reader_of(session)
 
     async def read(item: TreeSlice, block: int) -> bytes:
         start = item.file_slice.offset + block * OBJECT_SIZE
+        return await read_range(item, start, min(start + OBJECT_SIZE, item.file_slice.end))
+
+    return read
+
+
+def range_reader_of(session: MaintenanceSession) -> Callable[[TreeSlice, int, int], Awaitable[bytes]]:
+    """Return a function that reads a slice of a snapshot between two file offsets."""
+    objects = _open_slice_store(session)
+
+    async def read(item: TreeSlice, start: int, end: int) -> bytes:
         try:
-            end = min(start + OBJECT_SIZE, item.file_slice.end)
             return bytes(await objects.read(item.ino, item.file_slice, start, end))
         except NotFound as error:
             raise Corruption(

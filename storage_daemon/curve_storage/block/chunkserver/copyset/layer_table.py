@@ -184,6 +184,9 @@ class LayerTable:
         cuts = self.track(request.volume)
         before = set(cuts.live)
         refusal = cuts.cut(request)
+        versions = {version for stack in self.stacks_of(request.volume) for version in stack.versions}
+        # A chunk that has not changed since the first cut has the version 0.
+        cuts.keep_stamps(versions | {0})
         if before.difference(cuts.live):
             for stack in self.stacks_of(request.volume):
                 self._nominate(stack)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections.abc import Iterable
+
 import msgspec
 
 from curve_storage.errors import Aborted, FailedPrecondition, OldSequence, SnapshotGone
@@ -20,6 +23,7 @@ class VolumeCuts(msgspec.Struct):
         older_chunks: The chunks that may have been written before the volume's first cut, or None until the leader has
             listed them. Replicas cannot each consult their own files, because they free emptied ones at different
             times.
+        stamps: The (sequence number, stamp) of cuts, in ascending order. Each has made all lower numbers final.
     """
 
     version: int = 0
@@ -28,6 +32,7 @@ class VolumeCuts(msgspec.Struct):
     live: list[int] = []
     hold_ms: int = 0
     older_chunks: set[int] | None = None
+    stamps: list[tuple[int, bytes]] = []
 
     def confirmed(self) -> list[int]:
         """Return the snapshots that the MDS has announced."""
@@ -64,7 +69,19 @@ class VolumeCuts(msgspec.Struct):
         self.sn, self.confirmed_sn = max(self.sn, request.sn), max(self.confirmed_sn, request.sn)
         self.live = sorted(listed | {snapshot for snapshot in known if snapshot >= self.confirmed_sn})
         self.version, self.hold_ms = request.version, request.hold_ms
+        if not self.stamp_of(self.sn - 1):
+            self.stamps = [*self.stamps, (self.sn, request.stamp)]
         return None
+
+    def stamp_of(self, version: int) -> bytes:
+        """Return the stamp of the first cut after which no write could carry the sequence number `version`."""
+        position = bisect_left(self.stamps, (version + 1, b""))
+        return self.stamps[position][1] if position < len(self.stamps) else b""
+
+    def keep_stamps(self, versions: Iterable[int]) -> None:
+        """Forget the stamps that none of these versions of chunks needs."""
+        needed = set(map(self.stamp_of, versions))
+        self.stamps = [each for each in self.stamps if each[1] and each[1] in needed]
 
 
 def decode_volumes(encoded: bytes) -> dict[int, VolumeCuts]:

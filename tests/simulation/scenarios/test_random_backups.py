@@ -1,0 +1,228 @@
+"""Mix writes, backups and deletions with rollbacks, crashes and a bucket that fails, lies and is tampered with.
+
+Every backup that is listed as complete must restore exactly, or fail and name an object that was really harmed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import random
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts
+from curve_storage.encryption import Sealer
+from curve_storage.errors import CurveError
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.snapshotclone import backup_steps, format, uploader
+from curve_storage.snapshotclone.tasks import TargetVolume
+from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
+from tests.simulation.cluster.snapshotclone import BackupService
+from tests.simulation.cluster.world import StorageMachine, World
+from tests.simulation.runtime.patches import simulated
+from tests.support.memory_bucket import MemoryBucket
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
+ACTIONS = {
+    "write": 5, "back_up": 6, "delete": 2, "collect": 3, "restore": 2, "tamper": 2, "change_the_bucket": 2,
+    "crash_service": 1, "crash_daemon": 1, "save_machines": 1, "roll_back_machines": 1, "save_metadata": 1,
+    "restore_metadata": 1,
+}  # fmt: skip
+
+
+class Run:
+    """A sequence of actions. It outlives the administrator's process, which also runs the service.
+
+    Attributes:
+        expected: The contents of the volume when each backup was requested, by the backup's name.
+        harmed: The objects that were tampered with.
+    """
+
+    def __init__(self, seed: int, actions: list[str] | None = None) -> None:
+        self.rng = random.Random(seed)
+        self.world = World(seed)
+        self.world.storm = False
+        self.world.chunkservers += [StorageMachine(self.world, number + 1) for number in range(3)]
+        self.admin = Administrator(self.world, self._continue)
+        self.bucket = MemoryBucket(self.rng, latency=0.02)
+        self.left = actions or ["back_up", *self.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=40)]
+        self.expected: dict[str, str] = {}
+        self.harmed: set[str] = set()
+        self.counts = Counter[str]()
+        self._letters = iter("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789")
+        self._machines: Any = None
+        self._metadata: dict[str, bytes] | None = None
+
+    def run(self) -> Counter[str]:
+        run_to_end(self.admin, simulated(self.world))
+        return self.counts
+
+    async def _continue(self, admin: Administrator) -> None:
+        self.service = await BackupService.start(admin, self.bucket, ttl=3)
+        if not self.counts:
+            await admin.create("/v", "----")
+            await self.save_machines()
+        while self.left:
+            self.counts[action := self.left.pop(0)] += 1
+            print(f"{self.world.scheduler.time:.0f} {action}")
+            await admin.until("all daemons run", lambda: all(each.alive for each in self.world.daemons()))
+            await getattr(self, action)()
+        self.bucket.failures = self.bucket.lies = 0
+        self.bucket.refused = set()
+        await self.service.collect()
+        for backup in await self._complete():
+            await self._check(backup)
+        # Whatever was damaged, new backups find it and can be restored again.
+        for _ in range(2):
+            last = await self.back_up()
+        assert last and await self._check(await self.service.manager.catalog.find(last))
+
+    async def _complete(self) -> list[pb.Backup]:
+        with suppress(CurveError):
+            return [each for each in await self.service.manager.catalog.list_backups() if each.state == pb.STATE_DONE]
+        return []
+
+    async def _finish(self, task_id: str) -> Any:
+        for _ in range(600):
+            if (task := self.service.runner.get(task_id)).ended:
+                return task
+            await asyncio.sleep(0.5)
+        raise AssertionError(f"{task} does not end: {self.service.runner.get_error(task)}")
+
+    async def _check(self, backup: pb.Backup) -> bool:
+        """Restore a backup, and return whether that has succeeded."""
+        path, is_honest = f"/restored-{self.rng.getrandbits(32)}", not self.bucket.lies
+        try:
+            started = await self.service.manager.restore(backup.id, TargetVolume(path=path))
+        except CurveError:
+            assert self.bucket.failures or not is_honest or f"index/{backup.id}" in self.harmed
+            return False
+        if error := (await self._finish(started.id)).error:
+            name = error.where.removeprefix(f"{self.bucket.where}/")
+            assert name.startswith(("index/", "data-")) and (name in self.harmed or not is_honest), error
+            self.counts["named an object"] += 1
+            return False
+        await self.admin.expect({path: self.expected[backup.name]})
+        await self.admin.delete(path)
+        self.counts["restored exactly"] += 1
+        return True
+
+    # ---- Actions
+
+    async def write(self) -> None:
+        letter = next(self._letters)
+        await self.admin.write("/v", letter + "".join(self.rng.choice((letter, ".")) for _ in OFFSETS[1:]))
+
+    async def back_up(self, *, wait: bool = True) -> str | None:
+        self.expected[name := f"backup-{len(self.expected)}"] = await self.admin.read("/v")
+        with suppress(CurveError):
+            backup = await self.service.start_backup("/v", name)
+            return backup if not wait or not (await self._finish(backup)).error else None
+        # The request may still take effect, and must do so before the next write.
+        for task in self.service.runner.list_tasks():
+            await self._finish(task.id)
+        return None
+
+    async def delete(self) -> None:
+        with suppress(CurveError):
+            if backups := await self.service.manager.catalog.list_backups():
+                await self._finish((await self.service.manager.delete_backup(self.rng.choice(backups).id)).id)
+
+    async def collect(self) -> None:
+        await self.back_up(wait=False) if self.rng.random() < 0.3 else None
+        for _ in range(self.rng.choice((1, 2))):
+            with suppress(CurveError):
+                await self.service.collector.run_pass()
+
+    async def restore(self) -> None:
+        if backups := await self._complete():
+            await self._check(self.rng.choice(backups))
+
+    async def tamper(self) -> None:
+        objects, rng = self.bucket.objects, self.rng
+        if not (names := sorted(name for name, data in objects.items() if data)):
+            return
+        name = rng.choice(self.bucket.names("/pack-") or names) if rng.random() < 0.5 else rng.choice(names)
+        self.harmed.add(name)
+        match rng.randrange(5):
+            case 0 if objects[name]:
+                self.bucket.flip(name, rng.randrange(len(objects[name])))
+            case 1 if not name.startswith("index/"):
+                del objects[name]
+            case 2:
+                objects[name] = objects[name][: len(objects[name]) // 2]
+            case 3:
+                objects[name] = objects[rng.choice(names)]
+            case _:
+                forged = f"{rng.getrandbits(32):08x}{(self.bucket.names('index/') or [name])[0][14:]}"
+                if format.is_id(forged):
+                    header = format.BackupHeader(id=forged, name="backup-0", volume_path="/v", sn=len(self.expected))
+                    objects[f"index/{forged}"] = format.encode_index(format.Index(header), Sealer())
+
+    async def change_the_bucket(self) -> None:
+        self.bucket.failures, self.bucket.lies = self.rng.choice(((0, 0), (0.1, 0), (0, 0.05), (0.05, 0.05)))
+        self.bucket.refused = {"delete"} if self.rng.random() < 0.2 else set()
+
+    async def crash_service(self) -> None:
+        await self.back_up(wait=False)
+        self.world.scheduler.later(self.rng.uniform(0, 0.6), lambda: self.admin.crash(self.admin.process))
+        await asyncio.sleep(60)
+
+    async def crash_daemon(self) -> None:
+        victim = self.rng.choice(self.world.daemons())
+        self.world.scheduler.later(self.rng.uniform(0, 0.6), lambda: self.admin.crash(victim))
+        await self.back_up()
+        await asyncio.sleep(1)
+
+    async def save_machines(self) -> None:
+        disks = [copy.deepcopy((each.disk.root, each.disk._journal)) for each in self.world.chunkservers]
+        self._machines = self.world.etcd.backup(), disks, self._metadata
+
+    async def roll_back_machines(self) -> None:
+        def roll_back() -> None:
+            processes = [*self.world.processes(), self.admin.process]
+            for process in processes:
+                self.world.kill(process, power=False)
+            etcd, disks, self._metadata = self._machines
+            self.world.etcd.restore(etcd)
+            for machine, saved in zip(self.world.chunkservers, disks, strict=True):
+                machine.disk.root, machine.disk._journal = copy.deepcopy(saved)
+            for process in processes:
+                self.world.scheduler.later(5, process.start)
+
+        self.world.scheduler.later(0, roll_back)
+        await asyncio.sleep(60)
+
+    async def save_metadata(self) -> None:
+        self._metadata = self.admin.back_up_metadata()
+
+    async def restore_metadata(self) -> None:
+        if self._metadata is not None:
+            await self.admin.restore_metadata(self._metadata)
+
+
+@pytest.fixture(autouse=True)
+def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give each piece its own pack, and let damage last."""
+    monkeypatch.setattr(uploader, "PACK_BYTES", 1)
+    monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0.1)
+    monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 1000)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_backup_restores_wrong_data(seed: int) -> None:
+    counts = Run(seed).run()
+    print(dict(counts))
+    assert counts["restored exactly"] >= 2
+
+
+def test_backup_after_a_rollback_of_all_machines_has_the_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    actions = ["back_up", "save_machines", "write", "back_up", "roll_back_machines", "write", "back_up"]
+    assert Run(1, list(actions)).run()["restored exactly"] == 4
+    monkeypatch.setattr(VolumeCuts, "stamp_of", lambda self, version: b"the same in both histories")
+    with pytest.raises(AssertionError, match="instead of"):
+        Run(1, list(actions)).run()

@@ -1,0 +1,235 @@
+"""Test that the collector deletes unused backup data late and nothing else, and that it verifies the rest."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from curve_storage.encryption import Sealer
+from curve_storage.errors import DeadlineExceeded, NotLeader, PermissionDenied, Unavailable
+from curve_storage.snapshotclone import backup_steps, collector, repository, uploader
+from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, BackupHeader
+from curve_storage.snapshotclone.tasks import ENDED
+from curve_storage.units import MiB
+from tests.unit.snapshotclone.rig import Service, Volume
+
+PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES
+
+
+async def two_backups(service: Service, volume: Volume) -> tuple[BackupHeader, BackupHeader]:
+    """Return two backups. The second uses the data pack of the first, but has its own list packs."""
+    volume.fill(0, 1)
+    first = await service.back_up(volume)
+    volume.fill(2)
+    return first, await service.back_up(volume)
+
+
+async def interrupted_backup(service: Service, volume: Volume) -> Any:
+    """Return a backup that has handled the volume's first page and waits for the second."""
+    read, run = volume.read, service.begin(volume)
+
+    async def read_first_page(offset: int, length: int) -> bytes:
+        if offset >= VOLUME_PAGE_BYTES:
+            raise DeadlineExceeded("the volume does not answer")
+        return await read(offset, length)
+
+    volume.read = read_first_page
+    with pytest.raises(DeadlineExceeded):
+        await service.finish(run)
+    volume.read = read
+    return run
+
+
+async def test_data_is_deleted_by_the_second_pass_also_after_a_restart() -> None:
+    service, volume = Service(), Volume()
+    first, second = await two_backups(service, volume)
+    await service.repository.delete_index(first.id)
+    before = set(service.bucket.objects)
+    await service.collect()
+    assert before < set(service.bucket.objects)
+    service.restart()
+    await service.collect()
+    assert sorted(name.split("/")[1][:4] for name in before - set(service.bucket.objects)) == ["chec", "list", "list"]
+    assert await service.restores_to(second, volume.pieces())
+    await service.repository.delete_index(second.id)
+    await service.collect(2)
+    assert not service.bucket.objects
+
+
+async def test_deletion_can_be_undone_between_the_passes() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0)
+    backup = await service.back_up(volume)
+    index = service.bucket.objects[name := f"index/{backup.id}"]
+    for _ in range(3):
+        await service.repository.delete_index(backup.id)
+        await service.collect()
+        service.bucket.objects[name] = index
+        await service.collect()
+    assert await service.restores_to(backup, volume.pieces())
+
+
+async def test_listings_that_never_show_an_index_delete_nothing() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0)
+    first, second = await service.back_up(volume), await service.back_up(volume)
+    await service.repository.delete_index(first.id)
+    service.bucket.hidden = ("index/",)
+    for _ in range(3):
+        service.restart()
+        await service.collect()
+    assert await service.restores_to(second, volume.pieces())
+
+
+@pytest.mark.parametrize("fault", ["damaged", "no key"])
+async def test_unreadable_index_keeps_the_data_of_its_volume_only(fault: str) -> None:
+    service, volume, other = Service(), Volume(), Volume(2)
+    first, second = await two_backups(service, volume)
+    kept = set(service.bucket.names("data-"))
+    other.fill(0)
+    for backup in (first, await service.back_up(other)):
+        await service.repository.delete_index(backup.id)
+    if fault == "damaged":
+        service.bucket.flip(f"index/{second.id}", 200)
+    else:
+        service.repository.sealer = Sealer()
+    await service.collect(3)
+    assert set(service.bucket.names("data-")) == kept
+
+
+@pytest.mark.parametrize("collecting", ["own", "other"])
+async def test_backup_that_runs_for_days_keeps_its_uploads_and_its_deleted_parent(collecting: str) -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0, 1, PAGE)
+    parent = await service.back_up(volume)
+    site = service if collecting == "own" else Service(service.bucket, cluster_id="other")
+    volume.fill(PAGE, 2)
+    run = await interrupted_backup(service, volume)
+    await service.repository.delete_index(parent.id)
+    before = set(service.bucket.objects)
+    for day in range(4):
+        await site.collect()
+        if collecting == "other":
+            service.bucket.objects[f"{min(before).partition('/')[0]}/pack-{day:032x}"] = b"the upload goes on"
+    assert before <= set(service.bucket.objects)
+    assert await service.restores_to(await service.finish(run), volume.pieces())
+
+
+async def test_uploads_of_a_lost_cluster_are_deleted_and_its_backups_stay() -> None:
+    lost, volume = Service(), Volume()
+    volume.fill(0, PAGE)
+    backup, pieces, before = await lost.back_up(volume), volume.pieces(), set(lost.bucket.objects)
+    volume.fill(0, PAGE)
+    run = await interrupted_backup(lost, volume)
+    new = Service(lost.bucket, cluster_id="new")
+    await new.collect(2)
+    assert set(lost.bucket.objects) == before and await new.restores_to(backup, pieces)
+    # The cluster was not lost after all, and notices that its uploads are gone.
+    assert await new.restores_to(await lost.finish(run), volume.pieces())
+
+
+async def test_hourly_backups_do_not_keep_the_collector_from_deleting() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0)
+    backup, run = await service.back_up(volume), None
+    for _ in range(8):
+        volume.fill(0)
+        run = service.begin(volume)
+        await service.collect()
+        old, backup = backup, await service.finish(run)
+        await service.repository.delete_index(old.id)
+    assert len(service.bucket.names("/pack-")) == 3 and run.task.step == ENDED
+
+
+async def test_keys_that_may_not_delete_leave_backups_restorable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(repository, "_DELETE_PAUSES", (0, 0))
+    service, volume = Service(), Volume()
+    first, second = await two_backups(service, volume)
+    await service.repository.delete_index(first.id)
+    service.bucket.refused = {"delete"}
+    with pytest.raises(PermissionDenied, match=r"can still be restored.*AccessDenied"):
+        await service.repository.delete_index(second.id)
+    await service.collect(3)
+    assert await service.repository.list_ids() == {second.id} and await service.restores_to(second, volume.pieces())
+    service.bucket.refused = {"delete", "get"}
+    with pytest.raises(Unavailable):
+        await service.repository.delete_index(second.id)
+
+
+async def test_full_store_gets_space_again() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0)
+    backup = await service.back_up(volume)
+    service.bucket.full = True
+    await service.repository.delete_index(backup.id)
+    await service.collect(2)
+    assert not service.bucket.objects
+
+
+async def test_interrupted_or_deposed_pass_does_not_count_twice() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0)
+    await service.repository.delete_index((await service.back_up(volume)).id)
+    before, write_state = set(service.bucket.objects), service.table.write_state
+
+    async def crash_after_the_series(name: str, state: collector.CollectorState) -> None:
+        if state.cursor:
+            raise NotLeader("deposed")
+        await write_state(name, state)
+
+    service.table.write_state = crash_after_the_series
+    for _ in range(3):
+        with pytest.raises(NotLeader):
+            await service.collect()
+    service.table.write_state = write_state
+    await service.collect()
+    service.table.confirm_leadership.side_effect = NotLeader("deposed")
+    with pytest.raises(NotLeader):
+        await service.collect()
+    assert before <= set(service.bucket.objects)
+
+
+async def test_passes_are_a_day_of_running_time_apart_despite_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    service, volume, hours, sleep = Service(), Volume(), [0.0], asyncio.sleep
+    volume.fill(0)
+    await service.repository.delete_index((await service.back_up(volume)).id)
+
+    async def count(seconds: float) -> None:
+        hours[0] += seconds / 3600
+        await sleep(0)
+
+    monkeypatch.setattr(asyncio, "sleep", count)
+    while service.bucket.objects:
+        service.restart()
+        running, began = asyncio.create_task(service.collector.run()), hours[0]
+        while hours[0] < began + 7 and service.bucket.objects:
+            await sleep(0)
+        running.cancel()
+    assert 48 <= hours[0] < 52
+
+
+@pytest.mark.parametrize(("limit", "passes"), [(100 * MiB, 3), (MiB, 7)])
+async def test_every_pack_is_verified_in_turn_and_damage_is_healed(
+    limit: int, passes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(uploader, "PACK_BYTES", 1)
+    monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 0)
+    monkeypatch.setattr(collector, "MIN_VERIFICATION_PASSES", 3)
+    service, volume = Service(verified_bytes_per_day=limit), Volume()
+    volume.fill(*range(24), length=PIECE_BYTES)
+    await service.back_up(volume)
+    await service.collect()
+    intact = dict(service.bucket.objects)
+    for name in service.bucket.names("/pack-"):
+        service.bucket.flip(name, 1000)
+    await service.collect()
+    assert len(service.bucket.names("damaged-")) < 20
+    await service.collect(passes - 1)
+    assert len(service.bucket.names("damaged-")) == 24
+    healed = await service.back_up(volume)
+    assert healed.uploaded_bytes == healed.stored_bytes
+    service.bucket.objects |= intact
+    await service.collect()
+    assert not service.bucket.names("damaged-")

@@ -1,0 +1,272 @@
+"""Test what backups of volumes read, upload and share, and how they heal damage."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from curve_storage import keyring
+from curve_storage.aio.pacing import ITEMS_PER_STEP
+from curve_storage.encryption import Sealer, WrongKey
+from curve_storage.errors import Aborted, Corruption, DeadlineExceeded, Unavailable
+from curve_storage.keyring import Keyring
+from curve_storage.snapshotclone import backup_steps, context, format, repository, uploader
+from curve_storage.snapshotclone.backup_reader import BackupReader
+from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Index
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB, MiB
+from tests.support.loop_steps import count_per_step
+from tests.unit.snapshotclone.rig import KEYRING, Service, Volume
+
+PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES
+CHUNK = CHUNK_SIZE // PIECE_BYTES
+
+
+@pytest.fixture
+def no_sample(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 0)
+
+
+async def test_small_write_uploads_one_piece_and_unchanged_chunks_are_not_read() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(*range(8), CHUNK, PAGE, length=PIECE_BYTES)
+    first, before = await service.back_up(volume), volume.pieces()
+    volume.write(3 * PIECE_BYTES + 8 * KiB, os.urandom(8 * KiB))
+    volume.read_bytes, size = 0, service.bucket.size()
+    second = await service.back_up(volume)
+    assert service.bucket.size() - size < PIECE_BYTES + 8 * KiB and volume.read_bytes == 8 * PIECE_BYTES
+    assert (second.uploaded_bytes // PIECE_BYTES, second.stored_bytes // PIECE_BYTES) == (1, 10)
+    assert await service.restores_to(first, before) and await service.restores_to(second, volume.pieces())
+
+
+async def test_rewriting_equal_data_or_zeros_uploads_nothing() -> None:
+    """This is what a discard of unused blocks and a rollback to a snapshot look like."""
+    service, volume = Service(), Volume()
+    volume.fill(0, 1, PAGE)
+    await service.back_up(volume)
+    volume.stamps = {index: os.urandom(16) for index in volume.stamps}
+    volume.write(2 * PIECE_BYTES, bytes(MiB))
+    second = await service.back_up(volume)
+    assert not second.uploaded_bytes and await service.restores_to(second, volume.pieces())
+
+
+async def test_cost_of_an_unchanged_volume_does_not_depend_on_its_pages(no_sample: None) -> None:
+    service, volume = Service(), Volume()
+    volume.fill(*range(0, 40 * PAGE, PAGE))
+    await service.back_up(volume)
+    service.bucket.requests.clear()
+    await service.back_up(volume)
+    assert service.bucket.requests["put"] == 2 and service.bucket.requests.total() <= 13
+
+
+async def test_any_range_is_read_with_few_requests() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(PAGE - 3, PAGE - 2, PAGE - 1, PAGE, PAGE + 2, length=PIECE_BYTES)
+    reader, rng = await BackupReader.open(service.repository, (await service.back_up(volume)).id), random.Random(1)
+    start = (PAGE - 4) * PIECE_BYTES
+    whole = await volume.read(start, 8 * PIECE_BYTES)
+    for _ in range(20):
+        first, last = sorted(rng.sample(range(len(whole)), 2))
+        assert await reader.read(start + first, last - first) == whole[first:last]
+    service.bucket.requests.clear()
+    service.bucket.downloaded = 0
+    await reader.read(start, 3 * PIECE_BYTES)
+    assert service.bucket.requests == {"get": 1} and service.bucket.downloaded < 2.01 * PIECE_BYTES
+
+
+@pytest.mark.parametrize("data", [os.urandom(BLOCK_SIZE), b"x" * BLOCK_SIZE], ids=["random", "compressible"])
+async def test_encryption_hides_everything_and_takes_no_space(data: bytes) -> None:
+    volume, services = Volume(), [Service(sealer=Sealer()), Service()]
+    for number in range(30):
+        volume.write(number * (PIECE_BYTES + BLOCK_SIZE), data)
+    stored = [(await service.back_up(volume)).stored_bytes for service in services]
+    plain, encrypted = (b"".join(service.bucket.objects.values()) for service in services)
+    assert stored[0] == stored[1] and len(encrypted) <= 1.01 * len(plain)
+    frame = format.compress(volume.pieces()[0])[:32]
+    assert frame in plain and frame not in encrypted and frame[:4] not in encrypted
+
+
+async def test_rotation_uploads_nothing_and_frees_the_old_key() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0, PAGE)
+    old = await service.back_up(volume)
+    service.repository.sealer = Sealer(rotated := keyring.with_new_key(KEYRING, b"2" * 32))
+    new = await service.back_up(volume)
+    assert (old.key, new.key, new.uploaded_bytes) == ("k1", "k2", 0)
+    service.repository.sealer = Sealer(Keyring("k2", {"k2": rotated.keys["k2"]}))
+    assert await service.restores_to(new, volume.pieces())
+    with pytest.raises(WrongKey, match=f"{old.id}.*'k1'"):
+        await service.repository.read_header(old.id)
+    assert not service.bucket.names("damaged")
+
+
+async def test_encrypted_backup_shares_nothing_with_a_plain_one() -> None:
+    service, volume = Service(sealer=Sealer()), Volume()
+    volume.fill(0)
+    await service.back_up(volume)
+    service.repository.sealer = Sealer(KEYRING, allow_plain=True)
+    second = await service.back_up(volume)
+    assert second.uploaded_bytes == second.stored_bytes > 0
+
+
+async def test_forged_plain_backup_does_not_poison_the_next_one() -> None:
+    service, volume = Service(sealer=Sealer()), Volume()
+    volume.fill(0)
+    index = await service.repository.read_index((await service.back_up(volume)).id)
+    (page,), pack = index.pages, next(iter(index.packs))[:-1] + b"\xff"
+    builder = format.PackBuilder(pack, index.cipher(pack))
+
+    def forge(genuine: format.Piece, data: bytes) -> format.Piece:
+        blobs = (builder.add(format.compress(data)),)
+        return replace(genuine, size=len(data), digest=hashlib.sha256(data).digest(), blobs=blobs)
+
+    pieces = [forge((await service.repository.read_page(index, page))[0], b"!" * PIECE_BYTES)]
+    page = replace(page, listing=forge(page.listing, format.encode_pieces(pieces)), uses=format.uses_of(pieces))
+    await service.repository.write_pack(format.series_of(index.header.id), pack, builder.data)
+    await service.repository.write_index(Index(index.header, index.keys, {pack: len(builder.data)}, [page]))
+    assert await service.restores_to(index.header, {0: b"!" * PIECE_BYTES})
+    assert await service.restores_to(await service.back_up(volume), volume.pieces())
+
+
+@pytest.mark.parametrize("damage", ["bit", "gone", "cut"])
+async def test_next_backup_finds_damage_and_heals_itself_and_older_backups(damage: str) -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0, 1, PAGE)
+    first, objects = await service.back_up(volume), service.bucket.objects
+    (name,) = service.bucket.names("/pack-")
+    if damage == "bit":
+        service.bucket.flip(name, 100)
+    elif damage == "cut":
+        objects[name] = objects[name][:100]
+    else:
+        del objects[name]
+    second = await service.back_up(volume)
+    assert second.uploaded_bytes == second.stored_bytes and len(service.bucket.names("damaged")) == 1
+    assert await service.restores_to(second, volume.pieces()) and await service.restores_to(first, volume.pieces())
+    await service.repository.delete_index(second.id)
+    with pytest.raises(Corruption, match=name):
+        await service.restores_to(first, volume.pieces())
+
+
+async def test_repeated_restore_of_a_damaged_backup_fails_without_downloading_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(uploader, "PACK_BYTES", 1)
+    service, volume = Service(), Volume()
+    volume.fill(*range(10), length=PIECE_BYTES)
+    backup = await service.back_up(volume)
+    service.bucket.flip(name := service.bucket.names("/pack-")[-1], 100)
+    with pytest.raises(Corruption, match=name):
+        await service.restores_to(backup, volume.pieces())
+    service.bucket.downloaded = 0
+    with pytest.raises(Corruption, match=name):
+        await (await BackupReader.open(service.repository, backup.id)).check_known_damage()
+    assert service.bucket.downloaded < 3 * PIECE_BYTES
+
+
+async def test_loss_of_one_list_pack_loses_nothing() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0, PAGE)
+    backup = await service.back_up(volume)
+    for name in service.bucket.names("/list-"):
+        intact = service.bucket.objects.pop(name)
+        assert await service.restores_to(backup, volume.pieces())
+        service.bucket.objects[name] = intact
+
+
+async def test_wrong_listing_neither_causes_an_upload_nor_counts_as_damage() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0)
+    await service.back_up(volume)
+    service.bucket.hidden = ("",)
+    assert not (await service.back_up(volume)).uploaded_bytes and not service.bucket.names("damaged")
+
+
+async def test_backup_fails_if_the_store_keeps_losing_its_uploads(monkeypatch: pytest.MonkeyPatch) -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0)
+    put, run = service.bucket.put, service.begin(volume)
+    monkeypatch.setattr(service.bucket, "put", lambda name, data: put(name, b"" if "/pack-" in name else data))
+    for error in (Aborted, Aborted, Corruption):
+        with pytest.raises(error, match="has lost"):
+            await service.finish(run)
+    assert not service.bucket.names("index/")
+
+
+async def test_interrupted_backup_continues_where_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(format.in_batches, "__defaults__", (PIECE_BYTES,))
+    service, volume = Service(parallel_chunks=1), Volume()
+    volume.fill(0, PAGE, PAGE + 1, PAGE + 2, 2 * PAGE)
+    read, run = volume.read, service.begin(volume)
+
+    async def fail_at_the_fourth(offset: int, length: int) -> bytes:
+        if volume.read_bytes == 3 * BLOCK_SIZE:
+            raise DeadlineExceeded("the volume does not answer")
+        return await read(offset, length)
+
+    volume.read = fail_at_the_fourth
+    for _ in range(2):
+        with pytest.raises(DeadlineExceeded):
+            await service.finish(run)
+    volume.read = read
+    service.restart()
+    backup = await service.finish(service.resume(volume, run.task.id))
+    assert volume.read_bytes == 5 * BLOCK_SIZE and backup.uploaded_bytes == backup.stored_bytes
+    assert await service.restores_to(backup, volume.pieces())
+
+
+async def test_long_backups_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(context, "MAX_UPLOADS", 1)
+    monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0)
+    service, large, small = Service(), Volume(1), Volume(2)
+    large.fill(*range(0, 6 * PAGE, PAGE))
+    small.fill(0)
+    slow = asyncio.create_task(service.back_up(large))
+    await asyncio.sleep(0)
+    await service.back_up(small)
+    assert not slow.done() and await service.restores_to(await slow, large.pieces())
+
+
+async def test_overwritten_volume_does_not_keep_mostly_unused_packs(
+    monkeypatch: pytest.MonkeyPatch, no_sample: None
+) -> None:
+    """Each round leaves one more piece alone, which would pin that round's whole pack."""
+    monkeypatch.setattr(uploader, "PACK_BYTES", 16 * BLOCK_SIZE)
+    service, volume = Service(), Volume()
+    for first in range(14):
+        volume.fill(*range(first, 16))
+        backup = await service.back_up(volume)
+        assert backup.uploaded_bytes <= 2.1 * (16 - first) * BLOCK_SIZE
+    packs = (await service.repository.read_index(backup.id)).packs
+    assert sum(size for pack, size in packs.items() if pack.startswith(format.DATA_PACK)) < 3 * backup.stored_bytes
+    assert await service.restores_to(backup, volume.pieces())
+
+
+async def test_many_packs_are_compared_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The event loop must stay free to renew the service's lease."""
+    packs = {format.DATA_PACK + number.to_bytes(16): 1 for number in range(6 * ITEMS_PER_STEP)}
+    index, objects = Index(format.BackupHeader(id=""), {}, packs), dict.fromkeys(map(repository.pack_name, packs), 1)
+    with count_per_step(monkeypatch, repository, "pack_name") as calls:
+        assert not await Service().repository.find_unusable(index, objects)
+    assert sum(calls) >= len(packs) and max(calls) <= 2 * ITEMS_PER_STEP
+
+
+async def test_probe_notices_a_store_that_does_not_keep_list_or_return_objects(monkeypatch: pytest.MonkeyPatch) -> None:
+    service = Service()
+    bucket, probe = service.bucket, service.repository.probe
+    assert await probe() is None and not bucket.objects
+    bucket.refused = {"delete"}
+    assert await probe() is None
+    bucket.refused = {"put"}
+    assert "AccessDenied" in (await probe()).what
+    bucket.refused, bucket.hidden = set(), ("",)
+    with pytest.raises(Unavailable, match="does not list"):
+        await probe()
+    bucket.hidden, get = (), bucket.get
+    monkeypatch.setattr(bucket, "get", lambda name, offset, length: get(name, 0, 1000))
+    with pytest.raises(Unavailable, match="requested range"):
+        await probe()
