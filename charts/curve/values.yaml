@@ -113,8 +113,8 @@ cluster:
   # change after the installation.
   name: curve
 
-  # The spec of the CurveCluster (see `kubectl explain curvecluster.spec`). To enable backups of volumes, set bucket,
-  # endpoint and secretRef in snapShotClone.s3. To run the web dashboard, set dashboard.enabled.
+  # The spec of the CurveCluster (see `kubectl explain curvecluster.spec`). To back up data and metadata, set bucket,
+  # endpoint and secretRef in backup.s3. To run the web dashboard, set dashboard.enabled.
   spec:
     storage:
       # All Linux nodes are used unless you set nodeSelector, nodes or volumeClaimSets.

@@ -14,8 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from curve_storage.coordination import snapshot
-from curve_storage.mds.state.records import PREFIX
 from e2e.lifecycle import certificates, settings
 from e2e.lifecycle.installation import BUCKET, IN_S3, SMALL_DISK, LifecycleInstallation
 from e2e.smoke import faults
@@ -187,39 +185,26 @@ def lose_node(site: LifecycleInstallation) -> None:
     site.wait("node rejoined, with no taints or stale volumes", clean)
 
 
-def back_up(site: LifecycleInstallation) -> None:
-    """Take a scheduled backup to S3, then one to a PVC on a local disk, and then disable backups."""
-    box, node, path = site.kube_cluster, site.kube_cluster.nodes()[0].name, "/var/lib/curve/backups"
-    directory = _host_path(site, node, path)
-    directory.mkdir(exist_ok=True)
-    kind = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
-    here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
-    volume = {
-        "capacity": {"storage": "1Gi"},
-        "local": {"path": path},
-        "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}},
-    }
-    wanted = {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": "backups"}
-    named = {"name": "backups", "namespace": NAMESPACE}
-    box.apply(
-        {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "backups"}, "spec": kind | volume},
-        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": named, "spec": kind | wanted},
-    )
-    etcd = site.installation.values["cluster"]["spec"].setdefault("etcd", {})
-
-    def until_one_is_in(where: Path, place: dict[str, Any]) -> None:
-        before, earlier = site.status().get("lastBackup"), set(where.glob("*.db"))
-        etcd["backup"] = {"schedule": "* * * * *", **place}
-        site.installation.release()
-        site.wait("a backup", lambda: site.status().get("lastBackup") != before and set(where.glob("*.db")) - earlier)
-        newest = max(set(where.glob("*.db")) - earlier)
-        assert snapshot.read(newest.read_bytes(), PREFIX.encode(), where=str(newest)), f"{newest} has no metadata"
-
-    until_one_is_in(box.paths.cluster_dir / "s3" / BUCKET / "backups", _IN_BUCKET)
-    until_one_is_in(directory, {"volumeClaim": "backups"})
-    del etcd["backup"]
+def _set_backup_target(site: LifecycleInstallation, **metadata: int) -> None:
+    site.installation.values["cluster"]["spec"]["backup"] = {**_IN_BUCKET, "metadata": metadata}
     site.installation.release()
-    site.kubectl("delete", "pvc/backups", "pv/backups")
+    site.wait("a metadata backup", lambda: site.condition("BackedUp").get("status") == "True")
+    site.await_healthy()
+
+
+def _remove_backup_target(site: LifecycleInstallation) -> None:
+    del site.installation.values["cluster"]["spec"]["backup"]
+    site.installation.release()
+    site.wait("no backup target", lambda: site.condition("BackedUp").get("reason") == "NoBackupTarget")
+
+
+def back_up(site: LifecycleInstallation) -> None:
+    """Add a backup target, wait until newer metadata backups have replaced the first one, and remove the target."""
+    directory = site.kube_cluster.paths.cluster_dir / "s3" / BUCKET / "backups/metadata-backups"
+    _set_backup_target(site, intervalSeconds=10, keep=2)
+    before, first = site.status()["lastBackup"], min(directory.glob("*.0"))
+    site.wait("newer backups", lambda: site.status()["lastBackup"] != before and not first.exists())
+    _remove_backup_target(site)
 
 
 def restore(site: LifecycleInstallation) -> None:
@@ -234,28 +219,19 @@ def restore(site: LifecycleInstallation) -> None:
     _lose_etcd(site, partial(through, "<", "restore", "-"))
 
 
-def restore_by_job(site: LifecycleInstallation) -> None:
-    """Back up the metadata to S3, destroy etcd, and restore it, using Jobs created from the operator's CronJobs."""
-    etcd = site.installation.values["cluster"]["spec"].setdefault("etcd", {})
-    etcd["backup"] = {"schedule": "0 0 29 2 *", **_IN_BUCKET}
-    site.installation.release()
+def restore_from_target(site: LifecycleInstallation) -> None:
+    """Back up the metadata to the backup target, destroy etcd, and restore it from there as the guide does."""
+    _set_backup_target(site)
+    site.kube_cluster.kubectl(*site.curve_command("metadata", "backup"), stdin="")
 
-    def job(kind: str) -> None:
-        name = f"{kind}-now"
-        site.wait(f"Job {name} made", lambda: site.kubectl("create", "job", name, f"--from=cronjob/{CLUSTER}-{kind}"))
+    def restore_newest() -> None:
+        # The operator restarts the service after it has recreated etcd.
+        site.wait("the service has restarted", lambda: site.condition("SnapShotCloneReady").get("status") == "True")
+        command = ("curve", "metadata", "restore", "--service-config", "/etc/curve/snapshotclone.yaml")
+        site.kubectl("exec", f"{CLUSTER}-snapshotclone-0", "--", *command, timeout=600)
 
-        def ended() -> list[str]:
-            conditions = site.kube_cluster.get("job", name, "-n", NAMESPACE)["status"].get("conditions", [])
-            return [each["type"] for each in conditions if each["type"] in ("Complete", "Failed")]
-
-        site.wait(f"Job {name} has ended", ended)
-        assert ended() == ["Complete"], site.kubectl("logs", f"job/{name}")
-        site.kubectl("delete", "job", name)
-
-    job("backup")
-    _lose_etcd(site, partial(job, "restore"))
-    del etcd["backup"]
-    site.installation.release()
+    _lose_etcd(site, restore_newest)
+    _remove_backup_target(site)
 
 
 def _lose_etcd(site: LifecycleInstallation, restore_backup: Callable[[], None]) -> None:
@@ -302,6 +278,6 @@ SCENARIOS = (
     Scenario("backup", "back up on a schedule", back_up),
     Scenario("restore", "lose all of etcd, and restore it", restore),
     Scenario("settings", "change every allowed setting", change_settings),
-    Scenario("restore-job", "lose it again, and restore by Job", restore_by_job),
+    Scenario("restore-target", "lose it again, and restore from S3", restore_from_target),
     Scenario("remove-disk", "take a disk out", remove_disk),
 )

@@ -132,12 +132,12 @@ def configure_backups(box: KubeCluster, installation: Installation) -> None:
     secret = {"name": "volume-backups", "namespace": NAMESPACE}
     box.apply({"apiVersion": "v1", "kind": "Secret", "metadata": secret, "stringData": S3_KEYS})
     s3 = {"bucket": "backups", "path": BACKUP_PATH, "endpoint": S3_ENDPOINT, "secretRef": {"name": secret["name"]}}
-    installation.values["cluster"]["spec"]["snapShotClone"] = {"s3": s3}
+    installation.values["cluster"]["spec"]["backup"] = {"s3": s3}
     installation.release()
 
 
 def await_backup_service(box: KubeCluster) -> None:
-    condition = ("--for=condition=SnapShotCloneReady", "--timeout=5m")
+    condition = ("--for=condition=BackedUp", "--timeout=5m")
     box.kubectl("wait", "-n", NAMESPACE, f"curvecluster/{CLUSTER}", *condition, timeout=330)
 
 

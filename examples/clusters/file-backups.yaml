@@ -10,6 +10,7 @@ spec:
   snapShotClone:
     # This ServiceAccount has a workload identity for the bucket below and for the buckets of the file systems.
     serviceAccountName: backups
+  backup:
     s3:
       bucket: backups
       region: eu-west-1

@@ -1,4 +1,4 @@
-# A cluster that can back up its volumes to S3. See docs/how-to/back-up-volumes.md.
+# A cluster that backs up its metadata to S3, and can back up its volumes there. See docs/how-to/back-up.md.
 apiVersion: operator.curve.io/v1
 kind: CurveCluster
 metadata:
@@ -7,6 +7,8 @@ metadata:
 spec:
   snapShotClone:
     bytesPerSecond: 64Mi
+  backup:
+    metadata: {intervalSeconds: 1800, keep: 96}  # By default, every hour, and the newest 48 are kept.
     s3:
       bucket: backups
       path: curve

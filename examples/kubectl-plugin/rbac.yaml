@@ -30,7 +30,7 @@ rules:
   verbs: [get, create]
 - apiGroups: ["", apps, batch, networking.k8s.io, policy]
   resources:
-    [cronjobs, daemonsets, deployments, jobs, networkpolicies, poddisruptionbudgets, resourcequotas, services, statefulsets]
+    [daemonsets, deployments, jobs, networkpolicies, poddisruptionbudgets, resourcequotas, services, statefulsets]
   verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

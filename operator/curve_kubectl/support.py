@@ -19,7 +19,7 @@ from curve_storage.errors import CurveError
 _WORKLOADS = {
     "v1": ("services", "resourcequotas"),
     "apps/v1": ("deployments", "statefulsets", "daemonsets"),
-    "batch/v1": ("jobs", "cronjobs"),
+    "batch/v1": ("jobs",),
     "networking.k8s.io/v1": ("networkpolicies",),
     "policy/v1": ("poddisruptionbudgets",),
 }

@@ -28,6 +28,8 @@ STORE_APPLICATION = "curve-objectserver"
 It differs from that of the cluster's daemons, so that deleting a cluster's objects does not select them.
 """
 OBJECT_SERVER = "objectserver"
+NO_BACKUP_TARGET = "NoBackupTarget"
+"""The reason of the condition BackedUp without `spec.backup`. That is a choice, so it does not degrade the cluster."""
 FS_WORKER = "fs-worker"
 DASHBOARD = "dashboard"
 DASHBOARD_PORT = 8080
@@ -133,11 +135,6 @@ def dashboard_name(cluster: str) -> str:
 def dashboard_viewer(cluster: str) -> str:
     """Return the name of the ServiceAccount as which administrators without a token sign in to the dashboard."""
     return f"{dashboard_name(cluster)}-viewer"
-
-
-def backup_request(cluster: str) -> str:
-    """Return the name of the ConfigMap with which the dashboard asks the operator for a backup of the metadata."""
-    return f"{cluster}-backup-request"
 
 
 def added_store(filesystem: str, number: int) -> str:

@@ -71,7 +71,7 @@ PLACEMENT = {
 }
 ONE_NODE: dict[str, Any] = {"name": "n0", "zone": "a"}
 
-BACKUP = "the CronJob is updated and existing backups are kept"
+BACKUP = "the snapshotclone service restarts, and existing backups are kept"
 S3_CONNECTION = {
     "caBundle": "pem",
     "addressingStyle": "virtual",
@@ -171,8 +171,7 @@ EDITS = (
     Edit("etcd.replaceAfter", 20, why="no member is removed unless the others have a majority"),
     Edit("etcd.endpoints", ["a:2379"], "cannot move between its own etcd"),
     Edit("etcd.endpoints", [], why="the same as none"),
-    Edit("etcd.backup", {"schedule": "7 * * * *", "keep": 3, "s3": TO_S3}, why=BACKUP),
-    Edit("etcd.backup.volumeClaim", "safe", why=BACKUP),
+    Edit("backup", {"metadata": {"intervalSeconds": 600, "keep": 3}, "s3": TO_S3}, why=BACKUP),
     Edit("etcd.volumeClaim.size", "8Gi", "etcd.volumeClaim cannot change"),
     Edit("etcd.volumeClaim.storageClassName", "fast", "etcd.volumeClaim cannot change"),
     Edit("etcd.peerPort", 2390, "etcd.peerPort cannot change"),

@@ -24,7 +24,7 @@ from curve_storage.feature_level import LEVEL
 Manifest = dict[str, Any]
 NODES = [Node(f"n{index}", {"kubernetes.io/arch": "arm64"}) for index in range(3)]
 MDS = MdsView(cluster_id="c-1", health="healthy", level=LEVEL)
-TEMPLATES = {"backup", "dashboard", "elected", "etcd", "fs-worker", "objectserver", "replicas"}
+TEMPLATES = {"dashboard", "elected", "etcd", "fs-worker", "objectserver", "replicas"}
 """The templates that contain pods. `workloads` must cover all of them."""
 
 
@@ -52,11 +52,10 @@ def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Man
 
 
 def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
-    """Return the workloads of a cluster, its backups, its deletion, and its object servers."""
+    """Return the workloads of a cluster, its deletion, and its object servers."""
     directory = Path(curve_operator.__file__).with_name("templates")
     with_pods = {path.name.split(".")[0] for path in directory.iterdir() if "containers:" in path.read_text()}
     assert with_pods == TEMPLATES, "a template with pods was added or removed; update TEMPLATES and workloads()"
-    spec = {**spec, "etcd": {"backup": {"volumeClaim": "safe"}, **spec.get("etcd", {})}}
     resource, settings = _cluster(spec, namespace)
     made = cluster_objects(spec, namespace)
     filesystem = {"metadata": {**resource["metadata"], "name": "shared"}, "spec": {}}
@@ -66,7 +65,6 @@ def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
     objectserver.plan_object_servers(parse_filesystem(filesystem), settings, seen, datetime.now(UTC), plan)
     found = [
         *made,
-        *({**item, "spec": item["spec"]["jobTemplate"]["spec"]} for item in made if item["kind"] == "CronJob"),
         *(dict(action.manifest) for action in plan.actions if isinstance(action, Apply)),
         *deletion.wipe_jobs(settings, ObservedCluster(resource, _by_name(made), nodes=NODES)),
     ]

@@ -180,98 +180,6 @@ spec:
                         pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
                         type: string
                     type: object
-                  backup:
-                    description: Scheduled backups of the metadata. Disabled by default
-                    properties:
-                      schedule:
-                        default: '@hourly'
-                        description: Backup schedule in CronJob syntax
-                        maxLength: 128
-                        pattern: ^(@(hourly|daily|midnight|weekly|monthly|yearly|annually)|([0-9A-Za-z*?,/-]+ +){4}[0-9A-Za-z*?,/-]+)$
-                        type: string
-                      keep:
-                        default: 48
-                        description: Number of most recent backups to keep
-                        maximum: 100000
-                        minimum: 1
-                        type: integer
-                      volumeClaim:
-                        maxLength: 253
-                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
-                        type: string
-                        description: Name of a PersistentVolumeClaim in this namespace for the backups. It must
-                          not be stored in this cluster
-                      s3:
-                        description: S3 bucket for the backups, as an alternative to volumeClaim
-                        properties:
-                          caBundle:
-                            maxLength: 65536
-                            type: string
-                            description: CA certificates of the server in PEM format, if its CA is private
-                          addressingStyle:
-                            enum: &id001
-                            - virtual
-                            - path
-                            type: string
-                            description: Whether the bucket is named in the host name or in the path (the default)
-                          proxy:
-                            maxLength: 512
-                            pattern: ^https?://\S+$
-                            type: string
-                            description: URL of an HTTP proxy
-                          serverSideEncryption:
-                            enum: &id002
-                            - AES256
-                            - aws:kms
-                            type: string
-                            description: The encryption to request for every upload
-                          kmsKeyId:
-                            maxLength: 2048
-                            type: string
-                            description: The key for aws:kms
-                          timeoutSeconds:
-                            maximum: 9999
-                            minimum: 1
-                            type: integer
-                            description: Request timeout; the default is 30
-                          bucket:
-                            description: Name of an existing bucket
-                            maxLength: 255
-                            pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
-                            type: string
-                          path:
-                            maxLength: 512
-                            pattern: ^\S*$
-                            type: string
-                            description: Key prefix within the bucket
-                          endpoint:
-                            maxLength: 512
-                            pattern: ^https?://\S+$
-                            type: string
-                            description: URL of the S3 server. Defaults to Amazon S3
-                          region:
-                            maxLength: 64
-                            type: string
-                            description: Region of the bucket
-                          secretRef:
-                            description: S3 credentials. If unset, the node's IAM role is used
-                            properties:
-                              name:
-                                description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
-                                  A file system also uses AWS_SESSION_TOKEN if it is present
-                                maxLength: 253
-                                pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
-                                type: string
-                            required: &id003
-                            - name
-                            type: object
-                        required: &id004
-                        - bucket
-                        type: object
-                    type: object
-                    x-kubernetes-validations:
-                    - message: 'etcd.backup needs exactly one destination: set either volumeClaim or s3'
-                      rule: has(self.volumeClaim) != has(self.s3)
                   clientPort:
                     default: 2379
                     maximum: 65535
@@ -431,6 +339,99 @@ spec:
                 type: string
                 description: If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the
                   daemons' data from the nodes
+              backup:
+                description: Target for the backups of volumes and shared files. The metadata is backed up to it
+                  automatically
+                properties:
+                  s3:
+                    description: S3 bucket outside this cluster
+                    properties:
+                      caBundle:
+                        maxLength: 65536
+                        type: string
+                        description: CA certificates of the server in PEM format, if its CA is private
+                      addressingStyle:
+                        enum:
+                        - virtual
+                        - path
+                        type: string
+                        description: Whether the bucket is named in the host name or in the path (the default)
+                      proxy:
+                        maxLength: 512
+                        pattern: ^https?://\S+$
+                        type: string
+                        description: URL of an HTTP proxy
+                      serverSideEncryption:
+                        enum:
+                        - AES256
+                        - aws:kms
+                        type: string
+                        description: The encryption to request for every upload
+                      kmsKeyId:
+                        maxLength: 2048
+                        type: string
+                        description: The key for aws:kms
+                      timeoutSeconds:
+                        maximum: 9999
+                        minimum: 1
+                        type: integer
+                        description: Request timeout; the default is 30
+                      bucket:
+                        description: Name of an existing bucket
+                        maxLength: 255
+                        pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
+                        type: string
+                      path:
+                        maxLength: 512
+                        pattern: ^\S*$
+                        type: string
+                        description: Key prefix within the bucket
+                      endpoint:
+                        maxLength: 512
+                        pattern: ^https?://\S+$
+                        type: string
+                        description: URL of the S3 server. Defaults to Amazon S3
+                      region:
+                        maxLength: 64
+                        type: string
+                        description: Region of the bucket
+                      secretRef:
+                        description: S3 credentials. If unset, the node's IAM role is used
+                        properties:
+                          name:
+                            description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+                              A file system also uses AWS_SESSION_TOKEN if it is present
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                    required:
+                    - bucket
+                    type: object
+                  metadata:
+                    description: The periodic backups of the cluster's metadata.
+                    properties:
+                      intervalSeconds:
+                        default: 3600
+                        description: Time between two backups
+                        maximum: 86400
+                        minimum: 10
+                        type: integer
+                      keep:
+                        default: 48
+                        description: Number of most recent backups to keep
+                        maximum: 1000
+                        minimum: 1
+                        type: integer
+                    type: object
+                    default:
+                      intervalSeconds: 3600
+                      keep: 48
+                required:
+                - s3
+                type: object
               snapShotClone:
                 description: The service that makes backups and copies volumes. It always runs
                 properties:
@@ -473,67 +474,6 @@ spec:
                     maximum: 7
                     minimum: 1
                     type: integer
-                  s3:
-                    description: S3 bucket for the backups of volumes and shared files
-                    properties:
-                      caBundle:
-                        maxLength: 65536
-                        type: string
-                        description: CA certificates of the server in PEM format, if its CA is private
-                      addressingStyle:
-                        enum: *id001
-                        type: string
-                        description: Whether the bucket is named in the host name or in the path (the default)
-                      proxy:
-                        maxLength: 512
-                        pattern: ^https?://\S+$
-                        type: string
-                        description: URL of an HTTP proxy
-                      serverSideEncryption:
-                        enum: *id002
-                        type: string
-                        description: The encryption to request for every upload
-                      kmsKeyId:
-                        maxLength: 2048
-                        type: string
-                        description: The key for aws:kms
-                      timeoutSeconds:
-                        maximum: 9999
-                        minimum: 1
-                        type: integer
-                        description: Request timeout; the default is 30
-                      bucket:
-                        description: Name of an existing bucket
-                        maxLength: 255
-                        pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
-                        type: string
-                      path:
-                        maxLength: 512
-                        pattern: ^\S*$
-                        type: string
-                        description: Key prefix within the bucket
-                      endpoint:
-                        maxLength: 512
-                        pattern: ^https?://\S+$
-                        type: string
-                        description: URL of the S3 server. Defaults to Amazon S3
-                      region:
-                        maxLength: 64
-                        type: string
-                        description: Region of the bucket
-                      secretRef:
-                        description: S3 credentials. If unset, the node's IAM role is used
-                        properties:
-                          name:
-                            description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
-                              A file system also uses AWS_SESSION_TOKEN if it is present
-                            maxLength: 253
-                            pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
-                            type: string
-                        required: *id003
-                        type: object
-                    required: *id004
-                    type: object
                   bytesPerSecond:
                     maxLength: 32
                     pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
@@ -677,7 +617,7 @@ spec:
                                 maximum: 100
                                 minimum: 1
                                 type: integer
-                            required: &id005
+                            required: &id001
                             - name
                             type: object
                           maxItems: 64
@@ -705,7 +645,7 @@ spec:
                                   of a size. If the file system holds other data, at least a fifth of it stays free
                             type: object
                             x-kubernetes-validations:
-                            - &id006
+                            - &id002
                               message: set either size or percentage of a directory, not both
                               rule: '!(has(self.size) && has(self.percentage))'
                           maxItems: 64
@@ -732,7 +672,7 @@ spec:
                           maximum: 100
                           minimum: 1
                           type: integer
-                      required: *id005
+                      required: *id001
                       type: object
                     maxItems: 64
                     type: array
@@ -759,7 +699,7 @@ spec:
                             a size. If the file system holds other data, at least a fifth of it stays free
                       type: object
                       x-kubernetes-validations:
-                      - *id006
+                      - *id002
                     maxItems: 64
                     type: array
                   volumeClaimSets:
@@ -1202,7 +1142,7 @@ spec:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
-                      enum: &id007
+                      enum: &id003
                       - Waiting
                       - Preparing
                       - Formatting
@@ -1226,7 +1166,7 @@ spec:
                     removedAt:
                       description: Time at which the disk was removed from spec
                       type: string
-                  required: &id008
+                  required: &id004
                   - name
                   - node
                   - path
@@ -1254,7 +1194,7 @@ spec:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
-                      enum: *id007
+                      enum: *id003
                       type: string
                     progress:
                       description: Percentage of the chunk files that have been preallocated
@@ -1272,7 +1212,7 @@ spec:
                     removedAt:
                       description: Time at which the disk was removed from spec
                       type: string
-                  required: *id008
+                  required: *id004
                   type: object
                 type: array
               metaserversReleased:
@@ -1293,13 +1233,13 @@ spec:
                     state:
                       description: For a former member, Removed means that its data will be deleted, and Kept that
                         it will not
-                      enum: &id009
+                      enum: &id005
                       - Voter
                       - Learner
                       - Removed
                       - Kept
                       type: string
-                  required: &id010
+                  required: &id006
                   - name
                   - node
                   type: object
@@ -1318,9 +1258,9 @@ spec:
                     state:
                       description: For a former member, Removed means that its data will be deleted, and Kept that
                         it will not
-                      enum: *id009
+                      enum: *id005
                       type: string
-                  required: *id010
+                  required: *id006
                   type: object
                 type: array
               copysets:

@@ -56,7 +56,7 @@ def render(backups: Sequence[pb.Backup], options: argparse.Namespace) -> str:
     if not matching:
         raise NotFound(
             f"none of the {len(backups)} backup(s) in the bucket is a complete backup of a matching PVC",
-            todo="Check the bucket and path in spec.snapShotClone.s3, and see `curve backup list`",
+            todo="Check the bucket and path in spec.backup.s3, and see `curve backup list`",
         )
     clusters = {each.cluster_id: f"{each.cluster_id} (latest: {_describe(each)})" for each in matching}
     if len(clusters) > 1:

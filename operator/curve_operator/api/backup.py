@@ -1,33 +1,22 @@
-"""The model of `spec.etcd.backup`, for metadata backups."""
+"""The model of `spec.backup`, the target of all backups."""
 
 from __future__ import annotations
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
-from curve_operator.api.base import CRON_SCHEDULE, ApiModel, rule, rules
+from curve_operator.api.base import ApiModel
 from curve_operator.api.s3 import S3Bucket
 
-_NAME = r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
+
+class MetadataBackups(ApiModel):
+    """The periodic backups of the cluster's metadata."""
+
+    interval_seconds: int = Field(default=3600, ge=10, le=86400, description="Time between two backups")
+    keep: int = Field(default=48, ge=1, le=1000, description="Number of most recent backups to keep")
 
 
 class Backup(ApiModel):
-    """Scheduled backups of the cluster's metadata."""
+    """The target for the backups of volumes, shared files and the cluster's metadata."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            rule(
-                "has(self.volumeClaim) != has(self.s3)",
-                "etcd.backup needs exactly one destination: set either volumeClaim or s3",
-            )
-        )
-    )
-    schedule: CRON_SCHEDULE = Field(default="@hourly", description="Backup schedule in CronJob syntax")
-    keep: int = Field(default=48, ge=1, le=100000, description="Number of most recent backups to keep")
-    volume_claim: str | None = Field(
-        default=None,
-        max_length=253,
-        pattern=_NAME,
-        description="Name of a PersistentVolumeClaim in this namespace for the backups. It must not be stored in this "
-        "cluster",
-    )
-    s3: S3Bucket | None = Field(default=None, description="S3 bucket for the backups, as an alternative to volumeClaim")
+    s3: S3Bucket = Field(description="S3 bucket outside this cluster")
+    metadata: MetadataBackups = MetadataBackups()

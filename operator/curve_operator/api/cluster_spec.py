@@ -22,7 +22,6 @@ from curve_operator.api.base import (
     rule,
     rules,
 )
-from curve_operator.api.s3 import S3Bucket
 
 IMMUTABLE = "self == oldSelf"
 ZONE = Annotated[str, Field(max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")]
@@ -175,7 +174,6 @@ class Etcd(Daemon):
         default=None,
         description="Store the members' data on PersistentVolumeClaims instead of in host directories",
     )
-    backup: Backup | None = Field(default=None, description="Scheduled backups of the metadata. Disabled by default")
     client_port: PORT = 2379
     peer_port: PORT = 2380
 
@@ -431,7 +429,6 @@ class SnapShotClone(Daemon):
     """The snapshotclone service, which makes backups and full copies of volumes."""
 
     count: int = Field(default=1, ge=1, le=7, description="Number of pods, of which one is active")
-    s3: S3Bucket | None = Field(default=None, description="S3 bucket for the backups of volumes and shared files")
     bytes_per_second: QUANTITY | None = Field(
         default=None, description="Limit on the data that all tasks together transfer. Defaults to 128Mi"
     )
@@ -532,6 +529,10 @@ class ClusterSpec(ApiModel):
         default=None,
         description="If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the daemons' "
         "data from the nodes",
+    )
+    backup: Backup | None = Field(
+        default=None,
+        description="Target for the backups of volumes and shared files. The metadata is backed up to it automatically",
     )
     snap_shot_clone: SnapShotClone | None = Field(
         default=None, description="The service that makes backups and copies volumes. It always runs"

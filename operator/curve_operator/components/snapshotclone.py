@@ -6,11 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from curve_operator import names
+from curve_operator.api.backup import MetadataBackups
 from curve_operator.api.cluster_spec import SnapShotClone
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components import mds
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
-from curve_operator.model.actions import ConditionUpdate, Plan
+from curve_operator.model.actions import ConditionUpdate, Delete, Plan
 from curve_operator.model.daemon_config import TLS, dump, merge
 from curve_operator.model.observed import component_of
 from curve_operator.model.placement import ClusterLayout
@@ -31,9 +32,10 @@ _FILE = f"{NAME}.yaml"
 
 
 def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
-    """Parse `spec.snapShotClone`."""
+    """Parse `spec.snapShotClone` and `spec.backup`."""
     section = reader.spec.snap_shot_clone or SnapShotClone()
-    s3 = section.s3
+    backup = reader.spec.backup
+    s3 = backup.s3 if backup else None
     if section.port == section.http_port:
         reader.problems.append(f"snapShotClone.port and snapShotClone.httpPort are both {section.port}: give two ports")
     options = {"endpoint": s3.endpoint, "region": s3.region, **s3.connection_options()} if s3 else {}
@@ -45,6 +47,7 @@ def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
         location=f"s3://{s3.bucket}/{(s3.path or '').strip('/')}" if s3 else "",
         store_options={key: value for key, value in options.items() if value},
         credentials_secret=s3.secret_ref.name if s3 and s3.secret_ref else "",
+        metadata=backup.metadata if backup else MetadataBackups(),
         users_secret=section.rest_users_secret or "",
         account=section.service_account_name or "default",
         bytes_per_second=section.bytes_per_second or "",
@@ -83,6 +86,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         creation_blocker="" if earlier[mds.NAME].serves else "the MDS to serve before the snapshotclone service starts",
         pods=lambda name: [pod for pod in observed.pods if component_of(pod) == NAME],
     )
+    _plan_replacement(context, plan)
     ready = count(context).ready
     if ready >= desired.count and not done:
         # Whoever adds a bucket waits for this condition, so pods without that bucket must not satisfy it.
@@ -101,6 +105,16 @@ def count(context: PlanContext) -> DaemonCount:
 
 def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
     return []
+
+
+def _plan_replacement(context: PlanContext, plan: Plan) -> None:
+    """Remove the evicted pods of failed nodes, which a StatefulSet would wait for. The election fences them."""
+    observed = context.observed
+    for pod in observed.pods:
+        metadata, node = pod["metadata"], observed.nodes_by_name.get((pod.get("spec") or {}).get("nodeName", ""))
+        if component_of(pod) == NAME and metadata.get("deletionTimestamp") and node is not None and not node.ready:
+            why = f"{metadata['name']} cannot terminate, because node {node.name} is not ready"
+            plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", ""), force=True))
 
 
 def _ports(desired: SnapshotCloneSettings) -> dict[str, int]:
@@ -123,7 +137,7 @@ def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
         domain=f"{name}.{settings.namespace}.svc",
         replicas=desired.count,
         image=settings.image,
-        pods=desired.pods,
+        pods=manifests.with_quick_eviction(desired.pods),
         account=desired.account,
         affinity=manifests.affinity(settings, NAME, desired.pods),
         resources=desired.pods.resources or (REQUESTS if desired.location else _REQUESTS_WITHOUT_BACKUPS),
@@ -150,6 +164,7 @@ def _configuration(settings: ClusterSettings, desired: SnapshotCloneSettings, en
         config["tls"] = TLS
     if desired.location:
         config["store"] = {"location": desired.location, "options": desired.store_options}
+        config["metadata"] = {"interval": desired.metadata.interval_seconds, "keep": desired.metadata.keep}
         if desired.credentials_secret:
             config["store"]["credentials"] = "/etc/curve-s3"
     if desired.users_secret:

@@ -18,7 +18,7 @@ from curve_operator.status.publisher import StatusPublisher
 from curve_storage.dashboard.backend import Action, ActionKind, User
 from curve_storage.dashboard.local import CommandActions
 from curve_storage.diagnosis.model import ClusterState, Volume
-from curve_storage.errors import FailedPrecondition, NotFound
+from curve_storage.errors import NotFound
 from curve_storage.telemetry import logs
 from curve_storage.units import format_quantity
 
@@ -67,9 +67,6 @@ class KubernetesActions:
             return self._plan_snapshot(claim, action.name)
         # This also covers I/O limits, which would be useless if the owner of a claim could lift them.
         permission = cluster.permission("patch")
-        if action.kind == ActionKind.BACK_UP:
-            command = f"kubectl -n {cluster.namespace} create job backup-now --from=cronjob/{cluster.name}-backup"
-            return _Change(permission, command, lambda _: self._request_backup())
         command = f"kubectl {self._commands.format_command(action, state)}"
         return _Change(permission, command, lambda user: self._commands.run(user, action, state))
 
@@ -93,17 +90,6 @@ class KubernetesActions:
             f"echo {shlex.quote(json.dumps(snapshot))} | kubectl create -f -",
             lambda _: self._kube.create(snapshot),
         )
-
-    async def _request_backup(self) -> None:
-        cluster = self._cluster
-        if not (await self._read_subject(None))["spec"].get("etcd", {}).get("backup"):
-            raise FailedPrecondition("the metadata has no backup location", todo="Set spec.etcd.backup of the cluster")
-        metadata = {
-            "namespace": cluster.namespace,
-            "name": names.backup_request(cluster.name),
-            "labels": names.labels(cluster.name, names.DASHBOARD),
-        }
-        await self._kube.apply({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}, names.DASHBOARD)
 
     async def _read_subject(self, claim: Volume | None) -> Manifest:
         """Return the object on which an action is recorded: its claim, or else the cluster's resource."""

@@ -34,7 +34,6 @@ RESOURCES: dict[tuple[str, str], str] = {
     ("apps/v1", "StatefulSet"): "statefulsets",
     ("authentication.k8s.io/v1", "TokenReview"): "tokenreviews",
     ("authorization.k8s.io/v1", "SubjectAccessReview"): "subjectaccessreviews",
-    ("batch/v1", "CronJob"): "cronjobs",
     ("batch/v1", "Job"): "jobs",
     ("certificates.k8s.io/v1", "CertificateSigningRequest"): "certificatesigningrequests",
     ("coordination.k8s.io/v1", "Lease"): "leases",
@@ -156,9 +155,13 @@ class KubeClient:
         path = _path(api, kind, namespace, name) + (f"/{subresource}" if subresource else "")
         return await self._call("PATCH", path, body, "application/merge-patch+json")
 
-    async def delete(self, api: str, kind: str, name: str, namespace: str = "", *, version: str = "") -> None:
+    async def delete(
+        self, api: str, kind: str, name: str, namespace: str = "", *, version: str = "", force: bool = False
+    ) -> None:
         """Delete an object if it exists and, if `version` is set, still has that resourceVersion."""
         options: Manifest = {"propagationPolicy": "Background"}
+        if force:
+            options["gracePeriodSeconds"] = 0
         if version:
             options["preconditions"] = {"resourceVersion": version}
         try:

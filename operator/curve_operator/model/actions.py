@@ -25,7 +25,8 @@ class Apply:
 class Delete:
     """Delete a Kubernetes object.
 
-    If `version` is set, the object is deleted only if it still has that resourceVersion.
+    If `version` is set, the object is deleted only if it still has that resourceVersion. `force` removes a pod without
+    waiting for its node to confirm that it has stopped.
     """
 
     api: str
@@ -33,6 +34,7 @@ class Delete:
     name: str
     reason: str
     version: str = ""
+    force: bool = False
 
 
 @dataclass(frozen=True)

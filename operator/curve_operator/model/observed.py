@@ -138,6 +138,24 @@ class FilesystemView:
 
 
 @dataclass(frozen=True)
+class BackupView:
+    """What the snapshotclone service reports about the metadata backups.
+
+    Attributes:
+        last: The time of the newest one, or "".
+        error: Why the latest attempts have failed, or "".
+        unknown: Why the service could not be asked, or "".
+    """
+
+    last: str = ""
+    error: str = ""
+    unknown: str = ""
+
+
+NO_BACKUP_VIEW = BackupView(unknown="the snapshotclone service or the MDS is not ready")
+
+
+@dataclass(frozen=True)
 class ObservedResource:
     """The resource that is being reconciled, with accessors that apply to every kind."""
 
@@ -166,7 +184,6 @@ class ObservedCluster(ObservedResource):
         persistent_volumes: The PersistentVolumes in this cluster. Read only during a deletion.
         readiness_errors: The reply of /readyz for each unready MDS pod.
         path_conflicts: A message for each requested (node, path) that belongs to another cluster.
-        backup_claim_error: Why the backup PVC is unusable, if it is.
         claims: The PVCs of the daemons, including former etcd members, except those being deleted.
         self_hosted_claims: The cluster's PVCs whose volumes are stored in the cluster itself.
     """
@@ -178,7 +195,7 @@ class ObservedCluster(ObservedResource):
     persistent_volumes: tuple[str, ...] = ()
     readiness_errors: Mapping[str, str] = field(default_factory=dict)
     path_conflicts: Mapping[tuple[str, str], str] = field(default_factory=dict)
-    backup_claim_error: str = ""
+    backups: BackupView = NO_BACKUP_VIEW
     claims: tuple[str, ...] = ()
     self_hosted_claims: frozenset[str] = frozenset()
     filesystems: tuple[FilesystemView, ...] = ()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from curve_operator import names
-from curve_operator.api.backup import Backup
+from curve_operator.api.backup import MetadataBackups
 from curve_operator.api.cluster_spec import Daemon, Dashboard, Pool, VolumeClaimSet
 
 
@@ -148,6 +148,7 @@ class SnapshotCloneSettings:
     location: str
     store_options: dict[str, str]
     credentials_secret: str
+    metadata: MetadataBackups
     users_secret: str
     account: str
     bytes_per_second: str
@@ -193,7 +194,6 @@ class ClusterSettings:
     snapshotclone: SnapshotCloneSettings
     metaserver: MetaserverSettings | None = None
     dashboard: DashboardSettings | None = None
-    backup: Backup | None = None
     notes: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.filesystem import FilesystemStatus
+from curve_operator.names import NO_BACKUP_TARGET
 
 Status = Mapping[str, Any]
 
@@ -80,7 +81,7 @@ def _condition_events(before: Status, after: Status) -> list[EventText]:
     events = []
     for condition in after["conditions"]:
         name, status = key = condition["type"], condition["status"]
-        if previous.get(name) == status:
+        if previous.get(name) == status or condition["reason"] == NO_BACKUP_TARGET:
             continue
         if key in _PROBLEMS:
             events.append(EventText("Warning", _PROBLEMS[key], condition["message"]))

@@ -13,7 +13,7 @@ import typer
 from grpc.aio import AioRpcError
 
 from curve_storage.cli.output import Format
-from curve_storage.client.config import PLAYGROUND_VARIABLE, load_client_config, playground_directory
+from curve_storage.client.config import PLAYGROUND_VARIABLE, ClientConfig, load_client_config, playground_directory
 from curve_storage.errors import CurveError, InvalidArgument, Unavailable
 from curve_storage.proto import mds_pb2, snapshots_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
@@ -53,13 +53,13 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 
 
 @asynccontextmanager
-async def connect_mds(config: Path | None, timeout: float = 10.0) -> AsyncIterator[MdsClient]:
+async def connect_mds(config: ClientConfig | Path | None, timeout: float = 10.0) -> AsyncIterator[MdsClient]:
     """Yield an MDS client whose calls raise Unavailable after `timeout` seconds.
 
     Raises:
         ConfigError: No client configuration was found.
     """
-    known = load_client_config(config)
+    known = config if isinstance(config, ClientConfig) else load_client_config(config)
     client = MdsClient(list(known.mds), tls=known.tls, deadline=timeout)
     try:
         yield client

@@ -63,7 +63,12 @@ def create_form(kind: ActionKind, target: str, view: View) -> Form:
         return _create_claim_form(kind, view.find_claim(target))
     view.require_cluster()
     if kind == ActionKind.BACK_UP:
-        return Form(kind, "", "Back up the metadata", "A backup starts now. Volumes stay in use.")
+        return Form(
+            kind,
+            "",
+            "Back up the metadata",
+            "The backup is written to the cluster's backup target. Volumes stay in use.",
+        )
     if kind == ActionKind.RECOVER:
         volume = next((each for each in view.state.trash if str(each.id) == target), None)
         if volume is None:

@@ -35,8 +35,7 @@ class TokenAccess:
 class CommandActions:
     """Carries out an action by running the `curve` command that its confirmation shows."""
 
-    # Only the operator has a configured location for metadata backups.
-    kinds = frozenset(ActionKind) - {ActionKind.BACK_UP}
+    kinds = frozenset(ActionKind)
 
     def __init__(self, config: Path | None) -> None:
         self._options = ["--config", str(config)] if config else []
@@ -69,6 +68,7 @@ def _arguments(action: Action, state: ClusterState) -> list[str]:
             return ["chunkserver", "drain", target]
         case ActionKind.CANCEL_DRAIN:
             return ["chunkserver", "activate", target]
+        case ActionKind.BACK_UP:
+            return ["metadata", "backup"]
         case ActionKind.RECOVER:
             return ["volume", "recover", target]
-    raise ValueError(f"no command for the action {action.kind}")

@@ -359,7 +359,7 @@ backup_failed:
 backup_stale:
   summary: The latest backup of the cluster's metadata is old.
   thresholds: {hours: 26}
-  remedy: Check the backup schedule and the condition BackedUp of the CurveCluster.
+  remedy: See the cause in `curve status`, or in the condition BackedUp of the CurveCluster.
   runbook: CurveBackupStale
 certificate_expiring:
   summary: A certificate expires soon.
@@ -409,6 +409,11 @@ incomplete:
   summary: Some facts could not be collected, so findings may be missing.
   remedy: Remove the cause, and repeat the diagnosis.
   runbook: how-to/diagnose.md#when-facts-are-missing
+no_backup_target:
+  severity: info
+  summary: The cluster has no backup target, so neither its data nor its metadata is backed up.
+  remedy: Set spec.backup of the CurveCluster, or `store` in the configuration of the snapshotclone service.
+  runbook: how-to/back-up.md
 credentials_on_workload_node:
   severity: info
   summary: Pods with access to all storage run on nodes that also run workloads. Root on such a node can take their keys.

@@ -34,12 +34,14 @@ def derive_findings(
 
 
 def examine(states: Sequence[ClusterState]) -> list[Finding]:
-    """Return what `doctor` reports for consecutive states: the problems, followed by advice on isolation.
+    """Return what `doctor` reports for consecutive states: the problems, followed by advice on backups and isolation.
 
     The advice is about lasting choices, so it is not among the findings that the dashboard shows.
     """
     state = states[-1]
-    advice = check_isolation(state, state.kubernetes) if state.kubernetes else ()
+    advice = list(check_isolation(state, state.kubernetes)) if state.kubernetes else []
+    if state.lacks_backup_store:
+        advice.insert(0, make_finding("no_backup_target", "cluster", "the snapshotclone service has no store"))
     return [*derive_findings(state, states[0]), *advice]
 
 

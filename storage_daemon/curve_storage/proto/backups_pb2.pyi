@@ -680,6 +680,36 @@ class RestReply(_message.Message):
 Global___RestReply: _TypeAlias = RestReply  # noqa: Y015
 
 @_typing.final
+class BackupStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STORE_FIELD_NUMBER: _builtins.int
+    METADATA_MS_FIELD_NUMBER: _builtins.int
+    METADATA_ERROR_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    """The location of the backups. Empty if the service has no store."""
+    metadata_ms: _builtins.int
+    """When the newest metadata backup was taken. 0 if none is known."""
+    @_builtins.property
+    def metadata_error(self) -> Global___Error:
+        """Set while metadata backups fail."""
+
+    def __init__(
+        self,
+        *,
+        store: _builtins.str = ...,
+        metadata_ms: _builtins.int = ...,
+        metadata_error: Global___Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["metadata_error", b"metadata_error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata_error", b"metadata_error", "metadata_ms", b"metadata_ms", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupStatus: _TypeAlias = BackupStatus  # noqa: Y015
+
+@_typing.final
 class LocateReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -35,6 +35,16 @@ class BackupsStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.GetStatus = channel.unary_unary(
+                '/curve.backups.v1.Backups/GetStatus',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_backups__pb2.BackupStatus.FromString,
+                _registered_method=True)
+        self.BackUpMetadata = channel.unary_unary(
+                '/curve.backups.v1.Backups/BackUpMetadata',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_backups__pb2.BackupStatus.FromString,
+                _registered_method=True)
         self.Create = channel.unary_unary(
                 '/curve.backups.v1.Backups/Create',
                 request_serializer=curve__storage_dot_proto_dot_backups__pb2.CreateBackupRequest.SerializeToString,
@@ -94,6 +104,19 @@ class BackupsStub:
 
 class BackupsServicer:
     """Missing associated documentation comment in .proto file."""
+
+    def GetStatus(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def BackUpMetadata(self, request, context):
+        """Returns when the backup is complete.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def Create(self, request, context):
         """Missing associated documentation comment in .proto file."""
@@ -166,6 +189,16 @@ class BackupsServicer:
 
 def add_BackupsServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'GetStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetStatus,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_backups__pb2.BackupStatus.SerializeToString,
+            ),
+            'BackUpMetadata': grpc.unary_unary_rpc_method_handler(
+                    servicer.BackUpMetadata,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_backups__pb2.BackupStatus.SerializeToString,
+            ),
             'Create': grpc.unary_unary_rpc_method_handler(
                     servicer.Create,
                     request_deserializer=curve__storage_dot_proto_dot_backups__pb2.CreateBackupRequest.FromString,
@@ -231,6 +264,60 @@ def add_BackupsServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Backups:
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def GetStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Backups/GetStatus',
+            curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_backups__pb2.BackupStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BackUpMetadata(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Backups/BackUpMetadata',
+            curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_backups__pb2.BackupStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def Create(request,

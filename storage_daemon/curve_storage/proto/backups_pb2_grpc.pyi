@@ -35,6 +35,9 @@ class BackupsStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BackupsAsyncStub: ...
+    GetStatus: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.BackupStatus]
+    BackUpMetadata: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.BackupStatus]
+    """Returns when the backup is complete."""
     Create: _grpc.UnaryUnaryMultiCallable[_backups_pb2.CreateBackupRequest, _backups_pb2.Backup]
     Get: _grpc.UnaryUnaryMultiCallable[_backups_pb2.BackupRef, _backups_pb2.Backup]
     List: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsReply]
@@ -52,6 +55,9 @@ class BackupsStub:
 @_typing.type_check_only
 class BackupsAsyncStub(BackupsStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    GetStatus: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.BackupStatus]  # type: ignore[assignment]
+    BackUpMetadata: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.BackupStatus]  # type: ignore[assignment]
+    """Returns when the backup is complete."""
     Create: _aio.UnaryUnaryMultiCallable[_backups_pb2.CreateBackupRequest, _backups_pb2.Backup]  # type: ignore[assignment]
     Get: _aio.UnaryUnaryMultiCallable[_backups_pb2.BackupRef, _backups_pb2.Backup]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsReply]  # type: ignore[assignment]
@@ -67,6 +73,21 @@ class BackupsAsyncStub(BackupsStub):
     Rest: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestRequest, _backups_pb2.RestReply]  # type: ignore[assignment]
 
 class BackupsServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def GetStatus(
+        self,
+        request: _mds_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.BackupStatus, _abc.Awaitable[_backups_pb2.BackupStatus]]: ...
+
+    @_abc_1.abstractmethod
+    def BackUpMetadata(
+        self,
+        request: _mds_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.BackupStatus, _abc.Awaitable[_backups_pb2.BackupStatus]]:
+        """Returns when the backup is complete."""
+
     @_abc_1.abstractmethod
     def Create(
         self,

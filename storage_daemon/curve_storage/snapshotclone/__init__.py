@@ -4,5 +4,6 @@
 `backup_steps`, `volume_steps` or `directory_steps` defines. The backups themselves are described only in the object
 store (`repository`), so any cluster can restore them. Every backup is a list of pieces (`format`), and
 `directory_format` maps a directory tree to such a list. `uploader` writes backups, `backup_reader` reads them, and
-`collector` deletes unused data and verifies the rest.
+`collector` deletes unused data and verifies the rest. `metadata_schedule` backs up the cluster's metadata, which
+`metadata_store` keeps in the same store.
 """

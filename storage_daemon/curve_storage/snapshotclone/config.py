@@ -7,7 +7,9 @@ from typing import Literal
 
 from pydantic import Field, model_validator
 
+from curve_storage import keyring
 from curve_storage.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
+from curve_storage.encryption import Sealer
 from curve_storage.errors import ConfigError, InvalidArgument
 from curve_storage.objectstore import location, s3_options
 from curve_storage.units import GiB, MiB
@@ -49,8 +51,15 @@ class StoreConfig(ConfigModel):
             raise ConfigError(
                 f"cannot read the S3 credentials: {error.strerror}",
                 where=str(error.filename),
-                todo="Provide this file; on Kubernetes, it is a key of the Secret in snapShotClone.s3.secretRef",
+                todo="Provide this file; on Kubernetes, it is a key of the Secret in backup.s3.secretRef",
             ) from error
+
+
+class MetadataConfig(ConfigModel):
+    """The backups of the cluster's metadata, which the service makes if it has a store."""
+
+    interval: float = Field(default=3600.0, gt=0, description="Seconds between two backups")
+    keep: int = Field(default=48, ge=1, description="Number of most recent backups to keep")
 
 
 class RestConfig(ConfigModel):
@@ -88,6 +97,7 @@ class SnapshotCloneConfig(ConfigModel):
     verified_bytes_per_day: Size = Field(
         default=100 * GiB, ge=MiB, description="Limit on the backup data that each pass of the collector verifies"
     )
+    metadata: MetadataConfig = MetadataConfig()
     rest: RestConfig | None = None
     bytes_per_second: Size = Field(
         default=128 * MiB, ge=0, description="Limit on the data that all tasks together transfer; 0 for none"
@@ -98,3 +108,7 @@ class SnapshotCloneConfig(ConfigModel):
     task_retention: float = Field(default=3600.0, gt=0, description="Seconds for which a finished task is remembered")
     election_ttl: float = Field(default=5.0, ge=1)
     log_level: Literal["debug", "info", "warning", "error"] = "info"
+
+    def read_sealer(self) -> Sealer:
+        """Load the keyring. Raise ConfigError if it is missing or invalid, so that no backup is plain by accident."""
+        return Sealer(keyring.load(self.encryption_keys) if self.encryption_keys else None, self.allow_plain_backups)

@@ -41,6 +41,13 @@ _transferred = metrics.counter(
 log = logs.get("snapshotclone")
 
 
+def no_store_error() -> NoBackupStore:
+    return NoBackupStore(
+        "no store is configured for backups",
+        todo="Set spec.backup of the CurveCluster, or `store` in the snapshotclone configuration",
+    )
+
+
 class TermContext:
     """The resources of one term as the active instance. `term` is higher for every later term."""
 
@@ -62,10 +69,7 @@ class TermContext:
     @property
     def repository(self) -> Repository:
         if self._repository is None:
-            raise NoBackupStore(
-                "no store is configured for backups",
-                todo="Set spec.snapShotClone.s3 of the CurveCluster, or `store` in the snapshotclone configuration",
-            )
+            raise no_store_error()
         return self._repository
 
     def lock(self, key: str) -> asyncio.Lock:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
-from curve_storage import keyring
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
@@ -14,16 +13,18 @@ from curve_storage.clock import Clock
 from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
-from curve_storage.encryption import Sealer
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.feature_level import LEVEL
 from curve_storage.objectstore.location import open_store
 from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server
 from curve_storage.rpc.server import create_server, listen
+from curve_storage.snapshotclone import metadata_store
 from curve_storage.snapshotclone.collector import Collector
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.manager import Manager
+from curve_storage.snapshotclone.metadata_schedule import MetadataSchedule
+from curve_storage.snapshotclone.metadata_store import MetadataStore
 from curve_storage.snapshotclone.metrics import BackupCollector
 from curve_storage.snapshotclone.repository import PREFIX, Repository, within
 from curve_storage.snapshotclone.rest_server import RestServer
@@ -45,11 +46,6 @@ _store_writable = metrics.gauge("curve_snapshotclone_store_writable", "0 while t
 log = logs.get("snapshotclone")
 
 
-def _read_sealer(config: SnapshotCloneConfig) -> Sealer:
-    """Load the keyring. Raise ConfigError if it is missing or invalid, so that backups never turn plain by accident."""
-    return Sealer(keyring.load(config.encryption_keys) if config.encryption_keys else None, config.allow_plain_backups)
-
-
 class SnapshotCloneDaemon:
     """One snapshotclone process."""
 
@@ -62,10 +58,13 @@ class SnapshotCloneDaemon:
         )
         self._store_options: dict[str, str] = {}
         self._repository: Repository | None = None
+        self._metadata_store: MetadataStore | None = None
         if (store := config.store) is not None:
             self._store_options = store.read_options()
             objects = open_store(store.location, PREFIX, self._store_options)
-            self._repository = Repository(objects, store.timeout, _read_sealer(config))
+            self._repository = repository = Repository(objects, store.timeout, config.read_sealer())
+            objects = open_store(store.location, metadata_store.PREFIX, self._store_options)
+            self._metadata_store = MetadataStore(objects, store.timeout, lambda: repository.sealer)
         self._store_error = "the backup store has not responded yet" if store else None
         self._manager: Manager | None = None
 
@@ -78,7 +77,7 @@ class SnapshotCloneDaemon:
             self._store_options.clear()
             self._store_options.update(options)
         if self._repository is not None:
-            self._repository.sealer = _read_sealer(config)
+            self._repository.sealer = config.read_sealer()
 
     def ready(self) -> str | None:
         """Return why this instance could not run tasks, or None."""
@@ -119,7 +118,8 @@ class SnapshotCloneDaemon:
             await self._election.campaign()
             table = TaskTable(self._etcd, FencedStore(self._etcd, self._election))
             context = TermContext(self._config, self._cluster, table, self._repository, self._election.term)
-            manager = Manager(context)
+            schedule = MetadataSchedule(context, self._metadata_store) if self._metadata_store else None
+            manager = Manager(context, schedule)
             background = TaskSet()
             try:
                 if self._repository is not None:
@@ -130,6 +130,8 @@ class SnapshotCloneDaemon:
                 if self._repository is not None:
                     background.spawn(BackupCollector(manager.catalog, context).run())
                     background.spawn(Collector(context).run())
+                if schedule is not None:
+                    background.spawn(schedule.run())
                 await self._election.wait_lost()
             except CurveError as error:
                 log.error("failed to load the tasks from etcd; resigning and retrying", error=str(error))

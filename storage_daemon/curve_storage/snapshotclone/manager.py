@@ -26,8 +26,9 @@ from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone import directory_steps, format
 from curve_storage.snapshotclone.catalog import Catalog, error_message
-from curve_storage.snapshotclone.context import TermContext
+from curve_storage.snapshotclone.context import TermContext, no_store_error
 from curve_storage.snapshotclone.format import BackupHeader
+from curve_storage.snapshotclone.metadata_schedule import MetadataSchedule
 from curve_storage.snapshotclone.runner import TaskRunner, step_after_failure
 from curve_storage.snapshotclone.tasks import CLEAN_UP, DELETE_SNAPSHOT, TargetVolume, Task, TaskError
 from curve_storage.snapshotclone.volume_steps import STAGING_DIRECTORY, get_restore_time
@@ -41,10 +42,27 @@ _START_TIMEOUT_SECONDS = 20.0
 class Manager:
     """The operations of the active instance, which the gRPC and REST interfaces share. See backups.proto."""
 
-    def __init__(self, context: TermContext) -> None:
+    def __init__(self, context: TermContext, metadata: MetadataSchedule | None = None) -> None:
         self.context = context
+        self._metadata = metadata
         self.runner = TaskRunner(context)
         self.catalog = Catalog(context, self.runner)
+
+    def describe(self) -> pb.BackupStatus:
+        if (store := self.context.config.store) is None or self._metadata is None:
+            return pb.BackupStatus()
+        newest, error = self._metadata.newest, self._metadata.error
+        return pb.BackupStatus(
+            store=store.location,
+            metadata_ms=newest.created_ms if newest else 0,
+            metadata_error=error_message(TaskError.of(error) if error else None),
+        )
+
+    async def back_up_metadata(self) -> pb.BackupStatus:
+        if self._metadata is None:
+            raise no_store_error()
+        await self._metadata.back_up()
+        return self.describe()
 
     async def create_backup(self, request: pb.CreateBackupRequest) -> pb.Backup:
         """Start a backup, and return as soon as its snapshot exists."""

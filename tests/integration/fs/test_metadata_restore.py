@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import shutil
 import subprocess
 import sys
@@ -13,16 +12,12 @@ from typing import Any
 
 import pytest
 
-from curve_operator.controllers.cluster.backup import MOUNT_PATH, plan_backups
-from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from curve_operator.model.actions import Plan
-from curve_operator.model.observed import ObservedCluster
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.proto import volumehost_pb2 as host
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
-from tests.integration.fs.cluster import KEYS, FsPlayground
+from tests.integration.fs.cluster import FsPlayground
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -164,34 +159,9 @@ def test_restore_into_empty_etcd_recovers_volumes_and_mounts_in_use(own_files: F
                 files.host("UnmountFilesystem", host.UnmountRequest(path=str(path), force=True))
 
 
-def commands_of_the_operator(spec: dict[str, Any], claim: Path) -> list[list[str]]:
-    """Return the `curve` arguments of the operator's backup CronJobs, with `claim` as the PVC's mount path."""
-    resource = {"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "spec": {"etcd": {"backup": spec}}}
-    plan = Plan()
-    plan_backups(parse_cluster(resource, default_image="i"), ObservedCluster(resource=resource, objects={}), plan)
-    pods = [each.manifest["spec"]["jobTemplate"]["spec"]["template"]["spec"] for each in plan.actions]
-    return [[word.replace(MOUNT_PATH, str(claim)) for word in pod["containers"][0]["command"][1:]] for pod in pods]
-
-
-def test_metadata_backups_to_directory_s3_and_stdout_are_readable(
-    own_files: FsPlayground, s3: str, tmp_path: Path
-) -> None:
+def test_metadata_backup_to_stdout_is_readable(own_files: FsPlayground) -> None:
     """The MDS refuses an unneeded restore only after reading the whole backup, so the refusal validates it."""
     files = own_files
-    cluster = files.data("status")["cluster_id"]
-    old = [f"curve-{cluster}-2020010{day}T000000Z.db" for day in (1, 2)]
-    others = ["notes.txt", "curve-another-20200101T000000Z.db"]
-    in_s3 = {"s3": {"bucket": "bucket", "path": "a/b", "endpoint": s3}}
-    for directory, place in (("plain", {"volumeClaim": "plain"}), ("bucket/a/b", in_s3)):
-        save, restore = commands_of_the_operator({**place, "keep": 2}, tmp_path / directory)
-        (tmp_path / directory).mkdir(parents=True)
-        for name in (*old, *others):
-            (tmp_path / directory / name).write_text("old")
-        files.curve(*save, environment=KEYS)
-        (new,) = set(os.listdir(tmp_path / directory)) - {*old, *others}
-        assert set(os.listdir(tmp_path / directory)) == {old[1], new, *others}
-        said = files.curve(*restore, f"--cluster={cluster}", status=5, environment=KEYS).stderr
-        assert new in said and "--force" in said
     command = [sys.executable, "-m", "curve_storage.cli.main", "metadata"]
     config = ["-", "--config", str(files.playground.layout().client_file)]
     taken = subprocess.run([*command, "backup", *config], capture_output=True, check=True).stdout

@@ -19,7 +19,6 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from curve_kubectl.client import Kubectl
 from curve_kubectl.dashboard import create_token, read_own_token
-from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.codegen import crd
 from curve_operator.dashboard.access import ClusterReference
@@ -97,7 +96,7 @@ SHOWN = ("data", "pending", "pod", "database", "snapshot", "event")
 
 
 def chart(actions: bool) -> list[dict[str, Any]]:
-    spec = {"dashboard": {"enabled": True, "actions": {"enabled": actions}}, "etcd": {"backup": {"volumeClaim": "b"}}}
+    spec = {"dashboard": {"enabled": True, "actions": {"enabled": actions}}}
     return rendered("curve", HOME, {"cluster": {"spec": spec}}, only("cluster"))
 
 
@@ -263,6 +262,8 @@ async def test_actions_need_the_users_permission_and_are_recorded(kubernetes: Ku
     kubectl.run("create", "serviceaccount", "root")
     kubectl.run("create", "clusterrolebinding", "root", "--clusterrole=cluster-admin", f"--serviceaccount={HOME}:root")
     accounts = {name: kubernetes.headers(name) for name in ("root", "shop/owner", "shop/reader")}
+    await asyncio.to_thread(site.curve, "metadata", "backup")
+    earlier = set((manifests := site.folder / "backups/metadata-backups").iterdir())
     async with kubernetes.dashboard(actions=True) as client:
         accounts["viewer"] = kubernetes.headers("curve-dashboard-viewer")
 
@@ -285,8 +286,7 @@ async def test_actions_need_the_users_permission_and_are_recorded(kubernetes: Ku
     assert claim["spec"]["resources"]["requests"] == {"storage": "2Gi"}
     assert snapshot["spec"]["source"] == {"persistentVolumeClaimName": "shop-data"}
     assert "7654" in str(await asyncio.to_thread(site.data, "volume", "show", "/shop-volume"))
-    (request,) = kubectl.get("configmaps", f"--selector={names.selector('curve')}")
-    assert request["metadata"]["name"] == names.backup_request("curve")
+    assert len(set(manifests.iterdir()) - earlier) == 2, "the backup has one part and its manifest"
     events = kubectl.get("events", "--all-namespaces", "--field-selector=reason=DashboardAction")
     recorded = [(each["involvedObject"]["name"], each["message"].split()[0].rpartition(":")[2]) for each in events]
     assert sorted(recorded) == [("curve", "root"), ("shop-data", "owner"), *[("shop-data", "root")] * 2]

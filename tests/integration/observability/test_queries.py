@@ -37,7 +37,6 @@ pytestmark = [
 SELECTOR = re.compile(r"\b(curve_(?!cluster\b)\w+|up)(\{.*?\})?")
 DECLARED_ONLY = {
     "curve_fs_maintenance_failures_total",
-    "curve_metadata_backup_last_success_timestamp_seconds",
     "curve_certificate_expiry_timestamp_seconds",
     "curve_cluster_phase",
     "curve_node_certificate_expiry_timestamp_seconds",

@@ -124,9 +124,6 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
             assert not [away for away in cluster.restarts if len(away) > 1], edit.field
             await cluster.forget_gone()
 
-        room = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-        for_backups = {"name": "safe", "namespace": cluster.namespace}
-        plane.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": for_backups, "spec": room})
         try:
             await cluster.apply({**BASE, "metaserver": {}})
             await cluster.until(lambda status: settled(status) and status["metaPoolCreated"], round_)

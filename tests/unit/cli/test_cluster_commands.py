@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -29,7 +30,7 @@ from curve_storage.mds.api.volume_service import NamespaceService
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
-from curve_storage.proto import filesystems_pb2, mds_pb2
+from curve_storage.proto import backups_pb2, filesystems_pb2, mds_pb2
 from curve_storage.units import GiB, MiB, format_quantity, parse_size
 from tests.unit.mds.conftest import MiniCluster
 
@@ -93,6 +94,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
         topology=DirectStub(TopologyService(made)),
         schedule=DirectStub(ScheduleService(made)),
         admin=DirectStub(AdminService(made)),
+        backup_locator=SimpleNamespace(Locate=AsyncMock(return_value=backups_pb2.LocateReply())),
         close=partial(asyncio.sleep, 0),
     )
     (tmp_path / "client.yaml").write_text("mds: ['127.0.0.1:6700']\n")

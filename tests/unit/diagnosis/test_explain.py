@@ -12,7 +12,7 @@ from curve_storage.diagnosis import kube
 from curve_storage.diagnosis.assemble import without_mds
 from curve_storage.diagnosis.catalog import entries, make_finding
 from curve_storage.diagnosis.explain import explain
-from curve_storage.diagnosis.findings import derive_findings
+from curve_storage.diagnosis.findings import derive_findings, examine
 from curve_storage.diagnosis.model import Reason, Status, Volume
 from curve_storage.diagnosis.report import Link
 from curve_storage.errors import NotFound, Unavailable
@@ -104,14 +104,23 @@ def test_reason_of_a_newer_mds_keeps_its_severity() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "days", "codes"), [("own", 1, []), ("own", 2, ["backup_stale", "certificate_expiring"]), ("other", 2, [])]
+    ("name", "days", "codes"),
+    [("own", 1, []), ("own", 2, ["backup_stale", "certificate_expiring"]), ("other", 2, ["backup_stale"])],
 )
 def test_old_backup_and_expiring_certificate(name: str, days: int, codes: list[str]) -> None:
     ready = kube.Condition(kind="CurveCluster", namespace="own", name="c", type="Ready", status="True")
-    extra = f'curve_metadata_backup_last_success_timestamp_seconds{{curve_cluster="{name}/c"}} 0\n'
+    extra = "curve_metadata_backup_last_success_timestamp_seconds 0\n"
     extra += f'curve_certificate_expiry_timestamp_seconds{{curve_cluster="{name}/c",role="ca"}} {15 * 86400}'
     state = cluster(days * 86400, extra=extra, kubernetes=kube.Kubernetes(conditions=[ready]))
     assert [each.code for each in derive_findings(state)] == codes
+
+
+def test_missing_backup_target_is_advice_and_not_a_problem() -> None:
+    names = {"kind": "CurveCluster", "namespace": "own", "name": "c"}
+    condition = kube.Condition(**names, type="BackedUp", status="False", reason="NoBackupTarget")
+    state = cluster(0, kubernetes=kube.Kubernetes(conditions=[condition]), lacks_backup_store=True)
+    assert not derive_findings(state)
+    assert [(each.code, each.severity) for each in examine([state])] == [("no_backup_target", "info")]
 
 
 def test_every_metric_that_the_package_names_exists() -> None:

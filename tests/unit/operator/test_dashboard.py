@@ -68,18 +68,6 @@ def test_wiping_does_not_wait_for_the_pod_of_the_dashboard(world: Any) -> None:
     assert not running_pods(world.observed())
 
 
-def test_backup_request_starts_one_job_and_is_then_deleted(world: Any) -> None:
-    world.resource["spec"]["etcd"] = {"backup": {"volumeClaim": "safe"}}
-    enable(world)
-    world.objects["CronJob", "demo-backup"]["metadata"]["uid"] = "schedule"
-    request = ("ConfigMap", "demo-backup-request")
-    world.objects[request] = {"metadata": {"name": request[1], "uid": "request"}}
-    (started,) = world.step().actions
-    assert started.manifest["spec"] == world.objects["CronJob", "demo-backup"]["spec"]["jobTemplate"]["spec"]
-    world.step()
-    assert request not in world.objects and not world.plan().actions
-
-
 def test_ingress_uses_tls_even_if_no_secret_is_named() -> None:
     values = {"spec": {"dashboard": {"enabled": True}}, "dashboardIngress": {"host": "curve.example.com"}}
     (ingress,) = [each for each in rendered("curve", "storage", {"cluster": values}) if each["kind"] == "Ingress"]

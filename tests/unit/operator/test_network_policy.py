@@ -109,10 +109,8 @@ def expected(scrapers: set[str], clients: set[str], *, operator_apart: bool = Fa
     found = {
         "etcd:client": {"etcd", "mds", "snapshotclone", "curve-operator"},
         "etcd:peer": {"etcd"},
-        **{
-            key: {"backup", "dashboard", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")
-        },
-        "snapshotclone:rpc": {"backup", "dashboard", *DAEMONS, *users},
+        **{key: {"dashboard", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")},
+        "snapshotclone:rpc": {"dashboard", *DAEMONS, *users},
         "objectserver:data": {"snapshotclone", *users},
         # Any application may ask for write ownership. The node plugin checks its token.
         "node:ownership": {EVERYONE},

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from curve_operator.model.actions import Delete
 from curve_storage.config import load
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 
@@ -39,7 +41,7 @@ def test_service_runs_without_any_setting(world: Any, tmp_path: Path) -> None:
 
 def test_condition_is_not_true_until_the_pods_have_the_new_bucket(world: Any) -> None:
     world.settle()
-    world.resource["spec"]["snapShotClone"] = {"s3": S3}
+    world.resource["spec"]["backup"] = {"s3": S3}
     world.step()
     assert (condition(world).status, world.status().health) == ("Unknown", "Healthy")
     world.settle()
@@ -47,8 +49,9 @@ def test_condition_is_not_true_until_the_pods_have_the_new_bucket(world: Any) ->
 
 
 def test_settings_reach_the_pods(world: Any, tmp_path: Path) -> None:
-    section = {"s3": S3, "count": 2, "bytesPerSecond": "1Mi", "restUsersSecret": "users"}
-    config, secrets = start(world, tmp_path, snapShotClone=section)
+    section = {"count": 2, "bytesPerSecond": "1Mi", "restUsersSecret": "users"}
+    config, secrets = start(world, tmp_path, snapShotClone=section, backup={"s3": S3, "metadata": {"keep": 7}})
+    assert (config.metadata.interval, config.metadata.keep) == (3600, 7)
     assert (config.store.location, config.bytes_per_second) == ("s3://b/p", 1 << 20)
     directories = (config.store.credentials, config.rest.users, config.etcd.tls.key.parent)
     assert [secrets[str(each)] for each in directories] == ["keys", "users", "demo-etcd-client-tls"]
@@ -56,7 +59,7 @@ def test_settings_reach_the_pods(world: Any, tmp_path: Path) -> None:
 
 
 def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tmp_path: Path) -> None:
-    start(world, tmp_path, snapShotClone={"s3": S3})
+    start(world, tmp_path, backup={"s3": S3})
     world.objects["StatefulSet", NAME]["status"]["readyReplicas"] = 0
     world.step()
     status = world.status()
@@ -64,8 +67,22 @@ def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tm
     assert "Secret keys" in condition(world).message
 
 
+def test_evicted_pod_of_a_failed_node_is_removed_so_that_it_is_replaced(world: Any) -> None:
+    def deleted() -> list[tuple[str, bool]]:
+        return [(each.name, each.force) for each in world.plan().actions if isinstance(each, Delete)]
+
+    world.settle()
+    template, node = world.objects["StatefulSet", NAME]["spec"]["template"], world.nodes[0]
+    assert template["spec"]["tolerations"][0]["tolerationSeconds"] == 30
+    metadata = {**template["metadata"], "name": "evicted", "deletionTimestamp": world.now.isoformat()}
+    world.pods.append({"metadata": metadata, "spec": {"nodeName": node.name}})
+    assert deleted() == []
+    world.nodes[0] = replace(node, ready=False)
+    assert deleted() == [("evicted", True)]
+
+
 def test_cluster_without_volumes_runs_the_service_under_the_given_account(make_world: Any, tmp_path: Path) -> None:
     world = make_world({"nodes": ["n0", "n1", "n2"], "metaserver": {}})
-    config, _ = start(world, tmp_path, snapShotClone={"s3": S3, "serviceAccountName": "backups"})
+    config, _ = start(world, tmp_path, backup={"s3": S3}, snapShotClone={"serviceAccountName": "backups"})
     assert config.store.location == "s3://b/p"
     assert world.objects["StatefulSet", NAME]["spec"]["template"]["spec"]["serviceAccountName"] == "backups"

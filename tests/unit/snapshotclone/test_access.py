@@ -66,7 +66,9 @@ async def test_calls_are_authorized_by_role(tmp_path: Path, names: list[str], er
     service = backups_pb2.DESCRIPTOR.services_by_name["Backups"]
     try:
         for method in service.methods:
-            with pytest.raises(NotLeader if (names, method.name) == (["curve:viewer"], "List") else error):
+            with pytest.raises(
+                NotLeader if names == ["curve:viewer"] and method.name in ("List", "GetStatus") else error
+            ):
                 await client.call_instance(address, f"/{service.full_name}/{method.name}", b"", 30)
     finally:
         await client.close()

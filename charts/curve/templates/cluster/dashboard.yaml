@@ -35,9 +35,6 @@ subjects:
 
 {{- define "curve.cluster.dashboardRules" }}
 - {apiGroups: [operator.curve.io], resources: [curveclusters, curvefilesystems], verbs: [get, list]}
-{{- if (.Values.cluster.spec.dashboard.actions).enabled }}
-- {apiGroups: [""], resources: [configmaps], resourceNames: [{{ .Values.cluster.name }}-backup-request], verbs: [create, patch]}
-{{- end }}
 {{- end }}
 
 {{- /* What a user needs to see all pages. `kubectl curve dashboard` signs in as an account that has only this. */}}

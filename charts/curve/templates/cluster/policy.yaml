@@ -62,7 +62,7 @@ spec:
     - podSelector:
         matchLabels: {{ toJson $own }}
         matchExpressions:
-        - {key: app.kubernetes.io/component, operator: NotIn, values: [backup, chunkserver, dashboard, fs-worker, metaserver, wipe]}
+        - {key: app.kubernetes.io/component, operator: NotIn, values: [chunkserver, dashboard, fs-worker, metaserver, wipe]}
     - {{ toJson $operator }}
   - ports: [{port: peer}]
     from:

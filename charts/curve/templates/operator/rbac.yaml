@@ -32,7 +32,7 @@ metadata:
   resources: [poddisruptionbudgets]
   verbs: [get, list, watch, create, patch, update, delete]
 - apiGroups: [batch]
-  resources: [cronjobs, jobs]
+  resources: [jobs]
   verbs: [get, list, watch, create, patch, update, delete]
 - apiGroups: [""]
   resources: [pods]

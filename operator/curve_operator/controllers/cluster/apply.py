@@ -141,8 +141,8 @@ async def _apply_action(
             before = observed.get(manifest["kind"], manifest["metadata"]["name"]) or {}
             after = await kube.apply(dict(manifest), names.FIELD_MANAGER)
             return _resource_version(before) != _resource_version(after)
-        case Delete(api=api, kind=kind, name=name, version=version):
-            await kube.delete(api, kind, name, settings.namespace, version=version)
+        case Delete(api=api, kind=kind, name=name, version=version, force=force):
+            await kube.delete(api, kind, name, settings.namespace, version=version, force=force)
         case ConfirmDeletion():
             # Include the UID, so that a recreated resource of the same name is not confirmed by mistake.
             mark = {"metadata": {"uid": settings.uid, "annotations": {names.ANNOTATION_CONFIRM: settings.name}}}

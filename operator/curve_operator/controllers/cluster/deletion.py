@@ -113,7 +113,7 @@ def running_pods(observed: ObservedCluster) -> tuple[str, ...]:
         pod["metadata"]["name"]
         for pod in observed.pods
         if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")
-        and component_of(pod) not in ("wipe", "backup", names.FS_WORKER, names.DASHBOARD)
+        and component_of(pod) not in ("wipe", names.FS_WORKER, names.DASHBOARD)
         and (pod.get("spec") or {}).get("nodeName", "") in {"", *ready}
     )
 

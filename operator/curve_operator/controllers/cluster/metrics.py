@@ -1,10 +1,8 @@
-"""The metrics of a cluster that only the operator knows: its phase, its certificates and its metadata backups."""
+"""The metrics of a cluster that only the operator knows: its phase and its certificates."""
 
 from __future__ import annotations
 
-from datetime import datetime
-
-from curve_operator.controllers.cluster import backup, secrets
+from curve_operator.controllers.cluster import secrets
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.telemetry import metrics
@@ -13,11 +11,6 @@ _LABEL = "curve_cluster"
 _PHASE = metrics.gauge("curve_cluster_phase", "1 for the current phase of a cluster resource", (_LABEL, "phase"))
 _EXPIRY = metrics.gauge(
     "curve_certificate_expiry_timestamp_seconds", "When a CA or a component's certificate expires", (_LABEL, "role")
-)
-_BACKUP = metrics.gauge(
-    "curve_metadata_backup_last_success_timestamp_seconds",
-    "When the last scheduled metadata backup succeeded or, before the first, when backups were configured",
-    (_LABEL,),
 )
 
 
@@ -28,11 +21,9 @@ def record(settings: ClusterSettings, observed: ObservedCluster, phase: str) -> 
     _PHASE.labels(cluster, phase).set(1)
     for role, expiry in secrets.list_expiries(settings, observed).items():
         _EXPIRY.labels(cluster, role).set(expiry.timestamp())
-    if since := backup.last_success(settings, observed) or backup.configured_at(settings, observed):
-        _BACKUP.labels(cluster).set(datetime.fromisoformat(since).timestamp())
 
 
 def forget(cluster: str) -> None:
     """Remove the series of the cluster NAMESPACE/NAME."""
-    for gauge in (_PHASE, _EXPIRY, _BACKUP):
+    for gauge in (_PHASE, _EXPIRY):
         gauge.remove_by_labels({_LABEL: cluster})

@@ -9,8 +9,9 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.clients import etcd, readyz
+from curve_operator.clients.backups import fetch_backup_view
 from curve_operator.clients.mds import MdsConnection, fetch_mds_view
-from curve_operator.controllers.cluster import backup, path_conflicts
+from curve_operator.controllers.cluster import path_conflicts
 from curve_operator.controllers.cluster.dependents import with_dependents
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.kube.client import KubeClient
@@ -34,7 +35,6 @@ KINDS = (
     ("apps/v1", "StatefulSet"),
     ("apps/v1", "Deployment"),
     ("policy/v1", "PodDisruptionBudget"),
-    ("batch/v1", "CronJob"),
     ("batch/v1", "Job"),
 )
 
@@ -75,7 +75,10 @@ async def observe(
     observed = replace(
         observed, etcd=await etcd.fetch_status(settings, observed, load_or_rebuild(settings, observed).names)
     )
-    return await with_dependents(kube, settings, await backup.check_backup_claim(kube, settings, observed))
+    if settings.snapshotclone.location and view.known and any(map(ready_since, service_pods)):
+        cluster = await mds.cluster(settings, objects.get(("Secret", settings.client_secret)))
+        observed = replace(observed, backups=await fetch_backup_view(cluster))
+    return await with_dependents(kube, settings, observed)
 
 
 def _strip_unused_fields(item: dict[str, Any]) -> dict[str, Any]:

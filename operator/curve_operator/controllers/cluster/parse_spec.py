@@ -121,7 +121,6 @@ class _ClusterReader(SpecReader):
             metaserver=metaserver.parse_spec(self, storage),
             snapshotclone=snapshotclone.parse_spec(self),
             dashboard=dashboard.parse_spec(self),
-            backup=spec.etcd.backup,
         )
         if len(settings.name) > names.MAX_CLUSTER_NAME:
             self.problems.append(

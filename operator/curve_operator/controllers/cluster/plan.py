@@ -90,7 +90,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
         progress[component.NAME] = component.advance(context, plan, progress)
     fs_worker.plan_worker(settings, observed, plan)
     dashboard.plan_dashboard(settings, observed, plan)
-    backup.plan_backups(settings, observed, plan)
+    plan.conditions.append(backup.condition(settings, observed))
     zone_spread.report_spread(layout, plan)
     plan_etcd_cleanup(settings, observed, context.membership, plan)
     return plan, layout

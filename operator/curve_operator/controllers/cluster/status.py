@@ -172,6 +172,7 @@ def _health(observed: ObservedCluster, plan: Plan, *, pool_created: bool) -> tup
         for update in plan.conditions
         if (update.ok is False or update.reason == SOME_MISSING)
         and update.message
+        and update.reason != names.NO_BACKUP_TARGET
         and update.type not in (*NEGATIVE_CONDITIONS, zone_spread.CONDITION)
     ]
     if not mds.known:

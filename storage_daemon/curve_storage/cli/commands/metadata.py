@@ -5,15 +5,14 @@ from __future__ import annotations
 import mmap
 import os
 import sys
-import time
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, Annotated
+from typing import IO, TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.console import Console
 
-from curve_storage.cli import backup_store
-from curve_storage.cli.backup_store import BackupLocation
+from curve_storage.cli import backup_file
 from curve_storage.cli.commands.filesystem import (
     EndpointOption,
     NameArgument,
@@ -26,24 +25,48 @@ from curve_storage.cli.commands.volume import parse_labels
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size
 from curve_storage.client import metadata_backup
+from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Corruption, InvalidArgument, NotFound
+from curve_storage.client.config import ClientConfig, load_client_config
+from curve_storage.config import load
+from curve_storage.errors import Corruption, CurveError, InvalidArgument, NotFound
 from curve_storage.fs.admin import lifecycle
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import metadata_pb2 as pb
 from curve_storage.units import parse_size
 
+if TYPE_CHECKING:
+    from curve_storage.snapshotclone.metadata_store import MetadataStore
+
 app = typer.Typer(help="Back up and restore the cluster's metadata.", no_args_is_help=True)
 
 _TIMEOUT = 60.0
 """Seconds to wait for each MDS call during a backup or restore."""
-_LOCATION_HELP = "A file, - for standard input or output, or a directory or s3://BUCKET/PATH that holds backups."
+_BACKUP_TIMEOUT = 3600.0
+_SERVICE_CONFIG_HELP = (
+    "Configuration file of the snapshotclone service, which names the backup store and its keys. "
+    "The service need not be running."
+)
 
 
-def _location(
-    text: str, endpoint: str, region: str, ca_file: Path | None, s3_option: list[str] | None
-) -> BackupLocation:
-    return BackupLocation(text, store_options(text, endpoint, region, ca_file, s3_option))
+def _open_service_config(path: Path) -> tuple[MetadataStore, ClientConfig]:
+    """Return the store and the cluster that a configuration of the snapshotclone service names."""
+    # These modules are large, and no other command needs them.
+    from curve_storage.objectstore.location import open_store
+    from curve_storage.snapshotclone.config import SnapshotCloneConfig
+    from curve_storage.snapshotclone.context import no_store_error
+    from curve_storage.snapshotclone.metadata_store import PREFIX, MetadataStore
+
+    # The service's pods get these two settings from their environment, and neither matters here.
+    config = load(SnapshotCloneConfig, path, {"CURVE_NAME": "restore", "CURVE_ADVERTISE": "localhost:1"})
+    if config.store is None:
+        raise no_store_error()
+    objects, sealer = open_store(config.store.location, PREFIX, config.store.read_options()), config.read_sealer()
+    return MetadataStore(objects, config.store.timeout, lambda: sealer), ClientConfig(mds=config.mds, tls=config.tls)
+
+
+def _format_time(milliseconds: int) -> str:
+    return datetime.fromtimestamp(milliseconds / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _print_progress(text: str) -> None:
@@ -71,57 +94,70 @@ def _read_records(file: IO[bytes], prefix: str, where: str, *, checksum: bool = 
 
 @app.command("backup")
 def backup(
-    file: Annotated[str, typer.Argument(metavar="FILE", help=_LOCATION_HELP)],
-    keep: Annotated[int, typer.Option(min=0, help="Backups to retain in a directory. 0 retains all.")] = 0,
-    endpoint: EndpointOption = "",
-    region: RegionOption = "",
-    ca_file: CaFileOption = None,
-    s3_option: S3Option = None,
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help="A file, or - for standard output. Default: the backup store.")
+    ] = "",
     config: ConfigOption = None,
 ) -> None:
     """Save and verify a snapshot of etcd. It contains disk secrets and object store credentials."""
-    location = _location(file, endpoint, region, ca_file, s3_option)
-    if keep and not location.is_directory:
-        raise InvalidArgument(
-            "--keep requires a directory of backups", where=file, todo="Specify an existing directory"
-        )
 
     async def work() -> None:
-        with location.scratch() as scratch:
-            async with connect_mds(config, _TIMEOUT) as client:
+        async with connect_mds(config, _TIMEOUT) as client:
+            if not file:
+                service = BackupClient(client, load_client_config(config).tls)
+                state = await service.rpc.BackUpMetadata(mds_pb2.Empty(), timeout=_BACKUP_TIMEOUT)
+                _print_progress(f"{state.store}: the metadata of {_format_time(state.metadata_ms)} is backed up")
+                return
+            with backup_file.scratch(file) as scratch:
                 prefix = (await client.metadata.GetState(pb.Empty())).prefix
                 await metadata_backup.fetch(client, scratch)
-            pairs, cluster = _read_records(scratch, prefix, "the snapshot received from etcd")
-            name = backup_store.backup_name(cluster, time.time())
-            target = location.file(name) if location.is_directory else location
-            async with location.pruned(name, keep):
-                await target.write(scratch)
-                _print_progress(f"{target.where}: {len(pairs)} records of cluster {cluster}, {size(scratch.tell())}")
+                pairs, cluster = _read_records(scratch, prefix, "the snapshot received from etcd")
+                backup_file.write(file, scratch)
+                _print_progress(f"{file}: {len(pairs)} records of cluster {cluster}, {size(scratch.tell())}")
 
     run(work())
 
 
 @app.command("list")
 def list_backups(
-    folder: Annotated[str, typer.Argument(metavar="FOLDER", help="A directory, or s3://BUCKET/PATH.")],
-    endpoint: EndpointOption = "",
-    region: RegionOption = "",
-    ca_file: CaFileOption = None,
-    s3_option: S3Option = None,
+    service_config: Annotated[Path, typer.Option(metavar="FILE", help=_SERVICE_CONFIG_HELP)],
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """List the backups in a directory or under an S3 prefix, oldest first."""
-    found = run(_location(folder, endpoint, region, ca_file, s3_option).listing())
-    rows = [{"name": name, "size": found[name]} for name in backup_store.list_backups(found)]
-    columns = (Column("NAME", lambda r: r["name"]), Column("SIZE", lambda r: size(r["size"]), right=True))
-    show_rows(rows, columns, output, empty="no backups")
+    """List the metadata backups in the backup store, newest first."""
+
+    async def work() -> list[dict[str, Any]]:
+        store, _ = _open_service_config(service_config)
+        rows: list[dict[str, Any]] = []
+        async for name, found in store.read_manifests():
+            if isinstance(found, CurveError):
+                rows.append({"name": name, "cluster": "", "created": "", "size": 0, "error": found.what})
+            else:
+                created = _format_time(found.created_ms)
+                rows.append(
+                    {"name": name, "cluster": found.cluster_id, "created": created, "size": found.size, "error": ""}
+                )
+        return rows
+
+    columns = (
+        Column("NAME", lambda r: r["name"]),
+        Column("CLUSTER", lambda r: r["cluster"]),
+        Column("CREATED", lambda r: r["created"]),
+        Column("SIZE", lambda r: size(r["size"]), right=True),
+        Column("ERROR", lambda r: r["error"]),
+    )
+    show_rows(run(work()), columns, output, empty="no backups")
 
 
 @app.command("restore")
 def restore(
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help=f"{_LOCATION_HELP} From a directory, the newest backup is used.")
+        str,
+        typer.Argument(
+            metavar="FILE",
+            help="A file, or - for standard input. With --service-config, the name of a backup; by default the newest.",
+        ),
     ] = "",
+    service_config: Annotated[Path | None, typer.Option(metavar="FILE", help=_SERVICE_CONFIG_HELP)] = None,
     in_place: Annotated[
         bool, typer.Option("--in-place", help="Use the outdated metadata in etcd, not a FILE.")
     ] = False,
@@ -134,34 +170,39 @@ def restore(
     ] = False,
     whose: Annotated[
         str,
-        typer.Option(
-            "--cluster", metavar="ID", help="The cluster to restore, if the directory has backups of several."
-        ),
+        typer.Option("--cluster", metavar="ID", help="The cluster to restore, if the store has backups of several."),
     ] = "",
-    endpoint: EndpointOption = "",
-    region: RegionOption = "",
-    ca_file: CaFileOption = None,
-    s3_option: S3Option = None,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Restore a metadata backup and reconcile it with the data on the chunkservers. Attached volumes stay usable."""
-    if in_place == bool(file):
-        raise InvalidArgument("specify either a FILE or --in-place", todo="See `curve metadata restore --help`")
+    if in_place == bool(file or service_config):
+        raise InvalidArgument(
+            "specify a FILE, --service-config or --in-place", todo="See `curve metadata restore --help`"
+        )
 
-    async def read(prefix: str) -> dict[str, bytes]:
-        location = _location(file, endpoint, region, ca_file, s3_option)
-        if location.is_directory:
-            location = location.file(backup_store.newest_of(await location.listing(), whose, file))
-        with location.scratch() as scratch:
-            await location.read(scratch)
-            pairs, cluster = _read_records(scratch, prefix, location.where, checksum=not no_checksum)
-        _print_progress(f"{location.where}: {len(pairs)} records of cluster {cluster}")
+    async def download(store: MetadataStore, scratch: IO[bytes]) -> str:
+        if file:
+            manifest = await store.read_manifest(file)
+        else:
+            manifest = await store.choose(whose, lambda error: _print_progress(f"warning: skipping a backup: {error}"))
+        await store.download(manifest, scratch)
+        return f"{store.where}/{manifest.name} of {_format_time(manifest.created_ms)}"
+
+    async def read(prefix: str, store: MetadataStore | None) -> dict[str, bytes]:
+        with backup_file.scratch(where := file or "a temporary file") as scratch:
+            if store is None:
+                backup_file.read(file, scratch)
+            else:
+                where = await download(store, scratch)
+            pairs, cluster = _read_records(scratch, prefix, where, checksum=not no_checksum)
+        _print_progress(f"{where}: {len(pairs)} records of cluster {cluster}")
         return pairs
 
     async def work() -> pb.State:
-        async with connect_mds(config, _TIMEOUT) as client:
-            pairs = await read((await client.metadata.GetState(pb.Empty())).prefix) if file else {}
+        store, cluster = _open_service_config(service_config) if service_config else (None, config)
+        async with connect_mds(cluster, _TIMEOUT) as client:
+            pairs = {} if in_place else await read((await client.metadata.GetState(pb.Empty())).prefix, store)
             await metadata_backup.load(client, pairs, force=force, skip_unreachable=skip_unreachable)
             _print_progress(
                 "The backup is loaded into etcd. The MDS continues the restore even if this command is interrupted"

@@ -13,11 +13,25 @@ from rich.table import Table
 from rich.text import Text
 
 from curve_storage.cli.connect import ConfigOption, OutputOption, TimeoutOption, connect_mds, run
-from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, size, styled_state, table
+from curve_storage.cli.output import (
+    Column,
+    Format,
+    message_to_dict,
+    percent,
+    printable,
+    show,
+    size,
+    styled_state,
+    table,
+)
+from curve_storage.client.backups import BackupClient
+from curve_storage.client.config import ClientConfig, load_client_config
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size
 
+_SERVICE_SECONDS = 2.0
 POOL_COLUMNS = (
     Column("POOL", lambda r: r["name"]),
     Column("ID", lambda r: str(r["id"]), right=True),
@@ -41,34 +55,56 @@ def status(
 ) -> None:
     """Show the cluster's health, the reasons for any problems, and its daemons, pools, capacity and I/O rates."""
     if watch:
-        run(_watch(config, timeout))
+        run(_watch(load_client_config(config), timeout))
         return
-    data = run(_fetch(config, timeout, wait))
+    data = run(_fetch(load_client_config(config), timeout, wait))
     show(data, output, lambda out: out.print(render_status(data)))
     if wait and data["health"] != "healthy":
         raise typer.Exit(4)
 
 
-async def _fetch(config: ConfigOption, timeout: float, wait: float = 0.0) -> dict[str, Any]:
+async def _fetch(config: ClientConfig, timeout: float, wait: float = 0.0) -> dict[str, Any]:
     deadline = time.monotonic() + wait
     async with connect_mds(config, timeout) as client:
         while True:
             try:
                 data = message_to_dict(await client.admin.GetStatus(mds_pb2.Empty(), timeout=timeout))
                 if data["health"] == "healthy" or time.monotonic() >= deadline:
-                    return data
+                    return data | {"backups": await _fetch_backups(client, config)}
             except Unavailable:
                 if time.monotonic() >= deadline:
                     raise
             await asyncio.sleep(0.2)
 
 
-async def _watch(config: ConfigOption, timeout: float) -> None:
+async def _fetch_backups(client: MdsClient, config: ClientConfig) -> dict[str, Any]:
+    """Ask the snapshotclone service about the backups. `store` is None if it does not answer."""
+    service = BackupClient(client, config.tls, deadline=_SERVICE_SECONDS)
+    try:
+        reply = await service.rpc.GetStatus(mds_pb2.Empty())
+    except CurveError as error:
+        return {"store": None, "metadata": None, "error": error.what}
+    last = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(reply.metadata_ms / 1000)) if reply.metadata_ms else None
+    return {"store": reply.store, "metadata": last, "error": reply.metadata_error.what}
+
+
+def _describe_backups(backups: dict[str, Any]) -> Text:
+    error = printable(backups["error"])
+    if backups["store"] is None:
+        return Text(f"unknown: {error}", style="yellow")
+    if not backups["store"]:
+        return Text("none: there is no backup target for data or metadata", style="yellow")
+    last = f"the metadata was backed up at {backups['metadata']}" if backups["metadata"] else "no metadata backup yet"
+    return Text.assemble(f"{backups['store']}; {last}", (f"; failing: {error}" if error else "", "yellow"))
+
+
+async def _watch(config: ClientConfig, timeout: float) -> None:
     with Live(Text("connecting to the MDS …"), console=Console(highlight=False), auto_refresh=False) as live:
         async with connect_mds(config, timeout) as client:
             while True:
                 try:
                     data = message_to_dict(await client.admin.GetStatus(mds_pb2.Empty(), timeout=timeout))
+                    data["backups"] = await _fetch_backups(client, config)
                     live.update(render_status(data), refresh=True)
                 except CurveError as error:
                     live.update(Text.assemble(("unavailable", "bold red"), f"  {error}"), refresh=True)
@@ -109,6 +145,8 @@ def render_status(data: dict[str, Any]) -> Group:
     io = data["io"]
     facts.add_row("volume reads", f"{io['read_iops']} IOPS, {format_size(io['read_bytes_per_second'])}/s")
     facts.add_row("volume writes", f"{io['write_iops']} IOPS, {format_size(io['write_bytes_per_second'])}/s")
+    if backups := data.get("backups"):
+        facts.add_row("backups", _describe_backups(backups))
     if len(data["versions"]) > 1:
         facts.add_row("versions", Text(", ".join(data["versions"]), style="yellow"))
     elif data["versions"]:

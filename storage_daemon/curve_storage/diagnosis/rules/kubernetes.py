@@ -33,7 +33,8 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
             subject, source = f"{snapshot.namespace}/{snapshot.name}", f"{snapshot.namespace}/{snapshot.claim}"
             yield make_finding("snapshot_failed", f"snapshot/{subject}", f"{subject}: {snapshot.error}", [source])
     for each in objects.conditions:
-        if _BAD_CONDITIONS.get(each.type) == each.status:
+        # `doctor` gives advice about a missing backup target.
+        if _BAD_CONDITIONS.get(each.type) == each.status and each.reason != "NoBackupTarget":
             name = f"{each.kind}/{each.namespace}/{each.name}"
             evidence = f"{name} has the condition {each.type}={each.status}: {each.message or each.reason}"
             yield make_finding("resource_not_ready", f"{name}/{each.type}", evidence)

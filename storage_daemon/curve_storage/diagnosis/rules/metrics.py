@@ -156,12 +156,12 @@ def _check_memory(state: ClusterState) -> Iterator[Finding]:
 
 
 def _check_ages(state: ClusterState) -> Iterator[Finding]:
+    backups = state.values("curve_metadata_backup_last_success_timestamp_seconds")
+    if backups and (hours := (state.time - max(backups)) / 3600) > _STALE_BACKUP_HOURS:
+        yield make_finding("backup_stale", "cluster", f"no backup has succeeded for {hours:.0f} hours")
     # The operator also exports the series of its other clusters.
     conditions = state.kubernetes.conditions if state.kubernetes else []
     for name in {f"{each.namespace}/{each.name}" for each in conditions if each.kind == "CurveCluster"}:
-        backups = state.values("curve_metadata_backup_last_success_timestamp_seconds", curve_cluster=name)
-        if backups and (hours := (state.time - max(backups)) / 3600) > _STALE_BACKUP_HOURS:
-            yield make_finding("backup_stale", "cluster", f"no backup has succeeded for {hours:.0f} hours")
         for _, series, expiry in state.select("curve_certificate_expiry_timestamp_seconds"):
             if series.labels["curve_cluster"] == name and (days := (expiry - state.time) / 86400) < _EXPIRING_DAYS:
                 evidence = f"the certificate {series.labels['role']} has {max(days, 0):.0f} days left"

@@ -17,6 +17,8 @@ spec:
       tolerations: [{key: backups, operator: Exists}]
       nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: []}
       priorityClassName: backups-class
+  backup:
+    metadata: {intervalSeconds: 600, keep: 9}
     s3: {bucket: backups, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
          caBundle: pem, addressingStyle: virtual, proxy: "http://proxy", serverSideEncryption: "aws:kms", kmsKeyId: key, timeoutSeconds: 60}
 labels: {example.com/mark: labelled}

@@ -1,0 +1,23 @@
+"""Ask a cluster's snapshotclone service about its metadata backups."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from curve_operator.clients.mds import TIMEOUT, describe_error
+from curve_operator.model.observed import BackupView
+from curve_storage.client.backups import BackupClient, to_exception
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError
+from curve_storage.proto import mds_pb2
+
+
+async def fetch_backup_view(cluster: Cluster) -> BackupView:
+    """Return the state of the metadata backups. A failed call is reported in the result's `unknown` field."""
+    try:
+        status = await BackupClient(cluster.mds, cluster.config.tls, deadline=TIMEOUT).rpc.GetStatus(mds_pb2.Empty())
+    except CurveError as error:
+        return BackupView(unknown=describe_error(error))
+    last = datetime.fromtimestamp(status.metadata_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    error_text = str(to_exception(status.metadata_error)) if status.HasField("metadata_error") else ""
+    return BackupView(last=last if status.metadata_ms else "", error=error_text)
