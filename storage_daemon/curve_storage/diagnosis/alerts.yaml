@@ -358,7 +358,7 @@ CurveBackupStoreUnavailable:
   severity: warning
   summary: The backup store is unavailable.
   meaning: The snapshotclone service cannot reach its backup store, or does not get back what it has written.
-  impact: Backups and restores wait.
+  impact: Backups and restores wait, and fail at their deadline.
   diagnosis: The service's log gives the store's error.
 
 CurveBackupDamaged:

@@ -43,7 +43,7 @@ async def upload(source: Source, run: TaskRun) -> None:
 
         async def take_turn() -> None:
             await turn.aclose()
-            await turn.enter_async_context(context.uploads)
+            await turn.enter_async_context(run.upload_turn())
 
         await take_turn()
         if (index := await _read_own_index(run)) is None:

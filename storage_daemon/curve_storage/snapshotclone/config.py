@@ -97,13 +97,18 @@ class SnapshotCloneConfig(ConfigModel):
     verified_bytes_per_day: Size = Field(
         default=100 * GiB, ge=MiB, description="Limit on the backup data that each pass of the collector verifies"
     )
-    metadata: MetadataConfig = MetadataConfig()
+    metadata: MetadataConfig = Field(default=MetadataConfig(), description="The backups of the cluster's metadata")
     rest: RestConfig | None = None
     bytes_per_second: Size = Field(
         default=128 * MiB, ge=0, description="Limit on the data that all tasks together transfer; 0 for none"
     )
     parallel_chunks: int = Field(
         default=2, ge=1, le=64, description="Number of chunks, of up to 16 MiB, in transfer at a time"
+    )
+    task_deadline: float = Field(
+        default=21600.0,
+        gt=0,
+        description="Seconds without progress after which a task fails; a restore gets 4 times that",
     )
     task_retention: float = Field(default=3600.0, gt=0, description="Seconds for which a finished task is remembered")
     election_ttl: float = Field(default=5.0, ge=1)

@@ -20,6 +20,7 @@ from curve_storage.errors import CurveError, NoBackupStore, NotFound
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.repository import Repository
+from curve_storage.snapshotclone.slots import Slots, TransferSlots, TransferState
 from curve_storage.snapshotclone.tasks import Task, TaskError, TaskTable
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
@@ -60,8 +61,8 @@ class TermContext:
         self.clock = cluster.clock
         self.table = table
         self.term = term
-        self.buffers = asyncio.Semaphore(config.parallel_chunks)
-        self.uploads = asyncio.Semaphore(MAX_UPLOADS)
+        self.transfers = TransferSlots(config.parallel_chunks)
+        self.uploads = Slots(MAX_UPLOADS, spare=2, retry=1)
         self.rate_limit = TokenBucket(config.bytes_per_second, self.clock.monotonic())
         self._repository = repository
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -115,6 +116,8 @@ class TaskRun:
         self.task = task
         self.waiting: TaskError | None = None
         self.lost_uploads = 0
+        self.transfer_state = TransferState(is_urgent=task.kind in ("restore", "copy", "clone"))
+        self._leave_turn: Callable[[], bool] = lambda: True
         self._saved_at = context.clock.monotonic()
 
     async def save(self, **changes: Any) -> None:
@@ -146,6 +149,7 @@ class TaskRun:
                 if not error.retryable:
                     raise
                 self.waiting = TaskError.of(error)
+                self._leave_turn()
                 log.warning("a request to the backup store failed; will retry", task=self.task.id, error=str(error))
                 await asyncio.sleep(backoff.next())
             else:
@@ -153,11 +157,21 @@ class TaskRun:
                 return result
 
     @asynccontextmanager
+    async def upload_turn(self) -> AsyncIterator[None]:
+        """Wait until this backup may collect packs in memory. One that has had an error holds up no other."""
+        async with self.context.uploads.hold(lambda: self.waiting is not None) as self._leave_turn:
+            try:
+                yield
+            finally:
+                self._leave_turn = lambda: True
+
+    @asynccontextmanager
     async def within_limits(self, size: int) -> AsyncIterator[None]:
         """Wait until the limits on rate and memory allow the transfer of a chunk of `size` bytes, and count it."""
         context = self.context
-        async with context.buffers:
-            await asyncio.sleep(context.rate_limit.take(size, context.clock.monotonic()))
+        async with context.transfers.hold(
+            self.transfer_state, lambda: context.rate_limit.take(size, context.clock.monotonic())
+        ):
             yield
         _transferred.labels(self.task.kind).inc(size)
 

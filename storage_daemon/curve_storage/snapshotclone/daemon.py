@@ -29,6 +29,7 @@ from curve_storage.snapshotclone.metrics import BackupCollector
 from curve_storage.snapshotclone.repository import PREFIX, Repository, within
 from curve_storage.snapshotclone.rest_server import RestServer
 from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.supervisor import Supervisor
 from curve_storage.snapshotclone.tasks import TaskTable
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
@@ -127,6 +128,7 @@ class SnapshotCloneDaemon:
                 await manager.runner.resume()
                 self._manager = manager
                 background.spawn(self._expire_tasks(manager))
+                background.spawn(Supervisor(context, manager.runner).run())
                 if self._repository is not None:
                     background.spawn(BackupCollector(manager.catalog, context).run())
                     background.spawn(Collector(context).run())

@@ -29,8 +29,8 @@ from curve_storage.snapshotclone.catalog import Catalog, error_message
 from curve_storage.snapshotclone.context import TermContext, no_store_error
 from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.snapshotclone.metadata_schedule import MetadataSchedule
-from curve_storage.snapshotclone.runner import TaskRunner, step_after_failure
-from curve_storage.snapshotclone.tasks import CLEAN_UP, DELETE_SNAPSHOT, TargetVolume, Task, TaskError
+from curve_storage.snapshotclone.runner import TaskRunner
+from curve_storage.snapshotclone.tasks import DELETE_SNAPSHOT, TargetVolume, Task, TaskError
 from curve_storage.snapshotclone.volume_steps import STAGING_DIRECTORY, get_restore_time
 from curve_storage.units import format_size
 
@@ -157,15 +157,14 @@ class Manager:
         return await self._wait_until(task.id, lambda task: task.kind == "copy" or task.flatten or task.ended)
 
     async def cancel(self, task_id: str) -> Task:
-        task = self.runner.get(task_id)
-        if task.error:
-            return task
-        if task.ended or task.kind == "clone" or task.step in ("publish", CLEAN_UP):
+        error = Cancelled("the task was cancelled", where=task_id)
+        while (task := self.runner.get(task_id)).is_cancellable:
+            await self.runner.stop(task, error)
+        if not task.error:
             raise FailedPrecondition(
                 f"this {task.kind} task can no longer be cancelled", where=task_id, todo="See `curve backup tasks`"
             )
-        error = TaskError.of(Cancelled("the task was cancelled", where=task_id))
-        return await self.runner.redirect(task_id, step=step_after_failure(task), error=error)
+        return task
 
     async def _describe_source(self, reference: mds_pb2.VolumeRef, sn: int) -> tuple[BackupHeader, int]:
         """Describe a volume or one of its snapshots, and also return the volume's creation time."""

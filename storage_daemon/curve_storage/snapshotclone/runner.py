@@ -1,14 +1,15 @@
 """Run backup, restore and copy tasks, and record each finished step in etcd so that a new leader can resume them.
 
-A step that fails for a temporary reason, such as an unreachable or full store, is retried without limit. Any other
-error fails the task. In both cases the task ends with a step that removes what it no longer needs.
+A step that fails for a temporary reason, such as an unreachable or full store, is retried until `supervisor` stops the
+task. Any other error fails the task. In both cases the task ends with a step that removes what it no longer needs.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -73,8 +74,23 @@ def _steps_of(task: Task) -> Steps:
     return (DIRECTORY_STEPS if task.source.filesystem else STEPS)[task.kind]
 
 
-def step_after_failure(task: Task) -> str:
-    return CLEAN_UP if CLEAN_UP in _steps_of(task) else ENDED
+def _changes_after_failure(task: Task, error: CurveError) -> dict[str, Any]:
+    """Return how a task's record changes when its current step fails for good."""
+    if task.step == CLEAN_UP:
+        # A complete backup or volume remains valid. `expire` tries the clean-up again.
+        return {"step": ENDED}
+    return {"step": CLEAN_UP if CLEAN_UP in _steps_of(task) else ENDED, "error": TaskError.of(error)}
+
+
+def _is_temporary(error: CurveError) -> bool:
+    # A rejected certificate may be about to be renewed.
+    return error.retryable or isinstance(error, Unauthenticated)
+
+
+def _count_end(task: Task) -> None:
+    result = "failed" if task.error else "done"
+    _finished.labels(task.kind, result).inc()
+    log.info("a task has ended", task=task.id, kind=task.kind, result=result)
 
 
 class TaskRunner:
@@ -110,6 +126,10 @@ class TaskRunner:
     def list_tasks(self) -> list[Task]:
         return sorted(map(self.get, self._table.tasks), key=lambda task: task.created_ms)
 
+    def list_runs(self) -> list[TaskRun]:
+        """Return the unfinished tasks."""
+        return [run for run, _ in self._running.values()]
+
     def get_error(self, task: Task) -> TaskError | None:
         """Return why a task has failed or is waiting, or None."""
         return task.error or (self._running[task.id][0].waiting if task.id in self._running else None)
@@ -125,15 +145,31 @@ class TaskRunner:
 
     async def redirect(self, task_id: str, **changes: Any) -> Task:
         """Interrupt a task, change its record and continue from there."""
+        async with self._interrupted(task_id) as task:
+            await self._table.put(replace(task, **changes))
+        return self.get(task_id)
+
+    async def stop(self, task: Task, error: CurveError) -> bool:
+        """Fail a task with `error` unless it has moved on to another step, and return whether it was failed."""
+        async with self._interrupted(task.id) as current:
+            if (current.kind, current.step) != (task.kind, task.step):
+                return False
+            await self._table.put(stopped := replace(current, **_changes_after_failure(current, error)))
+        if stopped.ended:
+            _count_end(stopped)
+        return True
+
+    @asynccontextmanager
+    async def _interrupted(self, task_id: str) -> AsyncIterator[Task]:
+        """Pause a task and yield its stored record. It then continues from whatever is stored."""
         async with self._context.lock(task_id):
             await self._interrupt(task_id)
             try:
                 # This also waits for a commit that the task had begun.
                 await self._table.confirm_leadership()
-                await self._table.put(replace(self.get(task_id), **changes))
+                yield self.get(task_id)
             finally:
                 self._spawn(task_id)
-            return self.get(task_id)
 
     async def _interrupt(self, task_id: str) -> None:
         # Before Python 3.12, `wait_for` swallows a cancellation that coincides with its result.
@@ -163,9 +199,7 @@ class TaskRunner:
                 run.waiting = TaskError.of(error)
                 log.warning("a task's step failed; will retry", task=run.task.id, step=run.task.step, error=str(error))
                 await asyncio.sleep(backoff.next())
-        result = "failed" if run.task.error else "done"
-        _finished.labels(run.task.kind, result).inc()
-        log.info("a task has ended", task=run.task.id, kind=run.task.kind, result=result)
+        _count_end(run.task)
 
     async def _run_step(self, run: TaskRun) -> None:
         """Run the current step and record the next one. Raise CurveError if the step must be retried."""
@@ -174,11 +208,10 @@ class TaskRunner:
             await steps[step](run)
         except Exception as raised:
             error = raised if isinstance(raised, CurveError) else Internal(repr(raised), todo="See the service's log")
-            # A rejected certificate may be about to be renewed.
-            if error.retryable or isinstance(error, Unauthenticated) or step == CLEAN_UP:
+            if _is_temporary(error):
                 raise error from None
             log.error("a task has failed", task=run.task.id, step=step, error=str(error), exc_info=error is not raised)
-            await run.save(step=step_after_failure(run.task), error=TaskError.of(error))
+            await run.save(**_changes_after_failure(run.task, error))
         else:
             order = [*steps, ENDED]
             await run.save(step=order[order.index(step) + 1])
@@ -196,13 +229,21 @@ class TaskRunner:
                     log.warning("cannot clean up after an expired task; will retry", task=task.id, error=str(error))
         for snapshot in (await self._context.mds.snapshots.List(snapshots_pb2.ListRequest())).snapshots:
             if await self._context.is_orphaned(snapshot.labels) or await self._context.is_abandoned(snapshot):
-                await self._context.delete_snapshot(snapshot.volume_id, snapshot.name)
+                try:
+                    await self._context.delete_snapshot(snapshot.volume_id, snapshot.name)
+                except CurveError as error:
+                    log.warning("cannot delete an orphaned snapshot; will retry", name=snapshot.name, error=str(error))
         await directory_steps.delete_orphaned_snapshots(self._context)
 
     async def forget(self, task: Task) -> None:
         """Remove an ended task, after cleaning up once more whatever late requests of a deposed instance created."""
         if clean_up := _steps_of(task).get(CLEAN_UP):
-            await clean_up(TaskRun(self._context, task))
+            try:
+                await clean_up(TaskRun(self._context, task))
+            except CurveError as error:
+                if _is_temporary(error):
+                    raise
+                log.error("cannot clean up after a task, which is forgotten", task=task.id, error=str(error))
         async with self._context.lock(task.id):
             if self._table.tasks.get(task.id) == task:
                 await self._table.remove(task.id)

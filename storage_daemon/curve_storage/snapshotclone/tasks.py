@@ -101,6 +101,11 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         return self.step == ENDED
 
     @property
+    def is_cancellable(self) -> bool:
+        """Whether the task can still fail without leaving a volume that may be in use."""
+        return not (self.error or self.kind == "clone" or self.step in ("publish", CLEAN_UP, ENDED))
+
+    @property
     def percent(self) -> int:
         return 100 if self.ended and not self.error else min(99, 100 * self.done_bytes // max(1, self.total_bytes))
 

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.copyset_client import CopysetClient
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import (
@@ -30,7 +31,9 @@ from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice
 from curve_storage.snapshotclone import context, directory_format, directory_reader, format, uploader
 from curve_storage.snapshotclone.directory_format import Extent
+from curve_storage.snapshotclone.supervisor import Supervisor
 from curve_storage.snapshotclone.tasks import TargetVolume, Task
+from curve_storage.units import GiB
 from tests.simulation.fs.backups import CLAIM, FilesAdministrator, run_scenario
 from tests.simulation.fs.store import Store
 from tests.simulation.fs.world import FILESYSTEM
@@ -329,6 +332,20 @@ async def test_backup_of_a_snapshot_outlives_the_directory_and_never_mixes_snaps
     await admin.delete_snapshot("s")
     await admin.check_nothing_leaks()
     await admin.check_backup(backup, admin.files)
+
+
+@simulated
+async def test_waiting_backup_gives_way_when_the_object_store_runs_short(admin: FilesAdministrator) -> None:
+    store, tasks = admin.world.store, TaskSet()
+    tasks.spawn(Supervisor(admin.service.manager.context, admin.service.runner).run())
+    admin.bucket.full, store.headroom, store.foreign_bytes = True, 5 * GiB, 5 * GiB
+    await admin.until_waiting(backup := await admin.start_backup("one"))
+    await asyncio.sleep(60)
+    assert not admin.service.runner.get(backup).error
+    store.headroom = GiB // 2
+    assert "to free its snapshot" in (await admin.service.finish(backup, check=False)).error.what
+    assert not await admin.snapshots()
+    await tasks.cancel_and_wait()
 
 
 @simulated

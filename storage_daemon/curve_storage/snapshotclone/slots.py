@@ -1,0 +1,124 @@
+"""Share the service's memory and bandwidth between tasks: restores go first, and a stuck task holds up no other."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+LATE_SECONDS = 10.0
+"""A transfer that takes longer than this gives up its slot."""
+URGENT_PER_OTHER = 10
+"""While restores run, all other tasks together get one transfer after this many, so that backups still finish."""
+_URGENT_PAUSE_SECONDS = 1.0
+"""A restore keeps its precedence for this long between two transfers."""
+_POLL_SECONDS = 0.05
+
+
+class Slots:
+    """A limit on concurrent work, with two further lanes for work that is stuck, so that it bounds memory too.
+
+    Work that gets stuck moves to one of the `spare` slots. Work that was stuck before queues for one of the `retry`
+    slots, and so never stands in the way of the rest.
+    """
+
+    def __init__(self, count: int, *, spare: int, retry: int) -> None:
+        self._normal = asyncio.Semaphore(count)
+        self._retry = asyncio.Semaphore(retry)
+        self._spare = spare
+
+    @asynccontextmanager
+    async def hold(self, was_stuck: Callable[[], bool]) -> AsyncIterator[Callable[[], bool]]:
+        """Hold a slot. The yielded function leaves the normal lane if there is room, and returns whether it is left."""
+        lane: asyncio.Semaphore | None = None
+
+        def step_aside() -> bool:
+            nonlocal lane
+            if lane is self._normal and self._spare:
+                self._spare, lane = self._spare - 1, None
+                self._normal.release()
+            return lane is not self._normal
+
+        if not was_stuck():
+            await self._normal.acquire()
+            if was_stuck():
+                self._normal.release()
+            else:
+                lane = self._normal
+        if lane is None:
+            await self._retry.acquire()
+            lane = self._retry
+        try:
+            yield step_aside
+        finally:
+            if lane is None:
+                self._spare += 1
+            else:
+                lane.release()
+
+
+@dataclass
+class TransferState:
+    """What `TransferSlots` knows about a task. `is_late` is whether its latest transfer has taken too long."""
+
+    is_urgent: bool
+    is_late: bool = False
+
+
+class TransferSlots:
+    """The slots for the chunks in transfer.
+
+    Attributes:
+        completed: The number of transfers that have succeeded.
+    """
+
+    def __init__(self, count: int) -> None:
+        self._slots = Slots(count, spare=2 * count, retry=count)
+        self._giving_way = asyncio.Lock()
+        self._urgent: dict[object, TransferState] = {}
+        self._urgent_completed = 0
+        self._urgent_until = 0.0
+        self.completed = 0
+
+    @asynccontextmanager
+    async def hold(self, state: TransferState, get_delay: Callable[[], float]) -> AsyncIterator[None]:
+        """Hold a slot for one transfer, which begins after the seconds that `get_delay` returns for the rate limit."""
+        loop, key, is_late = asyncio.get_running_loop(), object(), False
+        timer: asyncio.TimerHandle
+
+        def mark_late() -> None:
+            nonlocal timer, is_late
+            state.is_late = is_late = True
+            if not step_aside():
+                timer = loop.call_later(1.0, mark_late)
+
+        if state.is_urgent:
+            self._urgent[key] = state
+        else:
+            await self._give_way()
+        try:
+            async with self._slots.hold(lambda: state.is_late) as step_aside:
+                await asyncio.sleep(get_delay())
+                timer = loop.call_later(LATE_SECONDS, mark_late)
+                try:
+                    yield
+                finally:
+                    timer.cancel()
+        finally:
+            self._urgent.pop(key, None)
+        state.is_late = is_late
+        self.completed += 1
+        if state.is_urgent and not is_late:
+            self._urgent_completed += 1
+            self._urgent_until = loop.time() + _URGENT_PAUSE_SECONDS
+
+    async def _give_way(self) -> None:
+        async with self._giving_way:
+            turn = self._urgent_completed + URGENT_PER_OTHER
+            while self._urgent_completed < turn and self._is_urgent_work_moving():
+                await asyncio.sleep(_POLL_SECONDS)
+
+    def _is_urgent_work_moving(self) -> bool:
+        is_recent = asyncio.get_running_loop().time() < self._urgent_until
+        return is_recent or any(not each.is_late for each in self._urgent.values())
