@@ -256,6 +256,8 @@ csi:
     classes:
       enabled: true
       prefix: ""  # Defaults to "curve", or to driverName if you have changed that.
+      # The age before which a schedule never deletes a backup, whatever a tenant sets in it.
+      minimumDays: 7
     # The snapshot controller, of which a Kubernetes cluster needs exactly one. Its pod has the node selector,
     # tolerations and priority class of `controller`.
     controller:

@@ -6,3 +6,5 @@ metadata:
 spec:
   schedule: "@hourly"
   keep: 24
+  # Local snapshots of a deleted PVC occupy the cluster's disks, so they go sooner than the default of 30 days.
+  keepDeletedDays: 3

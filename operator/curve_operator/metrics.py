@@ -20,6 +20,9 @@ WATCH_EVENTS = metrics.counter("curve_operator_watch_events_total", "Watch event
 SCHEDULED_SNAPSHOTS = metrics.counter(
     "curve_operator_scheduled_snapshots_total", "VolumeSnapshots created for CurveSnapshotSchedules"
 )
+EXPIRED_SNAPSHOTS = metrics.counter(
+    "curve_operator_expired_snapshots_total", "VolumeSnapshots that CurveSnapshotSchedules have deleted"
+)
 FAILING_SCHEDULES = metrics.gauge(
     "curve_operator_failing_snapshot_schedules", "CurveSnapshotSchedules in the phase Failing"
 )

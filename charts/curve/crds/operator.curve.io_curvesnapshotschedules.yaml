@@ -131,8 +131,15 @@ spec:
                 type: string
               keep:
                 default: 7
-                description: Number of ready VolumeSnapshots to keep for each PVC
+                description: Number of ready VolumeSnapshots to keep for each PVC. Those that are younger than the
+                  minimum age of their class are kept too
                 maximum: 10000
+                minimum: 1
+                type: integer
+              keepDeletedDays:
+                default: 30
+                description: Days for which the VolumeSnapshots of a deleted PVC are kept
+                maximum: 36500
                 minimum: 1
                 type: integer
               suspend:
@@ -165,8 +172,21 @@ spec:
               nextScheduleTime:
                 type: string
                 description: When the next run is due
+              startedRequest:
+                type: string
+                description: The last value of the annotation operator.curve.io/run-now that has started a run
+              completedRequest:
+                type: string
+                description: The last such value since which every selected PVC has a new, ready VolumeSnapshot
+              agesRestartTime:
+                type: string
+                description: When the clock last jumped, or the schedule resumed after a suspension or a long outage.
+                  Ages count from this time at the earliest
               claims:
                 description: Number of selected PVCs
+                type: integer
+              deletedClaims:
+                description: Number of deleted PVCs whose VolumeSnapshots are still kept
                 type: integer
               snapshots:
                 description: Number of ready VolumeSnapshots of this schedule

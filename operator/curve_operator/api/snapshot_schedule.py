@@ -54,7 +54,16 @@ class ScheduleSpec(ApiModel):
         description="Class of the VolumeSnapshots. With curve-backup, they are stored in the cluster's bucket. "
         "PVCs of Curve's other driver get the class's companion, such as curve-fs-backup",
     )
-    keep: int = Field(default=7, ge=1, le=10000, description="Number of ready VolumeSnapshots to keep for each PVC")
+    keep: int = Field(
+        default=7,
+        ge=1,
+        le=10000,
+        description="Number of ready VolumeSnapshots to keep for each PVC. Those that are younger than the minimum "
+        "age of their class are kept too",
+    )
+    keep_deleted_days: int = Field(
+        default=30, ge=1, le=36500, description="Days for which the VolumeSnapshots of a deleted PVC are kept"
+    )
     suspend: bool = Field(default=False, description="Neither create nor delete VolumeSnapshots")
 
 
@@ -69,6 +78,18 @@ class ScheduleStatus(ApiModel):
         default=None, description="The most recent run after which every selected PVC had a new, ready VolumeSnapshot"
     )
     next_schedule_time: str | None = Field(default=None, description="When the next run is due")
+    started_request: str | None = Field(
+        default=None, description="The last value of the annotation operator.curve.io/run-now that has started a run"
+    )
+    completed_request: str | None = Field(
+        default=None, description="The last such value since which every selected PVC has a new, ready VolumeSnapshot"
+    )
+    ages_restart_time: str | None = Field(
+        default=None,
+        description="When the clock last jumped, or the schedule resumed after a suspension or a long outage. Ages "
+        "count from this time at the earliest",
+    )
     claims: int = Field(default=0, description="Number of selected PVCs")
+    deleted_claims: int = Field(default=0, description="Number of deleted PVCs whose VolumeSnapshots are still kept")
     snapshots: int = Field(default=0, description="Number of ready VolumeSnapshots of this schedule")
     conditions: list[Condition] = Field(default_factory=list)

@@ -175,7 +175,7 @@ def _csi() -> Schema:
             logLevel=_integer(0, 10),
         ),
         snapshots=_switch(
-            classes=_switch(prefix=STRING),
+            classes=_switch(prefix=STRING, minimumDays=_integer(0, 36500)),
             controller=_closed(install=AUTOMATIC, replicas={"type": "integer", "minimum": 1}, **SIDECAR),
             metadata=_switch("tlsSecret", "caCert", tlsSecret=STRING, caCert=STRING, clientsFrom=PEERS, **SIDECAR),
         ),

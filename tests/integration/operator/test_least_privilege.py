@@ -106,7 +106,7 @@ def test_operator_has_minimal_permissions_outside_its_namespace_by_default(kuber
         ("patch", "curvesnapshotschedules/status"),
         ("get", "volumesnapshotclasses"),
         *((verb, "volumesnapshotcontents") for verb in ("get", "patch")),
-        *((verb, "volumesnapshots") for verb in ("list", "create", "delete")),
+        *((verb, "volumesnapshots") for verb in ("list", "create", "patch", "delete")),
         ("list", "curveclusters"),
         *((verb, "certificatesigningrequests") for verb in ("get", "watch")),
         *(("patch", f"certificatesigningrequests/{part}") for part in ("approval", "status")),

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import test_utils, web
 
 from curve_kube.client import RestClient
-from curve_operator.controllers.snapshot_schedule import plan, reconcile
+from curve_operator.controllers.snapshot_schedule import reconcile, retention
 from curve_operator.kube.client import KubeClient
 from tests.support.chart_objects import rendered
 from tests.support.service_account import without_tls
@@ -18,13 +18,18 @@ RELEASE = ("PATCH", "snapcontent-uid1")
 DELETE = ("DELETE", "night1")
 
 
-def backup(night: int, class_name: str) -> dict[str, Any]:
-    run = {plan.ANNOTATION_RUN: f"2027-01-0{night}T00:00:00Z"}
+def backup(night: int, class_name: str, created: str = "2026-12-01T00:00:00Z") -> dict[str, Any]:
+    run = {retention.ANNOTATION_RUN: f"2027-01-0{night}T00:00:00Z", retention.ANNOTATION_VOLUME: "db"}
+    names = {"name": f"night{night}", "namespace": "shop", "uid": f"uid{night}"}
     return {
-        "metadata": {"name": f"night{night}", "namespace": "shop", "uid": f"uid{night}", "annotations": run},
+        "metadata": {**names, "annotations": run, "creationTimestamp": created},
         "spec": {"volumeSnapshotClassName": class_name, "source": {"persistentVolumeClaimName": "db"}},
         "status": {"readyToUse": True},
     }
+
+
+def volume(name: str, driver: str = "block.csi.curve.io") -> dict[str, Any]:
+    return {"metadata": {"name": name}, "spec": {"csi": {"driver": driver}}, "status": {"phase": "Bound"}}
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +45,11 @@ async def reconciled(class_name: str, day: int, replies: dict[str, Any]) -> list
         "spec": {"schedule": "@daily", "keep": 1, "volumeSnapshotClassName": class_name},
         "status": {"lastScheduleTime": "2027-01-02T00:00:00Z"},
     }
-    replies = {"curvesnapshotschedules": {"items": [schedule]}, **replies}
+    replies = {
+        "curvesnapshotschedules": {"items": [schedule]},
+        "persistentvolumes": {"items": [volume("db")]},
+        **replies,
+    }
     changes = []
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -100,11 +109,36 @@ async def test_each_claim_gets_the_class_of_its_driver_and_a_missing_companion_i
     classes: dict[str, Any], name: str, missing: str, expected: dict[str, str]
 ) -> None:
     drivers = {"db": "block.csi.curve.io", "uploads": "fs.csi.curve.io", "foreign": "csi.example.com"}
-    volumes = [{"metadata": {"name": each}, "spec": {"csi": {"driver": drivers[each]}}} for each in drivers]
+    volumes = [volume(*each) for each in drivers.items()]
     claims = [
         {"metadata": {"name": each}, "spec": {"volumeName": each}, "status": {"phase": "Bound"}} for each in drivers
     ]
     lists = {"persistentvolumes": {"items": volumes}, "persistentvolumeclaims": {"items": claims}}
     *created, last = [body for _, body in await reconciled(name, 3, {**classes, **lists, missing: None})]
-    assert {each.claim: each.class_name for each in map(plan.parse_snapshot, created)} == expected
+    assert {each.volume: each.class_name for each in map(retention.parse_snapshot, created)} == expected
     assert last["status"]["phase"] == ("Failing" if missing else "Active") and missing in last["status"]["message"]
+
+
+@pytest.mark.parametrize("annotations", [None, {reconcile.ANNOTATION_DELETE_EXPIRED: "true"}])
+async def test_young_backup_stays_whatever_the_schedule_says(classes: dict[str, Any], annotations: Any) -> None:
+    own = classes["curve-backup"] | ({"metadata": {"annotations": annotations}} if annotations else {})
+    items = [backup(night, "curve-backup", "2026-12-27T00:00:00Z") for night in (1, 2)]
+    changes = await reconciled("curve-backup", 2, {**classes, "curve-backup": own, "volumesnapshots": {"items": items}})
+    assert [change for change, _ in changes] == [("PATCH", "status")]
+
+
+async def test_intact_backup_stays_in_the_bucket_if_only_its_volume_snapshot_fails(classes: dict[str, Any]) -> None:
+    broken = backup(1, "curve-backup") | {"status": {"error": {"message": "provoked"}}}
+    spec = {"deletionPolicy": "Retain", "volumeSnapshotClassName": "curve-backup"}
+    replies = {
+        "volumesnapshots": {"items": [broken, backup(2, "curve-backup")]},
+        "snapcontent-uid1": {"spec": spec, "status": {"readyToUse": True}},
+    }
+    assert [*dict(await reconciled("curve-backup", 2, classes | replies))] == [DELETE, ("PATCH", "status")]
+
+
+async def test_history_of_a_deleted_claim_is_marked(classes: dict[str, Any]) -> None:
+    replies = {"volumesnapshots": {"items": [backup(2, "curve-backup")]}, "persistentvolumes": {"items": []}}
+    changes = dict(await reconciled("curve-backup", 2, classes | replies))
+    annotations = changes["PATCH", "night2"]["metadata"]["annotations"]
+    assert annotations == {retention.ANNOTATION_VOLUME_DELETED: "2027-01-02T12:00:00Z"}

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from collections import Counter
+from datetime import datetime, timedelta
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 
 from curve_operator.api.snapshot_schedule import LabelSelector
-from curve_operator.controllers.snapshot_schedule import plan, reconcile
-from curve_operator.controllers.snapshot_schedule.plan import ScheduledSnapshot, SchedulePlan
+from curve_operator.controllers.snapshot_schedule import plan, reconcile, retention
+from curve_operator.controllers.snapshot_schedule.plan import Claim, Observed, SchedulePlan, SnapshotClass
+from curve_operator.controllers.snapshot_schedule.retention import ScheduledSnapshot, parse_snapshot, timestamp
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
 from curve_storage.aio.pacing import ITEMS_PER_STEP
 from curve_storage.errors import InvalidArgument
+from curve_storage.telemetry.claims import SET_ANNOTATION, WAITING_FOR_SET
 from tests.support.loop_steps import count_per_step
 
 at = datetime.fromisoformat
@@ -24,7 +27,9 @@ def night(day: int) -> str:
 
 
 def taken(day: int, claim: str = "a", *, ready: bool = True, error: str = "") -> ScheduledSnapshot:
-    return ScheduledSnapshot(night(day), f"{claim}{day}", claim, "curve-snapshot", ready and not error, error)
+    return ScheduledSnapshot(
+        night(day), f"{claim}{day}", claim, "curve-snapshot", night(day), ready and not error, error
+    )
 
 
 def planned(today: int, last_run: int, *snapshots: ScheduledSnapshot, claims: str = "a", **spec: Any) -> SchedulePlan:
@@ -35,13 +40,12 @@ def planned(today: int, last_run: int, *snapshots: ScheduledSnapshot, claims: st
         "status": {"lastScheduleTime": night(last_run)} if last_run else {},
     }
     name = spec.get("volumeSnapshotClassName", "curve-snapshot")
-    return plan.plan_schedule(
-        resource, [name], dict.fromkeys(claims, name), snapshots, at(night(today)).replace(hour=12)
-    )
+    observed = Observed({name: SnapshotClass()}, [Claim(each, each, name, True) for each in claims], snapshots, "ab")
+    return plan.plan_schedule(resource, observed, at(night(today)).replace(hour=12))
 
 
 def created(result: SchedulePlan) -> list[tuple[str, str]]:
-    return [(each.claim, each.run) for each in map(plan.parse_snapshot, result.create)]
+    return [(each.volume, each.run) for each in map(parse_snapshot, result.create)]
 
 
 def test_new_schedule_waits_for_its_first_run() -> None:
@@ -57,7 +61,9 @@ def test_missed_runs_are_made_up_for_once() -> None:
 
 
 def test_interrupted_run_creates_only_the_missing_snapshots() -> None:
-    assert created(planned(3, 2, taken(3), claims="ab")) == [("b", night(3))]
+    first, second = planned(3, 2, claims="ab").create
+    first["metadata"]["creationTimestamp"] = night(3)
+    assert planned(3, 2, parse_snapshot(first), claims="ab").create == [second]
 
 
 def test_oldest_snapshot_is_deleted_only_when_a_new_one_is_ready() -> None:
@@ -121,7 +127,7 @@ def test_selector_becomes_a_list_query() -> None:
 def test_long_upload_that_once_had_an_error_is_kept_until_a_later_backup_is_ready() -> None:
     def uploading(day: int) -> ScheduledSnapshot:
         status = {"creationTime": night(day), "error": {"message": "the backup is waiting"}}
-        return plan.parse_snapshot(planned(day, day - 1).create[0] | {"status": status})
+        return parse_snapshot(planned(day, day - 1).create[0] | {"status": status})
 
     first, second, third = map(uploading, (3, 4, 5))
     assert planned(5, 5, taken(2), first, second, third).delete == [second.name]
@@ -138,9 +144,160 @@ async def test_many_snapshots_are_examined_in_steps(monkeypatch: pytest.MonkeyPa
         "spec": {"schedule": "0 3 * * *", "keep": 1, "volumeSnapshotClassName": "backup"},
     }
     with (
-        count_per_step(monkeypatch, plan, "parse_snapshot") as parsed,
+        count_per_step(monkeypatch, retention, "parse_snapshot") as parsed,
         count_per_step(monkeypatch, plan, "plan_schedule") as planned_on_the_loop,
     ):
         status = await reconcile._reconcile(kube, resource, {}, datetime.fromisoformat(night(2)))
     assert status.next_schedule_time and sum(parsed) == len(items)
     assert max(parsed) <= ITEMS_PER_STEP and not any(planned_on_the_loop)
+
+
+class Site:
+    """An hourly schedule whose plans are carried out. `pvcs` has the PersistentVolume of each PVC."""
+
+    def __init__(self, minimum_days: int = 0, **spec: Any) -> None:
+        self.now, self.pvcs = at(night(1)), {"data": "good"}
+        self.items: dict[str, Any] = {}
+        self._classes = {"c": SnapshotClass(minimum_days, local=not minimum_days)}
+        metadata = {"name": "hourly", "namespace": "shop", "creationTimestamp": night(1), "annotations": {}}
+        self.resource = {"metadata": metadata, "spec": {"schedule": "@hourly", "keep": 4, **spec}, "status": {}}
+
+    @property
+    def status(self) -> Any:
+        return self.resource["status"]
+
+    def plan(self) -> SchedulePlan:
+        claims = [Claim(name, volume, "c", block=name != "shared") for name, volume in self.pvcs.items()]
+        snapshots = [parse_snapshot(each) for each in self.items.values()]
+        return plan.plan_schedule(
+            self.resource, Observed(self._classes, claims, snapshots, self.pvcs.values()), self.now
+        )
+
+    def run(self, rounds: int = 1, hours: float = 1) -> Counter[str]:
+        """Run rounds that are `hours` apart, and return the number of VolumeSnapshots of each volume."""
+        for _ in range(rounds):
+            self.now += timedelta(hours=hours)
+            result = self.plan()
+            self.resource["status"] = result.status.model_dump(by_alias=True, exclude_none=True)
+            for name, time in result.mark.items():
+                self.items[name]["metadata"]["annotations"][retention.ANNOTATION_VOLUME_DELETED] = time or ""
+            for name in result.delete:
+                del self.items[name]
+            for manifest in result.create:
+                self.add(manifest)
+        return Counter(parse_snapshot(each).volume for each in self.items.values())
+
+    def add(self, manifest: Any) -> None:
+        assert manifest["metadata"]["name"] not in self.items
+        manifest["metadata"]["creationTimestamp"] = timestamp(self.now)
+        status = {"readyToUse": True, "creationTime": timestamp(self.now)}
+        self.items[manifest["metadata"]["name"]] = manifest | {"status": status}
+
+    def forge(self, name: str, run: str) -> None:
+        annotations = {retention.ANNOTATION_RUN: run, retention.ANNOTATION_VOLUME: "good"}
+        spec = {"volumeSnapshotClassName": "c", "source": {"persistentVolumeClaimName": "data"}}
+        self.add({"metadata": {"name": name, "annotations": annotations}, "spec": spec})
+
+
+def test_recreated_claim_does_not_displace_its_predecessor_whose_history_expires_by_age() -> None:
+    site = Site(keepDeletedDays=2)
+    site.run(10)
+    site.pvcs = {"data": "empty"}
+    assert site.run(48) == {"good": 4, "empty": 5} and site.status["deletedClaims"] == 1
+    assert site.run(1) == {"empty": 5}
+
+
+def test_age_of_a_deleted_claim_counts_from_its_last_deletion() -> None:
+    site = Site(schedule="@monthly")
+    site.run(100, hours=24)
+    for pvcs in ({}, {"data": "good"}, {}):
+        site.pvcs = pvcs
+        assert site.run(29 if not pvcs else 1, hours=24)["good"] >= 3
+    assert not site.run(2, hours=24)
+
+
+def test_tenant_cannot_make_a_backup_expire_before_the_minimum_age() -> None:
+    site = Site(minimum_days=7, schedule="@daily", keep=14, keepDeletedDays=1)
+    site.run(14, hours=24)
+    young = [*site.items][-7:]
+    for number in range(14):
+        site.forge(f"forged{number}", timestamp(site.now + timedelta(seconds=number + 1)))
+    site.resource["spec"]["keep"] = 1
+    for item in site.items.values():
+        item["metadata"]["annotations"][retention.ANNOTATION_VOLUME_DELETED] = night(1)
+    site.pvcs = {}
+    site.run(3)
+    assert [name for name in site.items if not name.startswith("forged")] == young
+
+
+def test_snapshots_from_the_future_neither_displace_others_nor_stop_the_schedule() -> None:
+    site = Site()
+    site.run(4)
+    genuine = [*site.items]
+    for number in range(4):
+        site.forge(f"forged{number}", "2991-01-01T00:00:00Z")
+    site.run(hours=0.1)
+    assert [*site.items] == genuine
+    site.forge("forged", "2991-01-01T00:00:00Z")
+    site.now += timedelta(hours=1)
+    # Not even a VolumeSnapshot that has the right name and was made long before passes for the run.
+    (due,) = site.plan().create
+    site.add(due)
+    due["metadata"]["creationTimestamp"] = night(1)
+    assert len(site.plan().create) == 1
+
+
+@pytest.mark.parametrize("days", [365, -365])
+def test_wrong_clock_deletes_nothing_early_and_does_not_stop_the_schedule(days: int) -> None:
+    site = Site(minimum_days=1, keepDeletedDays=2)
+    site.pvcs["old"] = "deleted"
+    site.run(6)
+    del site.pvcs["old"]
+    site.run(2)
+    site.now += timedelta(days=days)
+    assert site.run(6) == {"good": 14, "deleted": 6}
+    site.now -= timedelta(days=days)
+    assert site.run(6) == {"good": 20, "deleted": 6} and site.status["phase"] == "Active"
+    assert site.run(48) == {"good": 24}
+    assert all(0 <= (site.now - at(parse_snapshot(each).run)).days < 1 for each in site.items.values())
+
+
+def test_more_local_snapshots_than_a_volume_can_have_are_reported_and_rotated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plan, "MAX_LOCAL_KEEP", 5)
+    site = Site(keep=336)
+    site.pvcs["shared"] = "files"
+    assert site.run(10) == {"good": 6, "files": 10}
+    assert site.status["phase"] == "Failing" and "Lower spec.keep" in site.status["message"]
+
+
+def test_each_new_request_starts_one_run_once_the_uploads_have_ended() -> None:
+    site = Site(schedule="@yearly")
+    for count, request in enumerate(("a", "b", "a"), 1):
+        site.resource["metadata"]["annotations"][plan.ANNOTATION_REQUEST] = request
+        assert site.run(hours=0.001) == {"good": count} and site.status.get("completedRequest") != request
+        assert site.run(2, hours=0.001) == {"good": count} and site.status["completedRequest"] == request
+    [*site.items.values()][-1]["status"]["readyToUse"] = False
+    site.resource["metadata"]["annotations"][plan.ANNOTATION_REQUEST] = "c"
+    assert site.run() == {"good": 3} and site.status["startedRequest"] == "a"
+
+
+def test_interrupted_request_is_completed_under_its_first_time() -> None:
+    site = Site(schedule="@yearly")
+    site.pvcs["log"] = "log"
+    site.resource["metadata"]["annotations"][plan.ANNOTATION_REQUEST] = "now"
+    site.add(site.plan().create[0])
+    assert site.run(2) == {"good": 1, "log": 1} and site.status["completedRequest"] == "now"
+    assert len({each["metadata"]["annotations"][SET_ANNOTATION] for each in site.items.values()}) == 1
+
+
+def test_block_claims_of_a_run_form_sets_and_different_instants_are_reported() -> None:
+    site = Site()
+    site.pvcs = {name: name for name in ("shared", *(f"pvc{number:02}" for number in range(35)))}
+    site.run(2, hours=0.6)
+    sets = Counter(parse_snapshot(each).set_key for each in site.items.values())
+    assert {key.partition("/")[2]: count for key, count in sets.items()} == {"32": 32, "3": 3, "": 1}
+    first = next(iter(site.items.values()))["status"]
+    first.update(readyToUse=False, error={"message": f"rpc error: {WAITING_FOR_SET}: 1 of 32 have arrived"})
+    assert site.plan().status.phase == "Active"
+    first["creationTime"] = night(2)
+    assert site.plan().status.phase == "Failing" and "instead of at one instant" in site.plan().status.message

@@ -58,6 +58,9 @@ metadata:
   annotations:
     argocd.argoproj.io/sync-options: SkipDryRunOnMissingResource=true
     {{ .annotation }}: "true"
+    {{- if eq .type "backup" }}
+    operator.curve.io/minimum-days: {{ int $values.snapshots.classes.minimumDays | quote }}
+    {{- end }}
     {{- with .companion }}
     operator.curve.io/companion-class: {{ $prefix }}-{{ . }}
     {{- end }}

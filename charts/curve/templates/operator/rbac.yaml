@@ -82,7 +82,7 @@ rules:
   verbs: [get]
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
-  verbs: [list, create, delete]
+  verbs: [list, create, patch, delete]
 # The deletion policy of an expired backup changes from Retain to Delete.
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshotcontents]

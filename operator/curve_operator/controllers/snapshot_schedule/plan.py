@@ -4,60 +4,77 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from curve_operator import names
 from curve_operator.api.snapshot_schedule import LabelSelector, ScheduleSpec, ScheduleStatus
+from curve_operator.controllers.snapshot_schedule import retention
+from curve_operator.controllers.snapshot_schedule.retention import Ages, ScheduledSnapshot, timestamp
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
+from curve_storage.telemetry.claims import MAX_SET_SIZE, SET_ANNOTATION
 
 LABEL_SCHEDULE = f"{names.GROUP}/snapshot-schedule"
-ANNOTATION_RUN = f"{names.GROUP}/scheduled-at"
+ANNOTATION_REQUEST = f"{names.GROUP}/run-now"
+"""On a schedule, each new value of this annotation starts a run."""
+MAX_LOCAL_KEEP = 200
+"""A block volume can have 250 snapshots, some of which backups, clones and other schedules need."""
+_LATE = timedelta(days=1)
+"""If a run is later than this, the clock may have jumped ahead."""
+
+Histories = Mapping[str, Sequence[ScheduledSnapshot]]
+"""The VolumeSnapshots of each PersistentVolume, oldest first."""
+
+
+@dataclass(frozen=True)
+class SnapshotClass:
+    """What a schedule needs to know about a VolumeSnapshotClass.
+
+    Attributes:
+        minimum_days: The age before which a ready VolumeSnapshot never expires.
+        local: Whether its snapshots are stored with their volume.
+    """
+
+    minimum_days: int = 0
+    local: bool = False
 
 
 @dataclass(frozen=True, order=True)
-class ScheduledSnapshot:
-    """A VolumeSnapshot that a schedule created for the run at the time `run`.
+class Claim:
+    """A selected PVC, its PersistentVolume, and the class of its VolumeSnapshots.
 
-    `taken` means that its content is fixed, although a backup may still be uploading.
+    `block` means that it is one of Curve's block volumes, several of which can be cut at one instant.
     """
 
-    run: str
     name: str
-    claim: str
+    volume: str
     class_name: str
-    ready: bool
-    error: str = ""
-    taken: bool = False
+    block: bool
+
+
+@dataclass(frozen=True)
+class Observed:
+    """The surroundings of a schedule. `bound` has all PersistentVolumes that have a PVC, whether selected or not."""
+
+    classes: Mapping[str, SnapshotClass]
+    claims: Sequence[Claim]
+    snapshots: Sequence[ScheduledSnapshot]
+    bound: Collection[str]
 
 
 @dataclass(frozen=True)
 class SchedulePlan:
-    """The manifests to create, the names to delete, and the status once both have succeeded."""
+    """The changes to VolumeSnapshots, and the status once they have succeeded.
+
+    `mark` has the new value of `ANNOTATION_VOLUME_DELETED` by name, where None removes it.
+    """
 
     status: ScheduleStatus
     create: list[dict[str, Any]] = field(default_factory=list)
     delete: list[str] = field(default_factory=list)
-
-
-def timestamp(time: datetime) -> str:
-    """Format a time in UTC as Kubernetes does. Such strings sort chronologically."""
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def parse_snapshot(item: Mapping[str, Any]) -> ScheduledSnapshot | None:
-    """Summarize a VolumeSnapshot, or return None if it is being deleted or no schedule created it."""
-    metadata, spec, status = item["metadata"], item["spec"], item.get("status") or {}
-    run = (metadata.get("annotations") or {}).get(ANNOTATION_RUN)
-    claim = spec["source"].get("persistentVolumeClaimName")
-    if not run or not claim or metadata.get("deletionTimestamp"):
-        return None
-    ready = bool(status.get("readyToUse"))
-    error = "" if ready else (status.get("error") or {}).get("message", "")
-    class_name, taken = spec.get("volumeSnapshotClassName", ""), bool(status.get("creationTime"))
-    return ScheduledSnapshot(run, metadata["name"], claim, class_name, ready, error, taken)
+    mark: dict[str, str | None] = field(default_factory=dict)
 
 
 def selector_query(selector: LabelSelector | None) -> str:
@@ -70,83 +87,158 @@ def selector_query(selector: LabelSelector | None) -> str:
     return ",".join(terms)
 
 
-def plan_schedule(
-    resource: Mapping[str, Any],
-    classes: Collection[str],
-    claims: Mapping[str, str],
-    snapshots: Sequence[ScheduledSnapshot],
-    now: datetime,
-) -> SchedulePlan:
-    """Plan one round for a schedule, given its classes, the class for each of its PVCs, and its VolumeSnapshots.
+def plan_schedule(resource: Mapping[str, Any], observed: Observed, now: datetime) -> SchedulePlan:
+    """Plan one round for a schedule.
 
     Of several missed runs, only the last is made up for. Raises InvalidArgument for a bad schedule or time zone.
     """
-    spec = ScheduleSpec.model_validate(resource["spec"])
-    before = ScheduleStatus.model_validate(resource.get("status") or {})
-    last, following = runs_around(spec.schedule, spec.time_zone, now)
-    status: dict[str, Any] = {"claims": len(claims), "snapshots": sum(each.ready for each in snapshots)}
+    metadata, spec = resource["metadata"], ScheduleSpec.model_validate(resource["spec"])
+    status = ScheduleStatus.model_validate(resource.get("status") or {})
+    due, following = runs_around(spec.schedule, spec.time_zone, now)
+    changes: dict[str, Any] = {"claims": len(observed.claims), "snapshots": sum(s.ready for s in observed.snapshots)}
     if spec.suspend:
-        status.update(phase="Suspended", message="spec.suspend is true", next_schedule_time=None)
-        return SchedulePlan(before.model_copy(update=status))
+        changes.update(phase="Suspended", message="spec.suspend is true", next_schedule_time=None)
+        return SchedulePlan(status.model_copy(update=changes))
 
+    ages = Ages(now, timestamp(now) if _has_clock_jumped(status, now) else status.ages_restart_time or "")
     # Snapshots of an earlier class are left alone, so that local snapshots never displace backups.
     histories: dict[str, list[ScheduledSnapshot]] = defaultdict(list)
-    for each in sorted(snapshots):
-        if each.class_name in classes:
-            histories[each.claim].append(each)
-    newest = {claim: histories[claim][-1] for claim in claims if claim in histories}
+    for each in sorted(observed.snapshots, key=ages.position):
+        if each.class_name in observed.classes:
+            histories[each.volume].append(each)
+    newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
+    busy = {each.volume for each in newest if not each.ready and not each.error}
 
-    run, create = before.last_schedule_time, []
-    if timestamp(last) > (run or resource["metadata"]["creationTimestamp"]):
-        run = timestamp(last)
-        for claim, class_name in claims.items():
-            previous = newest.get(claim)
-            if previous is None or (previous.run < run and (previous.ready or previous.error)):
-                create.append(_manifest(resource["metadata"], class_name, claim, last))
-    elif claims and sum(each.ready and each.run == run for each in newest.values()) == len(claims):
-        status.update(last_successful_time=run)
+    run, create = status.last_schedule_time, []
+    previous = run or metadata["creationTimestamp"]
+    request = (metadata.get("annotations") or {}).get(ANNOTATION_REQUEST)
+    if timestamp(due) > previous or ages.is_future(previous):
+        run, create = _start_run(metadata, observed, busy, due)
+    # A requested run must cover every PVC, so it waits for the uploads of the previous one.
+    elif request and request != status.started_request and not busy:
+        run, create = _start_run(metadata, observed, busy, now, f"{request}/{run}")
+        changes.update(started_request=request)
+    elif observed.claims and sum(each.ready and each.run == run for each in newest) == len(observed.claims):
+        changes.update(last_successful_time=run, completed_request=status.started_request)
 
-    problems = [
-        f"VolumeSnapshot {each.name} is not ready: {each.error or 'its PVC is skipped until it has finished'}"
-        for each in newest.values()
-        if each.error or (not each.ready and each.run != run)
-    ]
-    if not claims:
-        problems.append(f"no bound PVC matches the selector and the driver of {' or '.join(classes)}")
-    status.update(
+    problems = [*_find_problems(spec, observed, newest, run)]
+    changes.update(
         phase="Failing" if problems else "Active",
         message="; ".join(problems[:3]),
         last_schedule_time=run,
         next_schedule_time=timestamp(following),
+        ages_restart_time=ages.restarted or None,
+        deleted_claims=sum(volume not in observed.bound for volume in histories),
     )
-    delete = [each.name for history in histories.values() for each in _expired(history, spec.keep)]
-    return SchedulePlan(before.model_copy(update=status), create, delete)
+    delete, mark = _plan_expiry(spec, observed, histories, ages)
+    return SchedulePlan(status.model_copy(update=changes), create, delete, mark)
 
 
-def _expired(history: Sequence[ScheduledSnapshot], keep: int) -> list[ScheduledSnapshot]:
-    """Return the snapshots to delete from one PVC's history. Failures never displace a snapshot that is ready."""
-    ready = [each for each in history if each.ready]
-    # Kubernetes clears an error only when the snapshot becomes ready, so the oldest unfinished backup may be uploading
-    # again. Deleting it would discard its progress, and an upload that outlasts the interval might never finish.
-    uploading = next((each for each in history if each.taken and (not ready or each.run > ready[-1].run)), None)
-    return ready[:-keep] + [each for each in history[:-1] if each.error and each != uploading]
+def _has_clock_jumped(status: ScheduleStatus, now: datetime) -> bool:
+    """Return whether the time since the last round is unknown. A long outage or suspension looks the same as a jump."""
+    if any(time and Ages(now).is_future(time) for time in (status.last_schedule_time, status.ages_restart_time)):
+        return True
+    if status.next_schedule_time is None:
+        return status.phase == "Suspended"
+    return status.next_schedule_time < timestamp(now - _LATE)
 
 
-def _manifest(schedule: Mapping[str, Any], class_name: str, claim: str, run: datetime) -> dict[str, Any]:
+def _start_run(
+    schedule: Mapping[str, Any], observed: Observed, busy: Collection[str], time: datetime, request: str = ""
+) -> tuple[str, list[dict[str, Any]]]:
+    """Return the time of a run and the VolumeSnapshots that it still lacks. `request` identifies a requested run."""
+    key = request or timestamp(time)
+    # A VolumeSnapshot that was made in advance under the name of a run must not pass for its result.
+    earliest = "" if request else timestamp(time - retention.CLOCK_TOLERANCE)
+    # The hash also tells the schedule a-b with the PVC c from the schedule a with the PVC b-c.
+    digests = {claim: _digest(schedule["name"], claim.volume, key) for claim in observed.claims}
+    by_digest = {each.name.rpartition("-")[2]: each for each in observed.snapshots if each.created >= earliest}
+    existing = {claim: by_digest[digest] for claim, digest in digests.items() if digest in by_digest}
+    run = min((each.run for each in existing.values() if request), default=timestamp(time))
+    missing = sorted(claim for claim in observed.claims if claim not in existing and claim.volume not in busy)
+
+    # Those that an interrupted round has created are waiting for the rest of their set.
+    together = sorted(claim for claim in (*existing, *missing) if claim.block)
+    sets = {}
+    for start in range(0, len(together), MAX_SET_SIZE):
+        if len(members := together[start : start + MAX_SET_SIZE]) > 1:
+            sets.update(dict.fromkeys(members, f"{_digest(schedule['name'], str(start), key)}/{len(members)}"))
+    return run, [
+        _manifest(schedule, claim, f"{time:%Y%m%d-%H%M}-{digests[claim]}", run, sets.get(claim, ""))
+        for claim in missing
+    ]
+
+
+def _digest(*parts: str) -> str:
+    return hashlib.sha256("/".join(parts).encode()).hexdigest()[:10]
+
+
+def _manifest(schedule: Mapping[str, Any], claim: Claim, suffix: str, run: str, set_key: str) -> dict[str, Any]:
     """Build a VolumeSnapshot. It has no owner, because deleting a schedule must not delete its backups."""
-    # The hash tells the schedule a-b with the PVC c from the schedule a with the PVC b-c.
-    digest = hashlib.sha256(f"{schedule['name']}/{claim}".encode()).hexdigest()[:6]
+    annotations = {retention.ANNOTATION_RUN: run, retention.ANNOTATION_VOLUME: claim.volume}
     return {
         "apiVersion": names.SNAPSHOT_API,
         "kind": "VolumeSnapshot",
         "metadata": {
-            "name": f"{schedule['name']}-{claim[:160].rstrip('.')}-{run:%Y%m%d-%H%M}-{digest}",
+            "name": f"{schedule['name']}-{claim.name[:160].rstrip('.')}-{suffix}",
             "namespace": schedule["namespace"],
             "labels": {LABEL_SCHEDULE: schedule["name"]},
-            "annotations": {ANNOTATION_RUN: timestamp(run)},
+            "annotations": {**annotations, SET_ANNOTATION: set_key} if set_key else annotations,
         },
         "spec": {
-            "volumeSnapshotClassName": class_name,
-            "source": {"persistentVolumeClaimName": claim},
+            "volumeSnapshotClassName": claim.class_name,
+            "source": {"persistentVolumeClaimName": claim.name},
         },
     }
+
+
+def _find_problems(
+    spec: ScheduleSpec, observed: Observed, newest: Sequence[ScheduledSnapshot], run: str | None
+) -> Iterator[str]:
+    """Yield the reasons for the phase Failing, given the newest VolumeSnapshot of each selected PVC."""
+    instants: dict[str, set[str]] = defaultdict(set)
+    for each in newest:
+        if each.error or (not each.ready and each.run != run):
+            cause = each.error or "its PVC is skipped until it has finished"
+            yield f"VolumeSnapshot {each.name} is not ready: {cause}"
+        if each.set_key and each.taken:
+            instants[each.set_key].add(each.taken)
+    for times in instants.values():
+        if len(times) > 1:
+            yield (
+                f"the block PVCs were cut between {min(times)} and {max(times)} instead of at one instant. See the log "
+                "of the CSI controller and run the schedule again, or give each application a schedule of its own"
+            )
+    if not observed.claims:
+        yield f"no bound PVC matches the selector and the driver of {' or '.join(observed.classes)}"
+    if any(_keep(spec, observed, claim) < spec.keep for claim in observed.claims):
+        yield f"only {MAX_LOCAL_KEEP} local snapshots of a block PVC are kept. Lower spec.keep, or use a backup class"
+
+
+def _keep(spec: ScheduleSpec, observed: Observed, claim: Claim) -> int:
+    return min(spec.keep, MAX_LOCAL_KEEP) if claim.block and observed.classes[claim.class_name].local else spec.keep
+
+
+def _plan_expiry(
+    spec: ScheduleSpec, observed: Observed, histories: Histories, ages: Ages
+) -> tuple[list[str], dict[str, str | None]]:
+    """Return the fields `delete` and `mark` of the plan."""
+    expired: list[ScheduledSnapshot] = []
+    mark: dict[str, str | None] = {}
+    keep = {claim.volume: _keep(spec, observed, claim) for claim in observed.claims}
+    for volume, history in histories.items():
+        surplus = retention.find_surplus(history, keep.get(volume, spec.keep))
+        deleted = max(each.volume_deleted for each in history)
+        if volume in observed.bound:
+            mark.update({each.name: None for each in history if each.volume_deleted})
+        elif not deleted or ages.is_future(deleted):
+            mark.update({each.name: None for each in history if each.volume_deleted})
+            mark[history[-1].name] = timestamp(ages.now)
+        elif ages.has_reached(deleted, spec.keep_deleted_days):
+            surplus = [*history]
+        expired += surplus
+    return [
+        each.name
+        for each in expired
+        if not each.ready or ages.is_old_enough(each, observed.classes[each.class_name].minimum_days)
+    ], mark

@@ -8,21 +8,24 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 import time
 from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 
 from curve_kube.client import Manifest
 from curve_operator import names
 from curve_operator.api.cluster_status import Condition, ConditionStatus
 from curve_operator.api.snapshot_schedule import ScheduleSpec, ScheduleStatus
-from curve_operator.controllers.snapshot_schedule import plan
+from curve_operator.controllers.snapshot_schedule import plan, retention
 from curve_operator.kube.client import KubeClient
-from curve_operator.metrics import FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
+from curve_operator.metrics import EXPIRED_SNAPSHOTS, FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.clock import Clock
-from curve_storage.errors import AlreadyExists, CurveError, NotFound
+from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.snapshot_schedule")
@@ -34,6 +37,11 @@ ANNOTATION_DELETE_EXPIRED = f"{names.GROUP}/delete-expired"
 """On a VolumeSnapshotClass, "true" lets schedules delete the data of expired snapshots despite the policy Retain."""
 ANNOTATION_COMPANION = f"{names.GROUP}/companion-class"
 """On a VolumeSnapshotClass, this names the class that its schedules use for the PVCs of another driver."""
+ANNOTATION_MINIMUM_DAYS = f"{names.GROUP}/minimum-days"
+"""On a VolumeSnapshotClass, which tenants cannot change, the age before which schedules delete no ready snapshot."""
+DEFAULT_MINIMUM_DAYS = 7
+"""The minimum age in a class that lets schedules delete retained data."""
+_BLOCK_HANDLE = re.compile(r"1\.[\w-]+\.[\w-]+\.[0-9a-f]+")
 _MAX_MESSAGE_LENGTH = 2000
 
 
@@ -53,7 +61,7 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     A namespace with very many schedules delays only its own. The order is random, so that each of them gets its turn.
     """
     schedules = await kube.list_custom(names.SCHEDULE_KIND)
-    drivers = await _drivers_of_volumes(kube) if schedules else {}
+    volumes = await _list_bound_volumes(kube) if schedules else {}
     failing = 0
     spent: dict[str, float] = defaultdict(float)
     for resource in random.sample(schedules, len(schedules)):
@@ -62,7 +70,7 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
             failing += (resource.get("status") or {}).get("phase") == "Failing"
             continue
         try:
-            status = await _reconcile(kube, resource, drivers, now)
+            status = await _reconcile(kube, resource, volumes, now)
             await _publish(kube, resource, status, now)
             failing += status.phase == "Failing"
         # A resource in any namespace must not be able to stop the operator.
@@ -74,39 +82,58 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     FAILING_SCHEDULES.set(failing)
 
 
-async def _drivers_of_volumes(kube: KubeClient) -> dict[str, str]:
-    """Return the CSI driver of each PersistentVolume by the volume's name."""
+async def _list_bound_volumes(kube: KubeClient) -> dict[str, Manifest]:
+    """Return the `driver` and `handle` of each PersistentVolume that has a PVC, by the volume's name."""
 
     def summarize(item: Manifest) -> Manifest:
-        return {"name": item["metadata"]["name"], "driver": item["spec"].get("csi", {}).get("driver", "")}
+        source, is_bound = item["spec"].get("csi", {}), item["status"].get("phase") == "Bound"
+        return {
+            "name": item["metadata"]["name"],
+            "driver": source.get("driver", ""),
+            "handle": source.get("volumeHandle", ""),
+            "bound": is_bound,
+        }
 
-    return {each["name"]: each["driver"] for each in await kube.list("v1", "PersistentVolume", keep=summarize)}
+    return {each["name"]: each for each in await kube.list("v1", "PersistentVolume", keep=summarize) if each["bound"]}
 
 
-async def _reconcile(kube: KubeClient, resource: Manifest, drivers: dict[str, str], now: datetime) -> ScheduleStatus:
+async def _reconcile(
+    kube: KubeClient, resource: Manifest, volumes: dict[str, Manifest], now: datetime
+) -> ScheduleStatus:
     namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
+    before = ScheduleStatus.model_validate(resource.get("status") or {})
     try:
         spec = ScheduleSpec.model_validate(resource["spec"])
         classes, missing = await _get_classes(kube, spec.volume_snapshot_class_name)
         # The schedule's own class takes precedence over a companion of the same driver.
         by_driver = {each["driver"]: class_name for class_name, each in reversed(classes.items())}
-        claims = {
-            claim["metadata"]["name"]: by_driver[driver]
+        claims = [
+            plan.Claim(claim["metadata"]["name"], volume["name"], by_driver[volume["driver"]], _is_block(volume))
             for claim in await kube.list("v1", "PersistentVolumeClaim", namespace, plan.selector_query(spec.selector))
             if claim["status"].get("phase") == "Bound"
             and not claim["metadata"].get("deletionTimestamp")
-            and (driver := drivers.get(claim["spec"].get("volumeName"))) in by_driver
-        }
+            and (volume := volumes.get(claim["spec"].get("volumeName")))
+            and volume["driver"] in by_driver
+        ]
         items = await kube.list(names.SNAPSHOT_API, "VolumeSnapshot", namespace, f"{plan.LABEL_SCHEDULE}={name}")
-        snapshots = [each async for item in cooperatively(items) if (each := plan.parse_snapshot(item))]
-        planned = await asyncio.to_thread(plan.plan_schedule, resource, [*by_driver.values()], claims, snapshots, now)
+        snapshots = [each async for item in cooperatively(items) if (each := retention.parse_snapshot(item))]
+        observed = plan.Observed(
+            {each: _parse_class(classes[each]) for each in by_driver.values()}, claims, snapshots, volumes
+        )
+        planned = await asyncio.to_thread(plan.plan_schedule, resource, observed, now)
         to_delete = set(planned.delete)
         expired = [item async for item in cooperatively(items) if item["metadata"]["name"] in to_delete]
-        await _apply(kube, classes, expired, planned.create)
     except CurveError as error:
-        # The time of the last run does not advance, so the next round tries again.
-        before = ScheduleStatus.model_validate(resource.get("status") or {})
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
+    # The snapshots of a run come first, because the driver waits only briefly for the members of a set.
+    failure = await _attempt_all([partial(_create, kube, each) for each in planned.create])
+    # The run stays due unless all its VolumeSnapshots exist, so the next round tries again.
+    undone = before.model_dump(include={"last_schedule_time", "started_request"}) if failure else {}
+    changes = [partial(_mark, kube, namespace, *each) for each in planned.mark.items()]
+    changes += [partial(_expire, kube, classes[item["spec"]["volumeSnapshotClassName"]], item) for item in expired]
+    later_failure = await _attempt_all(changes)
+    if failure := failure or later_failure:
+        return planned.status.model_copy(update={**undone, "phase": "Failing", "message": str(failure)})
     if missing and planned.status.phase == "Active":
         message = (
             f"the VolumeSnapshotClass {missing} does not exist, so the PVCs of its driver are skipped. Create it, or "
@@ -131,27 +158,51 @@ async def _get_classes(kube: KubeClient, name: str) -> tuple[dict[str, Manifest]
     return {name: snapshot_class}, other
 
 
-async def _apply(kube: KubeClient, classes: dict[str, Manifest], expired: list[Manifest], new: list[Manifest]) -> None:
-    """Attempt every change, so that one refusal does not affect the other PVCs, and then raise the first error."""
+def _is_block(volume: Manifest) -> bool:
+    """Return whether a PersistentVolume is one of Curve's block volumes. The name of their driver can be changed."""
+    return bool(_BLOCK_HANDLE.fullmatch(volume["handle"]))
+
+
+def _parse_class(snapshot_class: Manifest) -> plan.SnapshotClass:
+    """Summarize a VolumeSnapshotClass. Raises InvalidArgument if its minimum age is not a number."""
+    annotations = snapshot_class["metadata"].get("annotations") or {}
+    default = DEFAULT_MINIMUM_DAYS if annotations.get(ANNOTATION_DELETE_EXPIRED) == "true" else 0
+    days = annotations.get(ANNOTATION_MINIMUM_DAYS, str(default))
+    if not re.fullmatch("[0-9]{1,5}", days):
+        raise InvalidArgument(
+            f"the annotation {ANNOTATION_MINIMUM_DAYS} is {days!r}",
+            where=f"VolumeSnapshotClass {snapshot_class['metadata']['name']}",
+            todo="Set it to a whole number of days",
+        )
+    return plan.SnapshotClass(int(days), local=(snapshot_class.get("parameters") or {}).get("type") != "backup")
+
+
+async def _attempt_all(changes: Sequence[Callable[[], Awaitable[None]]]) -> CurveError | None:
+    """Attempt every change, so that one refusal does not affect the other PVCs, and return the first error."""
     errors = []
-    for item in expired:
+    for change in changes:
         try:
-            await _expire(kube, classes[item["spec"]["volumeSnapshotClassName"]], item["metadata"])
+            await change()
         except CurveError as error:
             errors.append(error)
-    for manifest in new:
-        try:
-            with suppress(AlreadyExists):
-                await kube.create(manifest)
-                SCHEDULED_SNAPSHOTS.inc()
-        except CurveError as error:
-            errors.append(error)
-    if errors:
-        raise errors[0]
+    return errors[0] if errors else None
 
 
-async def _expire(kube: KubeClient, snapshot_class: Manifest, metadata: Manifest) -> None:
-    """Delete the VolumeSnapshot with this metadata, and also its retained data if its class allows that."""
+async def _create(kube: KubeClient, manifest: Manifest) -> None:
+    """Create a VolumeSnapshot. AlreadyExists is a failure, because somebody else may have taken the name."""
+    await kube.create(manifest)
+    SCHEDULED_SNAPSHOTS.inc()
+
+
+async def _mark(kube: KubeClient, namespace: str, name: str, deleted: str | None) -> None:
+    change = {"metadata": {"annotations": {retention.ANNOTATION_VOLUME_DELETED: deleted}}}
+    with suppress(NotFound):
+        await kube.patch(names.SNAPSHOT_API, "VolumeSnapshot", name, namespace, change)
+
+
+async def _expire(kube: KubeClient, snapshot_class: Manifest, snapshot: Manifest) -> None:
+    """Delete a VolumeSnapshot, and also its retained data if its class allows that."""
+    metadata = snapshot["metadata"]
     if (snapshot_class["metadata"].get("annotations") or {}).get(ANNOTATION_DELETE_EXPIRED) == "true":
         # The snapshot controller uses this name. Unlike the one in the status, it cannot refer to another's content.
         name = f"snapcontent-{metadata['uid']}"
@@ -159,12 +210,16 @@ async def _expire(kube: KubeClient, snapshot_class: Manifest, metadata: Manifest
         spec = content["spec"] if content is not None else {}
         # A tenant can change the class of a VolumeSnapshot, but not that of its content.
         is_same_class = spec.get("volumeSnapshotClassName") == snapshot_class["metadata"]["name"]
-        if is_same_class and spec["deletionPolicy"] == "Retain":
+        # The minimum age spares only ready snapshots, and a tenant can provoke an error in one whose content is intact.
+        is_intact = content is not None and (content.get("status") or {}).get("readyToUse")
+        only_looks_failed = is_intact and not (snapshot.get("status") or {}).get("readyToUse")
+        if is_same_class and spec["deletionPolicy"] == "Retain" and not only_looks_failed:
             change = {"spec": {"deletionPolicy": "Delete"}}
             await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", change)
             # The snapshot controller reads the policy from its cache, so the deletion waits for the next round.
             return
     await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", metadata["name"], metadata["namespace"])
+    EXPIRED_SNAPSHOTS.inc()
     log.info("deleted an expired VolumeSnapshot", snapshot=f"{metadata['namespace']}/{metadata['name']}")
 
 
@@ -178,7 +233,7 @@ async def _publish(kube: KubeClient, resource: Manifest, status: ScheduleStatus,
         status=ready,
         reason=status.phase,
         message=message,
-        last_transition_time=next(unchanged, plan.timestamp(now)),
+        last_transition_time=next(unchanged, retention.timestamp(now)),
         observed_generation=metadata["generation"],
     )
     status = status.model_copy(

@@ -105,7 +105,7 @@ sidecars:
     extraArgs: ["--worker-threads=14"]
     resources: {requests: {cpu: 14m, memory: 36Mi}}
 snapshots:
-  classes: {prefix: own}
+  classes: {prefix: own, minimumDays: 23}
   controller:
     replicas: 2
     image: {registry: five.example.com, repository: own/snapshot-controller, tag: v5.5.5, digest: *digest}

@@ -1,0 +1,109 @@
+"""Decide which of a schedule's VolumeSnapshots have expired.
+
+Each PersistentVolume has a history of its own, so a PVC that is created again never displaces its predecessor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any
+
+from curve_operator import names
+from curve_storage.telemetry.claims import SET_ANNOTATION, WAITING_FOR_SET
+
+ANNOTATION_RUN = f"{names.GROUP}/scheduled-at"
+ANNOTATION_VOLUME = f"{names.GROUP}/persistent-volume"
+ANNOTATION_VOLUME_DELETED = f"{names.GROUP}/volume-deleted-at"
+"""On the newest VolumeSnapshot of a history, when the schedule noticed that its PVC was gone."""
+CLOCK_TOLERANCE = timedelta(minutes=10)
+"""How far a time may lie in the future, because the clocks of two nodes differ."""
+
+
+@dataclass(frozen=True, order=True)
+class ScheduledSnapshot:
+    """A VolumeSnapshot that a schedule created for the run at the time `run`.
+
+    Tenants can change all fields that come from annotations, but not `created`, `ready`, `error` and `taken`.
+
+    Attributes:
+        created: When Kubernetes created the object.
+        taken: The instant whose data it holds, or "" until that is fixed. A backup may still be uploading.
+        set_key: Equal for the snapshots that should have been taken at one instant, and otherwise "".
+    """
+
+    run: str
+    name: str
+    volume: str
+    class_name: str
+    created: str
+    ready: bool
+    error: str = ""
+    taken: str = ""
+    set_key: str = ""
+    volume_deleted: str = ""
+
+
+@dataclass(frozen=True)
+class Ages:
+    """Tells the age of a timestamp without trusting a clock that has jumped.
+
+    Attributes:
+        restarted: The time of the last jump, or "". Nothing counts as older, so a jump never deletes anything early.
+    """
+
+    now: datetime
+    restarted: str = ""
+
+    def is_future(self, time: str) -> bool:
+        return time > timestamp(self.now + CLOCK_TOLERANCE)
+
+    def has_reached(self, time: str, days: int) -> bool:
+        """Return whether at least `days` have passed since a time."""
+        return not days or max(time, self.restarted) <= timestamp(self.now - timedelta(days=days))
+
+    def position(self, snapshot: ScheduledSnapshot) -> tuple[str, ScheduledSnapshot]:
+        """Return the key that orders a history. A run from the future was forged, or happened before the last jump."""
+        return ("" if self.is_future(snapshot.run) else snapshot.run), snapshot
+
+    def is_old_enough(self, snapshot: ScheduledSnapshot, days: int) -> bool:
+        predates_jump = self.restarted and self.is_future(snapshot.run) and self.is_future(snapshot.created)
+        return self.has_reached(self.restarted if predates_jump else snapshot.created, days)
+
+
+def timestamp(time: datetime) -> str:
+    """Format a time in UTC as Kubernetes does. Such strings sort chronologically."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def parse_snapshot(item: Mapping[str, Any]) -> ScheduledSnapshot | None:
+    """Summarize a VolumeSnapshot, or return None if it is being deleted or no schedule created it."""
+    metadata, spec, status = item["metadata"], item["spec"], item.get("status") or {}
+    annotations = metadata.get("annotations") or {}
+    run, volume = annotations.get(ANNOTATION_RUN), annotations.get(ANNOTATION_VOLUME)
+    if not run or not volume or not spec["source"].get("persistentVolumeClaimName") or "deletionTimestamp" in metadata:
+        return None
+    ready, error = bool(status.get("readyToUse")), (status.get("error") or {}).get("message", "")
+    return ScheduledSnapshot(
+        run=run,
+        name=metadata["name"],
+        volume=volume,
+        class_name=spec.get("volumeSnapshotClassName", ""),
+        created=metadata.get("creationTimestamp", ""),
+        ready=ready,
+        error="" if ready or WAITING_FOR_SET in error else error,
+        taken=status.get("creationTime") or "",
+        set_key=annotations.get(SET_ANNOTATION, ""),
+        volume_deleted=annotations.get(ANNOTATION_VOLUME_DELETED, ""),
+    )
+
+
+def find_surplus(history: Sequence[ScheduledSnapshot], keep: int) -> list[ScheduledSnapshot]:
+    """Return what exceeds `keep` in a history that is ordered oldest first. Failures never displace a ready one."""
+    ready = [each for each in history if each.ready]
+    newer = history[history.index(ready[-1]) + 1 :] if ready else history
+    # Kubernetes clears an error only when the snapshot becomes ready, so the oldest unfinished backup may be uploading
+    # again. Deleting it would discard its progress, and an upload that outlasts the interval might never finish.
+    uploading = next((each for each in newer if each.taken), None)
+    return ready[:-keep] + [each for each in history[:-1] if each.error and each != uploading]
