@@ -23,8 +23,9 @@ from e2e.databases.load import Load
 from e2e.databases.servers import Database, MySql, Patroni
 from e2e.smoke.faults import container_processes
 from e2e.smoke.install import XFS_CLASS, Installation
-from e2e.smoke.workload import DEFAULT, Workload
+from e2e.smoke.workload import DEFAULT, Workload, volume_snapshot
 from e2e.testcluster.cluster import KubeCluster
+from e2e.testcluster.paths import REPOSITORY
 from tests.support.guides import Guides
 
 pytestmark = [pytest.mark.box, pytest.mark.timeout(1200)]
@@ -196,6 +197,36 @@ class TestMySql:
         print(f"MariaDB: a cloned replica caught up {seconds:.0f} s after the snapshot, with {load.verify()} commits")
         mysql.await_replication("mysql-replica-1")
         assert mysql.checksums("mysql-replica-1") == mysql.checksums(mysql.source)
+
+    def test_replica_that_is_ahead_of_its_restored_source_never_becomes_ready_again(
+        self, box: KubeCluster, mysql: MySql, guides: Guides
+    ) -> None:
+        def take(name: str, server: str) -> None:
+            box.apply(volume_snapshot(name, f"data-{server}"))
+            box.kubectl("wait", f"volumesnapshot/{name}", "--for=jsonpath={.status.readyToUse}=true", "--timeout=110s")
+
+        take("earlier", mysql.source)
+        mysql.sql(mysql.source, mysql.insert(1).format(number=2))
+        mysql.await_replication(mysql.replica)
+        take("later", mysql.replica)
+        position = int(mysql.sql(mysql.replica, "SELECT @@gtid_slave_pos").rpartition("-")[2])
+        split = MySql(box, "split")
+        chart = ("split", REPOSITORY / "charts/curve-mysql", "--set=image.registry=localhost,storage.size=2Gi")
+        values = "--set=resources.requests.memory=128Mi,fromSnapshot.split-source-0=earlier,replicas="
+        try:
+            box.helm("install", *chart, f"{values}0")
+            # The source's heartbeat passes the replica's position, so only their histories tell them apart.
+            query = "SELECT @@gtid_binlog_pos"
+            box.wait("source ahead", lambda: int(split.sql(split.source, query).rpartition("-")[2]) > position, 600, 2)
+            box.helm("upgrade", *chart, f"{values}1,fromSnapshot.split-replica-0=later")
+            status = r"SHOW SLAVE STATUS\G"
+            box.wait("replica refused", lambda: "1236" in split.sql(split.replica, status, "--column-names"), 300, 2)
+            box.wait("replica not ready", lambda: not Workload(box).ready(split.replica), every=2)
+            time.sleep(15)
+            assert "which is not in the master's binlog" in split.sql(split.replica, status, "--column-names")
+            assert not Workload(box).ready(split.replica)
+        finally:
+            guides.follow("mysql", "Uninstall", {"mysql": "split"})
 
 
 @pytest.mark.slow

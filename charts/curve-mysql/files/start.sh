@@ -19,10 +19,12 @@ account() {
 
 # A source that crashes during a commit leaves a torn event at the end of its binary log. A replica that was behind
 # stops there with error 1236. If it reconnects after applying all complete transactions, it begins with the next log.
+# The same error about a GTID means that the source does not know the replica's position, and that must stay visible.
 resume_after_torn_log() {
-  local pattern='Last_IO_Errno: 1236.*Gtid_IO_Pos: ([0-9,-]*)'
+  local status pattern='Last_IO_Errno: 1236.*Gtid_IO_Pos: ([0-9,-]*)'
   while sleep 5; do
-    if [[ $(mariadb --vertical --execute 'SHOW SLAVE STATUS' 2> /dev/null) =~ $pattern ]]; then
+    status=$(mariadb --vertical --execute 'SHOW SLAVE STATUS' 2> /dev/null) || continue
+    if ! grep -q 'Last_IO_Error: .*GTID' <<< "$status" && [[ $status =~ $pattern ]]; then
       mariadb --execute "DO MASTER_GTID_WAIT('${BASH_REMATCH[1]}'); STOP SLAVE; START SLAVE" || true
     fi
   done
@@ -65,10 +67,12 @@ GRANT SELECT ON heartbeat.* TO exporter@localhost;
 SQL
 
 if [ "$ROLE" = source ]; then
-  options=(--server-id=1 --event-scheduler=ON)
+  # A source that was restored from a snapshot numbers its transactions as the lost ones were numbered. With a new ID at
+  # every start their GTIDs differ nevertheless, so it refuses a replica that has any of the lost ones.
+  options=(--server-id=$((SRANDOM | 1 << 31)) --event-scheduler=ON)
   cat >> $setup <<SQL
 CREATE DEFINER = root@localhost EVENT IF NOT EXISTS heartbeat.beat ON SCHEDULE EVERY 1 SECOND
-  DO REPLACE INTO heartbeat.heartbeat VALUES (@@server_id, NOW(6));
+  DO REPLACE INTO heartbeat.heartbeat VALUES (1, NOW(6));
 SQL
 else
   # A clone inherits the source's events, which must not run twice. It has no replication position yet, and continues

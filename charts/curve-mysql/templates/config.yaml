@@ -5,6 +5,7 @@ metadata:
   labels: {{- include "curve-database.labels" $ | nindent 4 }}
 data:
   start.sh: | {{- .Files.Get "files/start.sh" | nindent 4 }}
+  ready.sh: | {{- .Files.Get "files/ready.sh" | nindent 4 }}
   exporter.cnf: | {{- .Files.Get "files/exporter.cnf" | nindent 4 }}
   my.cnf: | {{- .Files.Get "files/my.cnf" | nindent 4 }}
     {{- /* Without toJson, Helm would print large numbers with an exponent. */}}

@@ -52,10 +52,9 @@ spec:
         - {{ include "curve-database.password" (list $ "APP_PASSWORD" "app-password") }}
         ports:
         - {name: mysql, containerPort: 3306}
-        # Readiness ignores replication, so that the replicas keep serving reads while the source is down.
         readinessProbe:
           exec:
-            command: [mariadb, --connect-timeout=4, --execute, DO 1]
+            command: [bash, /etc/mysql/ready.sh]
           periodSeconds: 3
           timeoutSeconds: 5
         resources: {{ toJson $.Values.resources }}

@@ -38,4 +38,9 @@ chmod 700 /data/postgres
 # Kubernetes has the current settings. On a restored volume, this copy would bring in those of the original release.
 rm -f /data/postgres/patroni.dynamic.json
 
+if [ -e /data/postgres/PG_VERSION ]; then
+  until python3 /etc/patroni/require-all-votes.py; do sleep 3; done
+  bash /etc/patroni/set-passwords.sh &
+fi
+
 exec patroni /tmp/patroni.yaml

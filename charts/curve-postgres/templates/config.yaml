@@ -5,6 +5,7 @@ metadata:
   labels: {{- include "curve-database.labels" $ | nindent 4 }}
 data:
   {{- (.Files.Glob "files/*").AsConfig | nindent 2 }}
+  members: {{ int .Values.members | quote }}
   hook.sh: |
     export ROLE=$2
     {{- .Values.failover.hook | nindent 4 }}

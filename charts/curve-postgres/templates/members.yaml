@@ -51,10 +51,12 @@ spec:
         volumeMounts:
         - {name: data, mountPath: /data}
         - {name: config, mountPath: /etc/patroni}
+        - {name: passwords, mountPath: /etc/passwords}
         - {name: tmp, mountPath: /tmp}
         - {name: shm, mountPath: /dev/shm}
       volumes:
       - {name: config, configMap: {name: {{ .Release.Name }}}}
+      - {name: passwords, secret: {secretName: {{ .Values.existingSecret | default .Release.Name | quote }}, defaultMode: 288}}  # 0440
       - {name: tmp, emptyDir: {}}
       # Parallel queries need more than a container's default of 64 MiB.
       - {name: shm, emptyDir: {medium: Memory}}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import os
 import re
 import subprocess
 from typing import Any
@@ -225,3 +226,22 @@ def test_installer_role_covers_the_changes_that_patroni_makes_to_endpoints() -> 
 
     installer = yaml.safe_load((CHARTS.parent / "examples/databases/postgres-installer.yaml").read_text())
     assert verbs(default(POSTGRES)["Role"]) - {"get", "list", "watch"} <= verbs(installer)
+
+
+@pytest.mark.parametrize(
+    ("status", "is_ready"),
+    [
+        ("", True),
+        ("Last_IO_Error: error reconnecting to master\nLast_SQL_Error: ", True),
+        ("Last_IO_Error: Got fatal error 1236 from master: 'binlog truncated in the middle of event'", True),
+        (
+            "Last_IO_Error: Got fatal error 1236 from master: 'Error: connecting slave requested to start from GTID",
+            False,
+        ),
+        ("Last_IO_Error: \nLast_SQL_Error: Could not execute Write_rows_v1 event", False),
+    ],
+)
+def test_replica_is_ready_without_its_source_but_not_if_it_differs(status: str, is_ready: bool) -> None:
+    script = 'mariadb() { echo "$STATUS"; }\n' + default(MYSQL)["ConfigMap"]["data"]["ready.sh"]
+    done = subprocess.run(["bash", "-c", script], env={**os.environ, "STATUS": status}, capture_output=True)
+    assert (done.returncode == 0) == is_ready
