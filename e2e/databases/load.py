@@ -37,8 +37,11 @@ class Load:
         self._commits: list[Commit] = []
 
     @contextmanager
-    def running(self, node: str = "") -> Iterator[Load]:
-        """Commit through the write Service from a pod on `node`, from before the block until after it."""
+    def running(self, node: str = "", *, until_deleted: bool = False) -> Iterator[Load]:
+        """Commit through the write Service from a pod on `node`, from before the block until after it.
+
+        With `until_deleted`, the block deletes the database, so no commit is expected afterwards.
+        """
         database, box = self._database, self._database.box
         program = ["python3", "-c", Path(writer.__file__).read_text(), str(self._first), str(self._interval)]
         program += [database.insert(self._rows), *database.client_command(database.write_service)]
@@ -50,8 +53,9 @@ class Load:
                 try:
                     self.await_service(time.time())
                     yield self
-                    self.await_service(time.time())
-                    process.communicate(timeout=60)
+                    if not until_deleted:
+                        self.await_service(time.time())
+                        process.communicate(timeout=60)
                 finally:
                     process.kill()
             self._commits, self._output = self.commits(), None

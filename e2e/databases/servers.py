@@ -1,4 +1,4 @@
-"""Access the servers of a database in the default namespace, as an administrator and as an application."""
+"""Access the servers of a database in kubectl's namespace, as an administrator and as an application."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import json
 from abc import ABC, abstractmethod
 from typing import Any
 
-from e2e.smoke.workload import Workload
 from e2e.testcluster import pods
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.images import dockerfile
@@ -30,7 +29,6 @@ class Database(ABC):
         self.box, self.name = box, name
         self.write_service = name
         self.password = {"name": name, "key": "app-password"}
-        self._work = Workload(box)
 
     @abstractmethod
     def insert(self, rows: int) -> str:
@@ -82,7 +80,7 @@ class Database(ABC):
             containers = [{**container, "env": environment}]
             spec = {"nodeName": node, "terminationGracePeriodSeconds": 0, "containers": containers}
             self.box.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
-        self.box.wait(f"{name} ready", lambda: self._work.ready(name))
+        self.box.wait(f"{name} ready", lambda: pods.is_ready(self.box.get("pod", name)))
         return name
 
     def metrics(self, server: str, port: int) -> dict[str, float]:

@@ -44,12 +44,13 @@ _MUTATION_TESTS = "tests/simulation/scenarios/test_mutations.py"
 _SEED_TESTS = "tests/simulation/scenarios/test_seeds.py"
 _DATABASE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("databases", "shared_disk", "cloudnative_pg"))
 _LIFECYCLE_TESTS = tuple(f"e2e/tests/test_{name}.py" for name in ("chart", "lifecycle", "test_cluster"))
+_RESTORE_TEST, _VELERO_TEST = _BACKUP_TESTS = ("e2e/tests/test_namespace_restore.py", "e2e/tests/test_velero.py")
 _PLATFORM_TESTS = {
     "oldest": "e2e/tests/test_oldest_kubernetes.py",
     "dockerfile": "e2e/tests/test_dockerfile.py",
     "kernel": "e2e/tests/test_debian_kernel.py",
 }
-_IN_OTHER_PARTS = (*_LIFECYCLE_TESTS, *_DATABASE_TESTS, *_PLATFORM_TESTS.values())
+_IN_OTHER_PARTS = (*_LIFECYCLE_TESTS, *_DATABASE_TESTS, *_BACKUP_TESTS, *_PLATFORM_TESTS.values())
 
 
 def _without(*files: str) -> tuple[str, ...]:
@@ -104,6 +105,11 @@ PARTS: dict[str, tuple[Stage, ...]] = {
     "kubernetes": (replace(KUBERNETES, arguments=("e2e/tests", *_without(*_IN_OTHER_PARTS))),),
     "lifecycle": (Stage("lifecycle", _LIFECYCLE_TESTS, retry_timeouts=True),),
     "databases": (Stage("databases", _DATABASE_TESTS, retry_timeouts=True),),
+    "backups": (
+        Stage("backups", (_RESTORE_TEST,), retry_timeouts=True),
+        # Its first run compiles Velero.
+        Stage("velero", (_VELERO_TEST,), retry_timeouts=True, limit=5400.0),
+    ),
     **{name: (Stage(name, (file,), retry_timeouts=True),) for name, file in _PLATFORM_TESTS.items()},
 }
 """The stages of each part of the full run. Together, the parts include every test."""

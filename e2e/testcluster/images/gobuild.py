@@ -78,6 +78,14 @@ PROGRAMS = {
 }
 CLOUDNATIVE_PG = Program("cloudnative-pg", "cloudnative-pg", f"{_CLOUDNATIVE_PG}/cmd/manager", _CLOUDNATIVE_PG)
 """Only its own test builds this operator, because that takes minutes."""
+_VELERO = "github.com/vmware-tanzu/velero"
+_VELERO_AWS = f"{_VELERO}-plugin-for-aws"
+VELERO = (
+    Program("velero", "velero", f"{_VELERO}/cmd/velero", _VELERO, (f"{_VELERO}/pkg/buildinfo.Version",)),
+    Program("velero-plugin-for-aws", "velero", f"{_VELERO_AWS}/velero-plugin-for-aws", _VELERO_AWS),
+    Program("cp-plugin", "velero", f"{_VELERO_AWS}/hack/cp-plugin", _VELERO_AWS),
+)
+"""Velero, its plugin for S3, and the program that installs the plugin. Only their own test builds them."""
 
 
 def module_versions(go_mod: str) -> dict[str, str]:
