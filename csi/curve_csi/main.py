@@ -22,7 +22,6 @@ from curve_csi.recovery import controller as rounds
 from curve_csi.server.identity import IdentityService
 from curve_csi.server.interceptor import CsiInterceptor
 from curve_csi.server.registration import Registration, log_until_registered
-from curve_csi.snapshots import restore_claims
 from curve_csi.spec import topology
 from curve_kube import client, credentials
 from curve_storage.client.cluster import Cluster
@@ -177,9 +176,6 @@ async def serve(options: Options) -> None:
 
 def main() -> None:
     try:
-        if sys.argv[1:2] == [restore_claims.COMMAND]:
-            uvloop.run(restore_claims.run(sys.argv[2:]))
-            return
         options = parse(sys.argv[1:])
         logs.configure(options.log_level, "curve-csi", options.node or os.uname().nodename)
         uvloop.run(serve(options))

@@ -48,11 +48,7 @@ class Options:
 
 def parse(arguments: list[str]) -> Options:
     """Parse and validate the command line. Raises ConfigError for an invalid combination of options."""
-    parser = argparse.ArgumentParser(
-        prog="curve-csi",
-        description="The CSI drivers of Curve",
-        epilog="To restore PVCs from backups, see `curve-csi restore-claims --help`.",
-    )
+    parser = argparse.ArgumentParser(prog="curve-csi", description="The CSI drivers of Curve")
     parser.add_argument("role", choices=("controller", "node", "all"))
     parser.add_argument("--endpoint", required=True, help="unix:///path of the CSI socket")
     parser.add_argument(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import uuid
 from collections.abc import Iterator
@@ -206,10 +205,7 @@ def test_claims_of_a_destroyed_cluster_come_back_from_the_bucket(
     await_backup_service(box)
     box.kubectl("label", "pvc", "raw", "backup=nightly")
     guides.follow("nightly-backups")
-    # The schedule makes up for a missed night at once.
-    schedule, missed = "curvesnapshotschedule/nightly", {"status": {"lastScheduleTime": "2000-01-01T00:00:00Z"}}
-    box.kubectl("patch", schedule, "--subresource=status", "--type=merge", "--patch", json.dumps(missed))
-    box.wait("backups complete", lambda: box.get(schedule)["status"].get("lastSuccessfulTime"), 300, every=2)
+    guides.follow("nightly-backups", "Run a schedule now")
 
     destroy(box, installation, workload)
     installation.install()
@@ -217,5 +213,5 @@ def test_claims_of_a_destroyed_cluster_come_back_from_the_bucket(
     guides.follow("recover-a-lost-cluster")
     assert checksums("true") == written
     assert cluster_id() != lost
-    guides.follow("recover-a-lost-cluster", "Clean up")
+    assert not box.get("volumesnapshotcontents")["items"]
     installation.await_filesystem()

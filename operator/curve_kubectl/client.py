@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -13,6 +13,9 @@ from curve_operator import inventory, names
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, Unavailable
 
 DEFAULT_NAMESPACE = "curve-system"
+
+Curve = Callable[..., Any]
+"""Runs a `curve` command with these arguments, and returns its JSON output."""
 
 _ERRORS: dict[str, type[CurveError]] = {
     "(Forbidden)": PermissionDenied,
@@ -84,6 +87,11 @@ class Kubectl:
     def list_driver_pods(self) -> list[dict[str, Any]]:
         """Return the pods of the CSI drivers, the volume hosts and the keepers."""
         return self.get("pods", f"--selector={names.LABEL_NAME}=curve-csi")
+
+    def in_controller(self, pods: Sequence[dict[str, Any]]) -> Curve:
+        """Return a function that runs `curve` in a CSI controller among `pods`. Raises Unavailable if none runs."""
+        prefix = ("exec", *self.choose_container(pods), "--", "curve")
+        return lambda *arguments: json.loads(self.run(*prefix, *arguments, "--output=json", timeout=300))
 
     def choose_container(self, pods: Sequence[dict[str, Any]], node: str = "") -> tuple[str, str]:
         """Return the arguments of `kubectl exec` for a running CSI controller, or for the volume host of `node`.

@@ -12,7 +12,7 @@ from typing import Annotated, NoReturn
 import typer
 from rich.console import Group
 
-from curve_kubectl import bench, dashboard, options, preflight, probe_pod, status, support, trash
+from curve_kubectl import bench, dashboard, options, preflight, probe_pod, restore, status, support, trash
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import open_collector
 from curve_operator import inventory
@@ -188,6 +188,7 @@ def save_support_bundle(
 
 
 app.command("dashboard")(dashboard.open_dashboard)
+app.command("restore")(restore.restore_claims)
 app.add_typer(trash.app, name="trash")
 
 

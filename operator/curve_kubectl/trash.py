@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated, Any
 
 import typer
 
-from curve_kubectl.client import Kubectl
+from curve_kubectl.client import Curve, Kubectl
 from curve_storage.cli.output import Column, Format, show_rows
 from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
 from curve_storage.units import format_quantity, format_size
-
-Curve = Callable[..., Any]
-"""Runs a `curve` command with these arguments, and returns its JSON output."""
 
 app = typer.Typer(help="List and restore deleted block PVCs.", no_args_is_help=True)
 
@@ -155,8 +151,7 @@ def _find(user: Kubectl, kind: str, name: str) -> dict[str, Any] | None:
 
 
 def _in_controller(kubectl: Kubectl) -> Curve:
-    container = kubectl.choose_container(kubectl.list_driver_pods())
-    return lambda *arguments: json.loads(kubectl.run("exec", *container, "--", "curve", *arguments, "--output=json"))
+    return kubectl.in_controller(kubectl.list_driver_pods())
 
 
 @app.command("list")

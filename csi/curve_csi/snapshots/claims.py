@@ -1,11 +1,10 @@
-"""Record a PVC in the labels of its backup, and rebuild it from them after the Kubernetes cluster is lost."""
+"""Record a PVC in the labels of its backup, from which `kubectl curve restore` creates it again."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
 
-from curve_csi.snapshots import handles
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_kube import credentials
@@ -13,10 +12,7 @@ from curve_kube.client import Manifest, RestClient, path_segment
 from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_LABEL, NAMESPACE_UID_LABEL
-from curve_storage.units import MiB
 
-RESTORED_LABEL = "csi.curve.io/restored"
-"""The Kubernetes label of the snapshot objects that exist only to restore PVCs."""
 _SNAPSHOT_GROUP = "snapshot.storage.k8s.io"
 _KEPT_FIELDS = ("accessModes", "storageClassName", "volumeMode", "volumeAttributesClassName")
 
@@ -80,32 +76,3 @@ def labels_of(claim: Manifest) -> dict[str, str]:
 def size_of(backup: pb.Backup) -> int:
     """Return the bytes that a restored volume needs. A shared volume may have no quota, or may exceed it."""
     return max(backup.size, backup.used_bytes)
-
-
-def restoring_manifests(backup: pb.Backup, driver: str) -> list[Manifest]:
-    """Return the VolumeSnapshotContent, VolumeSnapshot and PVC that restore a backup under the PVC's former name."""
-    claim = json.loads(backup.labels[MANIFEST_LABEL])
-    name, namespace = f"restored-{backup.id}", claim["metadata"]["namespace"]
-    content = {
-        "apiVersion": f"{_SNAPSHOT_GROUP}/v1",
-        "kind": "VolumeSnapshotContent",
-        "metadata": {"name": name, "labels": {RESTORED_LABEL: "true"}},
-        "spec": {
-            "driver": driver,
-            "deletionPolicy": "Retain",
-            "source": {"snapshotHandle": handles.BACKUP_BY_UUID + backup.id},
-            "sourceVolumeMode": claim["spec"]["volumeMode"],
-            "volumeSnapshotRef": {"name": name, "namespace": namespace},
-        },
-    }
-    snapshot = {
-        "apiVersion": f"{_SNAPSHOT_GROUP}/v1",
-        "kind": "VolumeSnapshot",
-        "metadata": {"name": name, "namespace": namespace, "labels": {RESTORED_LABEL: "true"}},
-        "spec": {"source": {"volumeSnapshotContentName": name}},
-    }
-    mebibytes = max(-(-size_of(backup) // MiB), 1)
-    storage = f"{mebibytes}Mi" if mebibytes % 1024 else f"{mebibytes // 1024}Gi"
-    claim["spec"]["resources"] = {"requests": {"storage": storage}}
-    claim["spec"]["dataSource"] = {"apiGroup": _SNAPSHOT_GROUP, "kind": "VolumeSnapshot", "name": name}
-    return [content, snapshot, {"apiVersion": "v1", "kind": "PersistentVolumeClaim", **claim}]

@@ -53,10 +53,9 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         reply, size = pb.ListBackupsReply(), 0
         catalog = self._authorize(context, caller_identity.VIEWER).catalog
         for backup in await catalog.list_backups(lambda key: key > request.start_after, name=request.name):
-            if (
-                request.volume_path in ("", backup.volume_path)
-                and dict(request.labels).items() <= {**backup.volume_labels, **backup.labels}.items()
-            ):
+            has_labels = dict(request.labels).items() <= {**backup.volume_labels, **backup.labels}.items()
+            # An unreadable backup has no name, and may have any labels.
+            if request.volume_path in ("", backup.volume_path) and (has_labels or not backup.name):
                 if size >= PAGE_BYTES:
                     reply.more = True
                     break

@@ -16,9 +16,12 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import yaml
 
+from curve_kubectl import restore
+from curve_kubectl.client import Kubectl
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -49,6 +52,7 @@ class LocalInstallation:
     def __init__(self, directory: Path, bucket: Path, stack: ExitStack, *, shared: bool) -> None:
         self.directory, self.bucket, self._stack = directory, bucket, stack
         self.socket = directory / "csi.sock"
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
         playground = Playground(directory / "playground", print)
         stack.callback(lambda: asyncio.run(playground.down(delete=True)))
         options = PlaygroundOptions(
@@ -85,6 +89,11 @@ class LocalInstallation:
             process = subprocess.Popen(command, stdout=log, stderr=log, env={**os.environ, **environment})
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
+        self._processes[name] = process
+
+    def stop(self, name: str) -> None:
+        self._processes[name].kill()
+        self._processes[name].wait()
 
     def start_operator(self) -> None:
         arguments = (*self._arguments("curve-operator", "operator"), "--http=127.0.0.1:0", "--image=curve:1")
@@ -154,11 +163,18 @@ class LocalInstallation:
         self.until("the guard gives the reason", lambda: reason in self.plane.kubectl(*probe).stderr)
         assert f"cannot uninstall curve: {reason}" in self.helm("uninstall", "curve")
 
-    def recover_claims(self) -> None:
-        """Follow the guide that restores all PVCs from the bucket."""
-        in_pod = f"kubectl -n {NAMESPACE} exec deploy/curve-csi-controller -c driver -- "
-        local = f"CURVE_CLIENT_CONFIG={self.layout.client_file} {Path(sys.executable).parent}/"
-        self.guides.follow("recover-a-lost-cluster", replace={in_pod: local})
+    def restore(self, request: restore.Request, seconds: float = 120) -> dict[str, str]:
+        """Do what `kubectl curve restore` does, although no pod runs, and return the result for each PVC."""
+
+        def curve(*arguments: str) -> Any:
+            command = [sys.executable, "-m", "curve_storage.cli.main", *arguments, "--output=json"]
+            return json.loads(subprocess.check_output([*command, f"--config={self.layout.client_file}"]))
+
+        pod = self.get("deployment", "curve-csi-controller", "-n", NAMESPACE)["spec"]["template"]
+        kubectl = Kubectl([f"--kubeconfig={self.plane.kubeconfig}"], NAMESPACE)
+        with patch.dict(os.environ, PATH=f"{program('kubectl').parent}:{os.environ['PATH']}"):
+            done = restore.run(kubectl, curve, restore.find_drivers([pod]), request, seconds, dry_run=False)
+        return {each.backup.name: each.result for each in done}
 
     def file_in(self, claim: str) -> Path:
         """Return the path of a file in a shared PVC."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import grpc
@@ -10,6 +9,7 @@ import pytest
 
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
+from curve_kubectl import restore
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.snapshots import catalog
@@ -79,19 +79,20 @@ def test_guide_works_and_a_retained_snapshot_outlives_its_claim(tmp_path_factory
 def test_one_schedule_backs_up_both_kinds_of_claims_for_a_new_cluster(tmp_path_factory: pytest.TempPathFactory) -> None:
     bucket, text = tmp_path_factory.mktemp("bucket"), "shared " * 100_000
     with installed(tmp_path_factory.mktemp("lost"), bucket, shared=True) as site:
-        site.plane.apply(claim("data"), shared_claim("uploads", "100Mi"))
+        site.plane.apply(claim("data"), claim("log"), shared_claim("uploads", "100Mi"))
         site.start_operator()
         site.write("data", "block")
+        site.write("log", "log")
         site.file_in("uploads").write_text(text)
-        site.kubectl("label", "pvc", "uploads", "backup=nightly")
+        site.kubectl("label", "pvc", "uploads", "log", "backup=nightly")
         site.guides.follow("nightly-backups")
-        # The schedule makes up for a missed night at once.
-        schedule, missed = "curvesnapshotschedule/nightly", {"status": {"lastScheduleTime": "2000-01-01T00:00:00Z"}}
-        site.kubectl("patch", schedule, "--subresource=status", "--type=merge", "--patch", json.dumps(missed))
-        site.until("the run has succeeded", lambda: site.get(schedule)["status"].get("lastSuccessfulTime"))
+        site.guides.follow("nightly-backups", "Run a schedule now")
+        assert site.get("curvesnapshotschedule/nightly")["status"]["phase"] == "Active"
+        contents = [each for each in site.get("vsc")["items"] if each["spec"]["driver"].startswith("block")]
+        assert len(contents) == 2 and len({each["status"]["creationTime"] for each in contents}) == 1
 
     with installed(tmp_path_factory.mktemp("new"), bucket, shared=True) as new:
-        new.recover_claims()
+        assert new.restore(restore.Request("default")) == dict.fromkeys(("data", "log", "uploads"), "restored")
         assert (new.read("data"), new.file_in("uploads").read_text()) == ("block", text)
         status = new.get("pvc", "uploads")["status"]
         assert (status["capacity"], status["accessModes"]) == ({"storage": "100Mi"}, ["ReadWriteMany"])

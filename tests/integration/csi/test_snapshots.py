@@ -18,7 +18,7 @@ import yaml
 
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
-from curve_kubectl import trash
+from curve_kubectl import restore, trash
 from curve_kubectl.client import Kubectl
 from curve_operator.controllers.snapshot_schedule import reconcile
 from curve_operator.kube.client import connect
@@ -245,8 +245,11 @@ def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
     site.plane.apply(claim("unlabelled"))
     site.start_operator()
     site.guides.follow("nightly-backups")
+    # Its clock would disagree with that of the rounds below.
+    site.stop("operator")
     schedule = "curvesnapshotschedule/nightly"
     site.kubectl("patch", schedule, "--type=merge", '--patch={"spec": {"keep": 2}}')
+    site.kubectl("annotate", "--overwrite", "vsclass/curve-backup", f"{reconcile.ANNOTATION_MINIMUM_DAYS}=0")
     monkeypatch.setenv("KUBECONFIG", site.kubeconfig("curve-operator"))
 
     async def has_succeeded(now: datetime) -> bool:
@@ -266,8 +269,8 @@ def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
     # The provisioner prefers this variable to its --kubeconfig option.
     monkeypatch.delenv("KUBECONFIG")
     with installed(tmp_path_factory.mktemp("second"), site.bucket) as new:
-        new.recover_claims()
+        assert new.restore(restore.Request("default")) == {"data": "restored"}
         assert new.read("data") == "night 3"
         assert [each["metadata"]["labels"] for each in new.get("pvc")["items"]] == [{"backup": "nightly"}]
-        new.guides.follow("recover-a-lost-cluster", "Clean up")
+        assert not new.get("volumesnapshots,volumesnapshotcontents")["items"]
     assert len(listed(channel)) == 2

@@ -1,4 +1,4 @@
-"""Tests for snapshot IDs, class parameters and the manifests that restore PVCs."""
+"""Tests for snapshot IDs, class parameters and the labels of backups."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-import yaml
 
 from curve_csi.block import volume_id
 from curve_csi.block.controller import ControllerService
@@ -16,14 +15,12 @@ from curve_csi.block.snapshots import ids
 from curve_csi.fs.snapshots import ids as fs_ids
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.server.status_codes import for_caller
-from curve_csi.snapshots import claims, handles, parameters, restore_claims
-from curve_csi.spec.labels import CREATOR_LABEL
+from curve_csi.snapshots import claims, handles, parameters
 from curve_csi.spec.validation import MAX_ID_LENGTH
 from curve_storage.errors import FailedPrecondition, Internal, InvalidArgument, NotFound
-from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry.claims import CLAIM_LABEL, NAMESPACE_UID_LABEL
-from curve_storage.units import GiB, MiB
+from curve_storage.units import GiB
 
 CLUSTER = "c" * 32
 
@@ -68,78 +65,6 @@ def test_unsupported_request_for_a_backup_does_not_become_a_local_snapshot(kind:
 @pytest.mark.parametrize("method", ["CreateSnapshot", "CreateVolumeGroupSnapshot"])
 def test_error_that_may_have_left_a_snapshot_is_not_final(method: str) -> None:
     assert for_caller(method, Internal("x")).retryable and not for_caller(method, NotFound("x")).retryable
-
-
-def backup(namespace: str, second: int, state: int = pb.STATE_DONE) -> pb.Backup:
-    annotations = {"meta.helm.sh/release-name": "shop", "pv.kubernetes.io/bind-completed": "yes"}
-    claim = {
-        "metadata": {
-            "name": "db",
-            "namespace": namespace,
-            "uid": "u",
-            "labels": {"a": "b"},
-            "annotations": annotations,
-        },
-        "spec": {"volumeMode": "Block", "storageClassName": "fast", "volumeName": "pv", "dataSourceRef": {"name": "x"}},
-    }
-    labels = {CREATOR_LABEL: "driver", **claims.labels_of(claim)}
-    return pb.Backup(id=f"{namespace}{second}", state=state, created_ms=second * 1000, size=3 * GiB, labels=labels)
-
-
-@pytest.mark.parametrize(
-    ("arguments", "chosen"),
-    [([], ["a3", "b2"]), (["--namespace=b"], ["b2"]), (["--before=1970-01-01T00:00:03Z"], ["a1", "b2"])],
-)
-def test_each_claim_is_restored_from_its_latest_complete_backup(arguments: list[str], chosen: list[str]) -> None:
-    manual = pb.Backup(id="manual", state=pb.STATE_DONE)
-    backups = [backup("a", 3), backup("a", 1), backup("a", 4, pb.STATE_RUNNING), backup("b", 2), manual]
-    contents = list(yaml.safe_load_all(restore_claims.render(backups, restore_claims.parse(arguments))))[::3]
-    assert [each["spec"]["source"]["snapshotHandle"] for each in contents] == [f"backup-id.{each}" for each in chosen]
-
-
-def test_restored_claim_does_not_refer_to_the_lost_volume() -> None:
-    content, _, claim = claims.restoring_manifests(backup("a", 1), "driver")
-    assert (content["spec"]["deletionPolicy"], content["spec"]["sourceVolumeMode"]) == ("Retain", "Block")
-    helm = {"meta.helm.sh/release-name": "shop"}
-    assert claim["metadata"] == {"name": "db", "namespace": "a", "labels": {"a": "b"}, "annotations": helm}
-    assert claim["spec"].keys() == {"volumeMode", "storageClassName", "resources", "dataSource"}
-    assert claim["spec"]["resources"] == {"requests": {"storage": "3Gi"}}
-
-
-@pytest.mark.parametrize(("quota", "used", "storage"), [(100 * MiB, 1, "100Mi"), (MiB, MiB + 1, "2Mi"), (0, 0, "1Mi")])
-def test_shared_claim_is_restored_by_its_own_driver_with_room_for_its_files(
-    quota: int, used: int, storage: str
-) -> None:
-    shared = backup("a", 1)
-    shared.filesystem, shared.size, shared.used_bytes = "shared", quota, used
-    text = restore_claims.render([shared, backup("b", 1)], restore_claims.parse(["--driver-name=block.example"]))
-    documents = list(yaml.safe_load_all(text))
-    assert [each["spec"]["driver"] for each in documents[::3]] == ["fs.example", "block.example"]
-    assert documents[2]["spec"]["resources"] == {"requests": {"storage": storage}}
-
-
-def test_bucket_without_matching_backups_is_an_error() -> None:
-    with pytest.raises(NotFound, match="none of the 1 backup"):
-        restore_claims.render([backup("a", 1)], restore_claims.parse(["--namespace=b"]))
-
-
-def test_claims_of_an_earlier_namespace_with_the_same_name_are_left_out(capsys: pytest.CaptureFixture[str]) -> None:
-    former, current = backup("a", 1), backup("a", 2)
-    former.labels.update({CLAIM_LABEL: "a/payroll", NAMESPACE_UID_LABEL: "first"})
-    current.labels[NAMESPACE_UID_LABEL] = "second"
-    text = restore_claims.render([former, current], restore_claims.parse([]))
-    assert "backup-id.a2" in text and "backup-id.a1" not in text and "a/payroll" in capsys.readouterr().err
-    assert "backup-id.a1" in restore_claims.render(
-        [former, current], restore_claims.parse(["--before=1970-01-01T00:00:02Z"])
-    )
-
-
-def test_backups_of_several_clusters_are_not_mixed() -> None:
-    backups = [backup("a", 1), backup("a", 2)]
-    backups[0].cluster_id, backups[1].cluster_id = "production", "staging"
-    with pytest.raises(InvalidArgument, match=r"production .*00:00:01.*staging .*00:00:02"):
-        restore_claims.render(backups, restore_claims.parse([]))
-    assert "backup-id.a1" in restore_claims.render(backups, restore_claims.parse(["--cluster-id=production"]))
 
 
 async def test_backup_is_refused_if_its_volume_snapshot_was_replaced_or_already_had_one(

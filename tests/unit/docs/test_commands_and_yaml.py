@@ -34,7 +34,7 @@ LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
 SYSTEM = {
     ".", "base64", "blockdev", "cat", "cp", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
     "git", "head", "install", "mkdir", "mkfs.ext4", "mount", "pre-commit", "printf", "resize2fs", "sha256sum",
-    "systemctl", "umount", "useradd", "pipx", "curl", "jq",
+    "systemctl", "umount", "useradd", "pipx", "curl", "jq", "date", "velero",
 }  # fmt: skip
 
 
@@ -296,8 +296,8 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         if rest[0] == "curve":
             check_curve(rest[1:])
     for file in filter(None, (options.f, options.patch_file)):
-        # The reader generates these two.
-        assert (ROOT / file).is_file() or file in ("claims.yaml", "rbac.yaml")
+        # The reader generates this one.
+        assert (ROOT / file).is_file() or file == "rbac.yaml"
     objects = chart_objects()
     for word in options.rest:
         kind, slash, name = word.partition("/")

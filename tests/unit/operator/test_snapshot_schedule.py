@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from curve_operator import names
 from curve_operator.api.snapshot_schedule import LabelSelector
 from curve_operator.controllers.snapshot_schedule import plan, reconcile, retention
 from curve_operator.controllers.snapshot_schedule.plan import Claim, Observed, SchedulePlan, SnapshotClass
@@ -273,18 +274,18 @@ def test_more_local_snapshots_than_a_volume_can_have_are_reported_and_rotated(mo
 def test_each_new_request_starts_one_run_once_the_uploads_have_ended() -> None:
     site = Site(schedule="@yearly")
     for count, request in enumerate(("a", "b", "a"), 1):
-        site.resource["metadata"]["annotations"][plan.ANNOTATION_REQUEST] = request
+        site.resource["metadata"]["annotations"][names.ANNOTATION_RUN_NOW] = request
         assert site.run(hours=0.001) == {"good": count} and site.status.get("completedRequest") != request
         assert site.run(2, hours=0.001) == {"good": count} and site.status["completedRequest"] == request
     [*site.items.values()][-1]["status"]["readyToUse"] = False
-    site.resource["metadata"]["annotations"][plan.ANNOTATION_REQUEST] = "c"
+    site.resource["metadata"]["annotations"][names.ANNOTATION_RUN_NOW] = "c"
     assert site.run() == {"good": 3} and site.status["startedRequest"] == "a"
 
 
 def test_interrupted_request_is_completed_under_its_first_time() -> None:
     site = Site(schedule="@yearly")
     site.pvcs["log"] = "log"
-    site.resource["metadata"]["annotations"][plan.ANNOTATION_REQUEST] = "now"
+    site.resource["metadata"]["annotations"][names.ANNOTATION_RUN_NOW] = "now"
     site.add(site.plan().create[0])
     assert site.run(2) == {"good": 1, "log": 1} and site.status["completedRequest"] == "now"
     assert len({each["metadata"]["annotations"][SET_ANNOTATION] for each in site.items.values()}) == 1

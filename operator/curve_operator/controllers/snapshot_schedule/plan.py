@@ -17,8 +17,6 @@ from curve_operator.controllers.snapshot_schedule.timetable import runs_around
 from curve_storage.telemetry.claims import MAX_SET_SIZE, SET_ANNOTATION
 
 LABEL_SCHEDULE = f"{names.GROUP}/snapshot-schedule"
-ANNOTATION_REQUEST = f"{names.GROUP}/run-now"
-"""On a schedule, each new value of this annotation starts a run."""
 MAX_LOCAL_KEEP = 200
 """A block volume can have 250 snapshots, some of which backups, clones and other schedules need."""
 _LATE = timedelta(days=1)
@@ -111,7 +109,7 @@ def plan_schedule(resource: Mapping[str, Any], observed: Observed, now: datetime
 
     run, create = status.last_schedule_time, []
     previous = run or metadata["creationTimestamp"]
-    request = (metadata.get("annotations") or {}).get(ANNOTATION_REQUEST)
+    request = (metadata.get("annotations") or {}).get(names.ANNOTATION_RUN_NOW)
     if timestamp(due) > previous or ages.is_future(previous):
         run, create = _start_run(metadata, observed, busy, due)
     # A requested run must cover every PVC, so it waits for the uploads of the previous one.

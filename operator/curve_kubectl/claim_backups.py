@@ -1,0 +1,227 @@
+"""Choose the backups from which PVCs are restored, and build the objects that restore them. This performs no I/O.
+
+An administrator's credentials create these objects, and others may be able to write to the bucket. No stored text is
+therefore copied: each object is built from a fixed set of validated fields.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from curve_operator import names
+from curve_storage.errors import InvalidArgument
+from curve_storage.telemetry.claims import MANIFEST_LABEL, NAMESPACE_UID_LABEL
+from curve_storage.units import MiB, format_quantity
+
+RESTORED_LABEL = "csi.curve.io/restored"
+"""The label of the snapshot objects that exist only to restore PVCs. Its value is the namespace of the PVCs."""
+_HELM_RELEASE, _HELM_NAMESPACE = "meta.helm.sh/release-name", "meta.helm.sh/release-namespace"
+_WORD = "[a-z0-9](?:[-a-z0-9]*[a-z0-9])?"
+_LABEL_WORD = "[A-Za-z0-9](?:[-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
+_RESERVED_KEY = re.compile(r"(?!app\.kubernetes\.io/)(.*\.)?(kubernetes|k8s)\.io/.*")
+"""The labels that belong to Kubernetes itself."""
+_CLOCK_TOLERANCE = timedelta(days=1)
+
+_Name = Annotated[str, msgspec.Meta(pattern=rf"\A{_WORD}(?:\.{_WORD})*\Z", max_length=253)]
+_Id = Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,100}\Z")]
+_Size = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+
+
+class _Metadata(msgspec.Struct, frozen=True):
+    name: _Name
+    namespace: Annotated[str, msgspec.Meta(pattern=rf"\A{_WORD}\Z", max_length=63)]
+    labels: dict[
+        Annotated[str, msgspec.Meta(pattern=rf"\A(?:{_WORD}(?:\.{_WORD})*/)?{_LABEL_WORD}\Z", max_length=317)],
+        Annotated[str, msgspec.Meta(pattern=rf"\A(?:{_LABEL_WORD})?\Z")],
+    ] = {}
+    annotations: dict[str, str] = {}
+
+
+class _Spec(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
+    access_modes: list[Literal["ReadWriteOnce", "ReadWriteOncePod", "ReadWriteMany", "ReadOnlyMany"]]
+    volume_mode: Literal["Filesystem", "Block"]
+    storage_class_name: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9.-]{0,253}\Z")] = ""
+    volume_attributes_class_name: _Name | None = None
+
+
+class _Claim(msgspec.Struct, frozen=True):
+    metadata: _Metadata
+    spec: _Spec
+
+
+class _Row(msgspec.Struct, frozen=True):
+    """The fields of a backup in the JSON output of `curve backup list`."""
+
+    id: _Id
+    cluster_id: _Id
+    created: Annotated[datetime, msgspec.Meta(tz=True)]
+    volume_path: str
+    filesystem: str
+    size: _Size
+    used_bytes: _Size
+
+
+@dataclass(frozen=True)
+class ClaimBackup:
+    """A complete backup of a PVC. `volume` tells PVCs of the same name apart, and `size` is in bytes."""
+
+    id: str
+    cluster: str
+    taken: datetime
+    volume: str
+    shared: bool
+    size: int
+    namespace_uid: str
+    claim: _Claim
+
+    @property
+    def name(self) -> str:
+        return self.claim.metadata.name
+
+    @property
+    def namespace(self) -> str:
+        return self.claim.metadata.namespace
+
+    @property
+    def storage_class(self) -> str:
+        return self.claim.spec.storage_class_name
+
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.name} as of {format_time(self.taken)}"
+
+
+def format_time(time: datetime) -> str:
+    return f"{time:%Y-%m-%dT%H:%M:%SZ}"
+
+
+def printable(text: object) -> str:
+    """Return untrusted text in a form that cannot control a terminal."""
+    return "".join(each if each.isprintable() else "?" for each in str(text)[:500])
+
+
+def parse(rows: Iterable[Mapping[str, Any]], now: datetime) -> tuple[list[ClaimBackup], list[str]]:
+    """Return the usable backups of PVCs in the output of `curve backup list`, oldest first, and warnings on others."""
+    found, warnings = [], []
+    for row in rows:
+        if not row["name"]:
+            warnings.append(f"the backup {row['id']} is unreadable, and may be a newer one: {row['error']['what']}")
+        elif row["state"] == "done" and MANIFEST_LABEL in row["labels"]:
+            try:
+                found.append(_parse_row(row))
+            except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+                warnings.append(f"the backup {row['id']} is ignored, because it describes no valid PVC: {error}")
+    # One that was made while a clock was ahead would otherwise count as the latest for a long time.
+    future = {each.id: each for each in found if each.taken > now + _CLOCK_TOLERANCE}
+    warnings += [f"the backup of {each} is dated in the future, and counts as the oldest" for each in future.values()]
+    return sorted(found, key=lambda each: (each.id not in future, each.taken)), warnings
+
+
+def _parse_row(raw: Mapping[str, Any]) -> ClaimBackup:
+    row = msgspec.convert(raw, _Row)
+    claim = msgspec.convert(json.loads(raw["labels"][MANIFEST_LABEL]), _Claim)
+    # A shared volume may have no quota, or may exceed it.
+    size, uid = max(row.size, row.used_bytes), raw["labels"].get(NAMESPACE_UID_LABEL, "")
+    return ClaimBackup(row.id, row.cluster_id, row.created, row.volume_path, bool(row.filesystem), size, uid, claim)
+
+
+def choose(backups: Sequence[ClaimBackup]) -> tuple[list[ClaimBackup], list[str]]:
+    """Return the latest backup of each PVC of one namespace, and warnings on what else the user may have meant.
+
+    `backups` must be ordered oldest first, and not be empty.
+
+    Raises:
+        InvalidArgument: The backups are from several clusters, whose namespaces may be unrelated.
+    """
+    clusters = {each.cluster: f"{each.cluster} (latest: {each})" for each in backups}
+    if len(clusters) > 1:
+        raise InvalidArgument(
+            f"the bucket has backups of several clusters: {', '.join(clusters.values())}",
+            todo="Choose one with --cluster-id",
+        )
+    histories: dict[str, list[ClaimBackup]] = defaultdict(list)
+    for each in backups:
+        histories[each.name].append(each)
+    chosen, warnings = [], []
+    for _, history in sorted(histories.items()):
+        latest = history[-1]
+        if latest.namespace_uid != backups[-1].namespace_uid:
+            warnings.append(
+                f"leaving out {latest}, because it belongs to an earlier namespace of that name. To restore it, give "
+                "its name as an argument"
+            )
+            continue
+        chosen.append(latest)
+        if earlier := [each for each in history if each.volume != latest.volume]:
+            warnings.append(
+                f"the PVC {latest.namespace}/{latest.name} was created again, and its latest backup is of the new "
+                f"volume. To restore the earlier volume, use --at {format_time(earlier[-1].taken)}"
+            )
+    return chosen, warnings + _compare_instants([histories[each.name] for each in chosen if not each.shared])
+
+
+def _compare_instants(histories: Sequence[Sequence[ClaimBackup]]) -> list[str]:
+    """Return a warning if the latest backups of these block PVCs were not cut at one instant."""
+    times = {history[-1].taken for history in histories}
+    if len(times) < 2:
+        return []
+    common = set.intersection(*({each.taken for each in history} for history in histories))
+    return [
+        f"the backups of the block PVCs of {histories[0][0].namespace} are from different instants, between "
+        f"{format_time(min(times))} and {format_time(max(times))}, so a replica can be ahead of its source"
+        + (f". For the last common instant, use --at {format_time(max(common))}" if common else "")
+    ]
+
+
+def source_name(backup: ClaimBackup, namespace: str) -> str:
+    """Return the name of the VolumeSnapshot and the VolumeSnapshotContent that restore a backup into a namespace."""
+    return f"restored-{hashlib.sha256(f'{namespace}/{backup.id}'.encode()).hexdigest()[:32]}"
+
+
+def build_manifests(backup: ClaimBackup, namespace: str, storage_class: str, driver: str) -> list[dict[str, Any]]:
+    """Return the VolumeSnapshotContent, VolumeSnapshot and PVC that restore a backup into a namespace."""
+    name, stored, labels = source_name(backup, namespace), backup.claim, {RESTORED_LABEL: namespace}
+    content = {
+        "apiVersion": names.SNAPSHOT_API,
+        "kind": "VolumeSnapshotContent",
+        "metadata": {"name": name, "labels": labels},
+        "spec": {
+            "driver": driver,
+            "deletionPolicy": "Retain",
+            "source": {"snapshotHandle": f"backup-id.{backup.id}"},
+            "sourceVolumeMode": stored.spec.volume_mode,
+            "volumeSnapshotRef": {"name": name, "namespace": namespace},
+        },
+    }
+    snapshot = {
+        "apiVersion": names.SNAPSHOT_API,
+        "kind": "VolumeSnapshot",
+        "metadata": {"name": name, "namespace": namespace, "labels": labels},
+        "spec": {"source": {"volumeSnapshotContentName": name}},
+    }
+    metadata: dict[str, Any] = {
+        "name": backup.name,
+        "namespace": namespace,
+        "labels": {key: value for key, value in stored.metadata.labels.items() if not _RESERVED_KEY.fullmatch(key)},
+    }
+    # Helm adopts an existing PVC only if it has these annotations.
+    if re.fullmatch("[a-z0-9.-]{1,53}", release := stored.metadata.annotations.get(_HELM_RELEASE, "")):
+        metadata["annotations"] = {_HELM_RELEASE: release, _HELM_NAMESPACE: namespace}
+    spec = msgspec.to_builtins(stored.spec) | {
+        "storageClassName": storage_class,
+        "resources": {"requests": {"storage": format_quantity(max(-(-backup.size // MiB), 1) * MiB)}},
+        "dataSource": {"apiGroup": names.SNAPSHOT_API.partition("/")[0], "kind": "VolumeSnapshot", "name": name},
+    }
+    return [
+        content,
+        snapshot,
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec},
+    ]

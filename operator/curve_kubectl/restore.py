@@ -1,0 +1,309 @@
+"""`kubectl curve restore`: create the PVCs of a namespace again from their backups in the bucket.
+
+The command keeps no state of its own, so it continues when it is repeated after an interruption.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import typer
+
+from curve_kubectl import claim_backups
+from curve_kubectl.claim_backups import RESTORED_LABEL, ClaimBackup, format_time, printable
+from curve_kubectl.client import Curve, Kubectl
+from curve_operator import inventory
+from curve_storage.cli.output import Column, Format, show_rows
+from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.telemetry.claims import NAMESPACE_LABEL
+from curve_storage.units import format_size
+
+POLL_SECONDS = 3.0
+SELECTED_NODE = "volume.kubernetes.io/selected-node"
+_SNAPSHOTS, _CONTENTS = (f"{kind}.snapshot.storage.k8s.io" for kind in ("volumesnapshots", "volumesnapshotcontents"))
+_COLUMNS = (
+    Column("NAMESPACE", lambda row: row["namespace"]),
+    Column("PVC", lambda row: row["name"]),
+    Column("AS OF", lambda row: row["taken"]),
+    Column("SIZE", lambda row: format_size(row["size"]), right=True),
+    Column("RESULT", lambda row: row["result"]),
+)
+
+
+@dataclass(frozen=True)
+class Request:
+    """What to restore. An empty `namespace` means all of them, and `classes` maps stored StorageClasses to others."""
+
+    namespace: str
+    to: str = ""
+    names: Sequence[str] = ()
+    at: datetime | None = None
+    cluster: str = ""
+    classes: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass
+class Restore:
+    """The restore of one PVC into `namespace`.
+
+    `result` is "planned" before the PVC is created, "pending" until it is bound, and then "restored". It is "exists"
+    if another PVC has the name, "needs a pod" if only a pod can choose its zone, and otherwise "failed".
+    """
+
+    backup: ClaimBackup
+    namespace: str
+    storage_class: Mapping[str, Any] = field(default_factory=dict)
+    result: str = "planned"
+    last_event: str = ""
+
+    def report(self, text: object) -> None:
+        print(f"{self.namespace}/{self.backup.name}: {printable(text)}", file=sys.stderr)
+
+    def fail(self, cause: object) -> None:
+        self.result = "failed"
+        self.report(f"cannot restore the PVC: {cause}")
+
+    def is_source_of(self, claim: Mapping[str, Any]) -> bool:
+        return _source_of(claim) == claim_backups.source_name(self.backup, self.namespace)
+
+
+def _source_of(claim: Mapping[str, Any]) -> str:
+    return str(claim["spec"].get("dataSource", {}).get("name", ""))
+
+
+def _warn(warnings: Sequence[str]) -> None:
+    for each in warnings:
+        print(f"warning: {printable(each)}", file=sys.stderr)
+
+
+def select(curve: Curve, request: Request) -> list[Restore]:
+    """Choose the backup of each PVC, and print warnings about the choice.
+
+    Raises:
+        NotFound: No backup matches, or none of a PVC that the request names.
+        InvalidArgument: A namespace has backups of several clusters.
+    """
+    only = [f"--label={NAMESPACE_LABEL}={request.namespace}"] if request.namespace else []
+    backups, warnings = claim_backups.parse(curve("backup", "list", *only), datetime.now(UTC))
+    _warn(warnings)
+    by_namespace: dict[str, list[ClaimBackup]] = defaultdict(list)
+    for each in backups:
+        if (
+            request.namespace in ("", each.namespace)
+            and request.cluster in ("", each.cluster)
+            and (not request.names or each.name in request.names)
+            and (request.at is None or each.taken.replace(microsecond=0) <= request.at)
+        ):
+            by_namespace[each.namespace].append(each)
+    restores = []
+    for namespace, candidates in sorted(by_namespace.items()):
+        chosen, warnings = claim_backups.choose(candidates)
+        _warn(warnings)
+        restores += [Restore(each, request.to or namespace) for each in chosen]
+    missing = sorted(set(request.names) - {each.backup.name for each in restores})
+    if missing or not restores:
+        raise NotFound(
+            f"the bucket has no complete backup of {', '.join(missing) or 'a PVC'} that matches",
+            where=f"namespace {request.namespace}" if request.namespace else "",
+            todo="See what it has: kubectl curve restore --all-namespaces --dry-run",
+        )
+    return restores
+
+
+def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, bool], request: Request) -> None:
+    """Find each restore's StorageClass and whether its PVC exists. `drivers` tells whether each driver is `shared`."""
+    classes = {each["metadata"]["name"]: each for each in kubectl.get("storageclasses")}
+    claims = {namespace: _list_claims(user) for namespace, user in _clients(kubectl, restores).items()}
+    for each in restores:
+        name = request.classes.get(each.backup.storage_class, each.backup.storage_class)
+        each.storage_class = classes.get(name, {})
+        claim = claims[each.namespace].get(each.backup.name)
+        if claim and "deletionTimestamp" in claim["metadata"]:
+            each.fail("a PVC of this name is still being deleted. Repeat the command when it is gone")
+        elif claim and not each.is_source_of(claim):
+            each.result = "exists"
+            each.report("the PVC exists, and is left unchanged. To restore it, delete it first or use --to")
+        elif drivers.get(each.storage_class.get("provisioner", "")) != each.backup.shared:
+            each.fail(
+                f"this Curve cluster has no StorageClass {name!r} for {'shared' if each.backup.shared else 'block'} "
+                f"volumes. Create it, or choose another with --class {each.backup.storage_class}=NAME"
+            )
+        elif claim:
+            each.result = "restored" if claim["status"].get("phase") == "Bound" else "pending"
+
+
+def _clients(kubectl: Kubectl, restores: Sequence[Restore]) -> dict[str, Kubectl]:
+    return {each.namespace: Kubectl(kubectl.options, each.namespace) for each in restores}
+
+
+def _list_claims(user: Kubectl) -> dict[str, dict[str, Any]]:
+    return {each["metadata"]["name"]: each for each in user.get("pvc")}
+
+
+def create(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
+    """Create the missing namespaces and PVCs. The failure of one PVC does not affect the others."""
+    planned = [each for each in restores if each.result == "planned"]
+    clients = _clients(kubectl, planned)
+    for namespace, user in clients.items():
+        if not user.run("get", "namespace", namespace, "--ignore-not-found", "--output=name").strip():
+            user.run("create", "namespace", namespace)
+        # An earlier attempt may have left objects that are bound to a VolumeSnapshot that no longer exists.
+        clean_up(user)
+    for each in planned:
+        name, driver = each.storage_class["metadata"]["name"], each.storage_class["provisioner"]
+        items = claim_backups.build_manifests(each.backup, each.namespace, name, driver)
+        try:
+            # The PVC comes last and alone, so that it never exists without its source.
+            for batch in (items[:-1], items[-1:]):
+                text = json.dumps({"apiVersion": "v1", "kind": "List", "items": batch})
+                clients[each.namespace].run("create", "--filename=-", stdin=text)
+        except CurveError as error:
+            each.fail(error)
+        else:
+            each.result = "pending"
+            each.report(f"restoring the backup of {format_time(each.backup.taken)}")
+
+
+def wait(kubectl: Kubectl, restores: Sequence[Restore], seconds: float) -> None:
+    """Have the pending PVCs provisioned, and report their progress until they are bound or `seconds` have passed."""
+    deadline = time.monotonic() + seconds
+    while pending := [each for each in restores if each.result == "pending"]:
+        for namespace, user in _clients(kubectl, pending).items():
+            claims = _list_claims(user)
+            events = user.get("events", "--field-selector=reason=ProvisioningFailed", "--sort-by=.lastTimestamp")
+            messages = {each["involvedObject"].get("uid"): each["message"] for each in events}
+            for each in pending:
+                if each.namespace == namespace:
+                    _follow(user, each, claims.get(each.backup.name), messages)
+        if time.monotonic() >= deadline:
+            return
+        if any(each.result == "pending" for each in pending):
+            time.sleep(POLL_SECONDS)
+
+
+def _follow(user: Kubectl, restore: Restore, claim: Mapping[str, Any] | None, messages: Mapping[str, str]) -> None:
+    if claim is None or not restore.is_source_of(claim):
+        restore.fail("it was deleted in the meantime")
+        return
+    if claim["status"].get("phase") == "Bound":
+        restore.result = "restored"
+        return
+    # The provisioner reports a download that is still running as a failure, with its progress.
+    message = messages.get(claim["metadata"]["uid"], "").rpartition("desc = ")[2]
+    if message and message != restore.last_event:
+        restore.last_event = message
+        restore.report(message)
+    is_late = restore.storage_class.get("volumeBindingMode") == "WaitForFirstConsumer"
+    if is_late and SELECTED_NODE not in claim["metadata"].get("annotations", {}):
+        if node := _choose_node(user, restore.storage_class):
+            user.run("annotate", "--overwrite", "pvc", restore.backup.name, f"{SELECTED_NODE}={node}")
+        else:
+            restore.result = "needs a pod"
+            restore.report("the download begins when a pod uses the PVC. Repeat the command afterwards to clean up")
+
+
+def _choose_node(user: Kubectl, storage_class: Mapping[str, Any]) -> str:
+    """Return a node for which to provision a PVC that has no pod, or "" if the choice would restrict its pods."""
+    if storage_class.get("allowedTopologies") or storage_class.get("parameters", {}).get("accessibility") == "zone":
+        return ""
+    nodes = user.get("nodes", f"--selector=topology.{storage_class['provisioner']}/reachable=true")
+    return next((str(each["metadata"]["name"]) for each in nodes if inventory.is_ready(each)), "")
+
+
+def clean_up(user: Kubectl) -> None:
+    """Delete the snapshot objects of restores into a namespace that no PVC waits for. This keeps the backups."""
+    for kind in (_SNAPSHOTS, _CONTENTS):
+        found = {each["metadata"]["name"] for each in user.get(kind, f"--selector={RESTORED_LABEL}={user.namespace}")}
+        needed = {_source_of(each) for each in user.get("pvc") if each["status"].get("phase") != "Bound"}
+        if unused := sorted(found - needed):
+            user.run("delete", kind, *unused, "--ignore-not-found", timeout=600)
+
+
+def run(
+    kubectl: Kubectl, curve: Curve, drivers: Mapping[str, bool], request: Request, seconds: float, *, dry_run: bool
+) -> list[Restore]:
+    """Restore PVCs, waiting at most `seconds` for their data, and return the result for each."""
+    restores = select(curve, request)
+    check(kubectl, restores, drivers, request)
+    if not dry_run:
+        create(kubectl, restores)
+        wait(kubectl, restores, seconds)
+        for user in _clients(kubectl, restores).values():
+            clean_up(user)
+    return restores
+
+
+def find_drivers(pods: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
+    """Return the names of the CSI drivers that these pods serve, and whether each is the file system driver."""
+    drivers = {}
+    for container in (each for pod in pods for each in pod["spec"]["containers"]):
+        arguments = dict(each.partition("=")[::2] for each in container.get("args") or [])
+        if "--driver-name" in arguments:
+            drivers[arguments["--driver-name"]] = arguments.get("--kind") == "fs"
+        if "--fs-driver-name" in arguments:
+            drivers[arguments["--fs-driver-name"]] = True
+    return drivers
+
+
+def _parse_time(text: str) -> datetime:
+    try:
+        return datetime.fromisoformat(text).astimezone(UTC)
+    except ValueError:
+        raise InvalidArgument(f"{text!r} is not a time", todo="Use a form such as 2027-01-31T12:00Z") from None
+
+
+def restore_claims(
+    context: typer.Context,
+    names: Annotated[list[str] | None, typer.Argument(metavar="[PVC]...", help="Restore only these PVCs.")] = None,
+    to: Annotated[str, typer.Option("--to", help="Restore into this namespace instead.")] = "",
+    everything: Annotated[bool, typer.Option("--all-namespaces", "-A", help="Restore every namespace.")] = False,
+    at: Annotated[str, typer.Option(help="Ignore backups after this time, such as 2027-01-31T12:00Z.")] = "",
+    cluster_id: Annotated[str, typer.Option(help="The cluster that made the backups, if there are several.")] = "",
+    classes: Annotated[
+        list[str] | None, typer.Option("--class", help="Replace a StorageClass, as in OLD=NEW. Repeatable.")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be restored.")] = False,
+    timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait for the data.")] = 86400.0,
+    output: Annotated[
+        Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)
+    ] = Format.TABLE,
+) -> None:
+    """Restore the PVCs of a namespace from their latest backups, and wait until they are bound.
+
+    The namespace is created if it is missing, and PVCs that exist are left unchanged. To continue after an
+    interruption, repeat the command.
+    """
+    kubectl: Kubectl = context.obj
+    if everything and (to or names):
+        raise InvalidArgument("--all-namespaces takes neither --to nor names of PVCs", todo="Use --namespace")
+    if not all("=" in each for each in classes or ()):
+        raise InvalidArgument("--class needs two names", todo="Use the form OLD=NEW")
+    request = Request(
+        namespace="" if everything else kubectl.for_claims().namespace,
+        to=to,
+        names=names or (),
+        at=_parse_time(at) if at else None,
+        cluster=cluster_id,
+        classes={old: new for old, _, new in (each.partition("=") for each in classes or ())},
+    )
+    pods = kubectl.list_driver_pods()
+    restores = run(kubectl, kubectl.in_controller(pods), find_drivers(pods), request, timeout, dry_run=dry_run)
+    rows = [
+        {"namespace": each.namespace, "name": each.backup.name, "backup": each.backup.id, "size": each.backup.size}
+        | {"taken": format_time(each.backup.taken), "result": each.result}
+        for each in restores
+    ]
+    show_rows(rows, _COLUMNS, output, empty="")
+    unfinished = ("failed",) if dry_run else ("failed", "pending")
+    if count := sum(each.result in unfinished for each in restores):
+        raise FailedPrecondition(
+            f"{count} of {len(restores)} PVC(s) are not restored",
+            todo="Remove the causes that are shown above, and repeat the command. Downloads continue in the meantime",
+        )

@@ -1,0 +1,55 @@
+"""Test `kubectl curve restore` against an API server. The test plays the part of the provisioner."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from curve_kubectl import restore
+from curve_kubectl.client import Kubectl
+from e2e.smoke.workload import claim
+from tests.support.chart_objects import rendered
+from tests.support.control_plane import ControlPlane, program
+from tests.unit.operator.test_restore_claims import backup
+
+pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def test_interrupted_restore_continues_and_leaves_only_the_claims(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(program("kubectl").parent), prepend=":")
+    rows = [backup("shop/db", 1), backup("shop/taken", 1), backup("shop/files", 1, filesystem="shared")]
+    with ControlPlane(tmp_path) as plane:
+        user = Kubectl([f"--kubeconfig={plane.kubeconfig}"], "copy")
+
+        def run(*names: str, dry_run: bool = False) -> dict[str, str]:
+            request = restore.Request("shop", to="copy", names=names, classes={"fast": "late"})
+            done = restore.run(user, lambda *_: rows, {"block": False}, request, 0, dry_run=dry_run)
+            return {each.backup.name: each.result for each in done}
+
+        late = {"provisioner": "block", "volumeBindingMode": "WaitForFirstConsumer"}
+        node = {"metadata": {"name": "one", "labels": {"topology.block/reachable": "true"}}}
+        ready = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+        plane.apply(
+            *rendered("curve", "curve", None, "--show-only=templates/snapshot-api.yaml"),
+            {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "late"}, **late},
+            {"apiVersion": "v1", "kind": "Node", **node},
+        )
+        user.run("patch", "node", "one", "--subresource=status", "--patch", json.dumps(ready))
+        user.run("wait", "crd", "--all", "--for=condition=Established")
+        assert run("db", dry_run=True) == {"db": "planned"} and "copy" not in user.run("get", "namespaces")
+
+        assert run("db") == {"db": "pending"}
+        assert user.get("pvc", "db")[0]["metadata"]["annotations"][restore.SELECTED_NODE] == "one"
+        assert len(user.get("volumesnapshots,volumesnapshotcontents")) == 2
+
+        taken = claim("taken")
+        taken["metadata"]["namespace"] = "copy"
+        plane.apply(taken)
+        user.run("patch", "pvc", "db", "--subresource=status", "--patch", '{"status": {"phase": "Bound"}}')
+        # The class belongs to the block driver, so it cannot restore the shared PVC.
+        assert run() == {"db": "restored", "files": "failed", "taken": "exists"}
+        assert not user.get("volumesnapshots,volumesnapshotcontents")

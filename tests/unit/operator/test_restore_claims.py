@@ -1,0 +1,147 @@
+"""Test which backups `kubectl curve restore` chooses, and what it builds from them."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from curve_csi.snapshots import claims, handles
+from curve_kubectl import claim_backups, restore
+from curve_storage.cli.output import message_to_dict
+from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.telemetry.claims import MANIFEST_LABEL, NAMESPACE_UID_LABEL
+from curve_storage.units import GiB, MiB
+
+
+def backup(claim: str, second: int, *, uid: str = "uid", **fields: Any) -> dict[str, Any]:
+    """Return the row of `curve backup list` for a backup that the CSI driver has made of the PVC NAMESPACE/NAME."""
+    namespace, name = claim.split("/")
+    helm = {"meta.helm.sh/release-name": "shop", "meta.helm.sh/release-namespace": namespace}
+    manifest = {
+        "metadata": {"name": name, "namespace": namespace, "labels": {"a": "b"}, "annotations": {**helm, "c": "d"}},
+        "spec": {
+            "accessModes": ["ReadWriteOnce"],
+            "volumeMode": "Block",
+            "storageClassName": "fast",
+            "volumeName": "pv",
+        },
+    }
+    defaults = {"state": pb.STATE_DONE, "size": 3 * GiB, "cluster_id": "c", "volume_path": f"/{claim}", "name": "n"}
+    labels = {**claims.labels_of(manifest), NAMESPACE_UID_LABEL: uid}
+    fields = {"id": f"{namespace}-{name}{second}", "created_ms": second * 1000 + 500, **defaults, **fields}
+    return message_to_dict(pb.Backup(labels=labels, **fields))
+
+
+def chosen(rows: list[dict[str, Any]], namespace: str = "a", **request: Any) -> list[str]:
+    return [each.backup.id for each in restore.select(lambda *_: rows, restore.Request(namespace, **request))]
+
+
+def built(row: dict[str, Any]) -> list[dict[str, Any]]:
+    (parsed,), _ = claim_backups.parse([row], datetime.now(UTC))
+    return claim_backups.build_manifests(parsed, "copy", "class", "driver")
+
+
+def at(second: int) -> datetime:
+    return datetime.fromtimestamp(second, UTC)
+
+
+def test_each_claim_is_restored_from_its_latest_complete_backup(capsys: pytest.CaptureFixture[str]) -> None:
+    manual = message_to_dict(pb.Backup(id="manual", name="manual", state=pb.STATE_DONE))
+    rows = [backup("a/db", 3), backup("a/db", 1), backup("a/db", 4, state=pb.STATE_RUNNING), backup("b/db", 2), manual]
+    assert (chosen(rows), chosen(rows, ""), chosen(rows, at=at(1))) == (["a-db3"], ["a-db3", "b-db2"], ["a-db1"])
+    assert not capsys.readouterr().err
+    for request in ({"namespace": "c"}, {"names": ["db", "log"]}, {"at": at(0)}):
+        with pytest.raises(NotFound, match="no complete backup"):
+            chosen(rows, **request)
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected", "warning"),
+    [
+        (
+            [backup("a/db", 1, volume_path="/old"), backup("a/db", 2)],
+            ["a-db2"],
+            "volume, use --at 1970-01-01T00:00:01Z",
+        ),
+        ([backup("a/db", 1), backup("a/log", 1), backup("a/log", 2)], ["a-db1", "a-log2"], "--at 1970-01-01T00:00:01Z"),
+        ([backup("a/payroll", 1, uid="former"), backup("a/db", 2)], ["a-db2"], "leaving out a/payroll"),
+        ([backup("a/db", 1), backup("a/db", 2**35)], ["a-db1"], "dated in the future"),
+        ([backup("a/db", 1), backup("a/db", 2, name="", state=pb.STATE_FAILED)], ["a-db1"], "a-db2 is unreadable"),
+    ],
+)
+def test_doubtful_choice_is_explained(
+    rows: list[dict[str, Any]], expected: list[str], warning: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert chosen(rows) == expected and warning in capsys.readouterr().err
+
+
+def test_backups_of_several_clusters_are_not_mixed() -> None:
+    rows = [backup("a/db", 1, cluster_id="production"), backup("a/db", 2, cluster_id="staging")]
+    with pytest.raises(InvalidArgument, match=r"production .*00:00:01.*staging .*00:00:02"):
+        chosen(rows)
+    assert chosen(rows, cluster="production") == ["a-db1"]
+
+
+def test_restored_claim_moves_to_its_new_namespace_and_does_not_refer_to_the_lost_volume() -> None:
+    content, snapshot, claim = built(backup("a/db", 1))
+    assert (content["spec"]["deletionPolicy"], content["spec"]["sourceVolumeMode"]) == ("Retain", "Block")
+    assert content["spec"]["source"] == {"snapshotHandle": handles.BACKUP_BY_UUID + "a-db1"}
+    helm = {"meta.helm.sh/release-name": "shop", "meta.helm.sh/release-namespace": "copy"}
+    assert claim["metadata"] == {"name": "db", "namespace": "copy", "labels": {"a": "b"}, "annotations": helm}
+    assert claim["spec"].keys() == {"accessModes", "volumeMode", "storageClassName", "resources", "dataSource"}
+    assert claim["spec"]["resources"] == {"requests": {"storage": "3Gi"}}
+    assert claim["spec"]["dataSource"]["name"] == snapshot["metadata"]["name"]
+
+
+@pytest.mark.parametrize(("quota", "used", "storage"), [(100 * MiB, 1, "100Mi"), (MiB, MiB + 1, "2Mi"), (0, 0, "1Mi")])
+def test_shared_claim_has_room_for_its_files(quota: int, used: int, storage: str) -> None:
+    claim = built(backup("a/files", 1, filesystem="shared", size=quota, used_bytes=used))[2]
+    assert claim["spec"]["resources"] == {"requests": {"storage": storage}}
+
+
+def test_stored_manifest_cannot_add_a_kind_or_a_field() -> None:
+    row = backup("a/db", 1)
+    expected, manifest = built(row), json.loads(row["labels"][MANIFEST_LABEL])
+    manifest.update(kind="ClusterRoleBinding", apiVersion="rbac.authorization.k8s.io/v1", roleRef={"name": "admin"})
+    manifest["metadata"].update(finalizers=["x"], ownerReferences=[{}])
+    manifest["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] = "privileged"
+    manifest["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"] = "host"
+    manifest["spec"].update(volumeName="of-another-tenant", selector={}, dataSourceRef={"namespace": "other"})
+    row["labels"].update({MANIFEST_LABEL: json.dumps(manifest), "csi.claim": "a/db\n---\nkind: ClusterRoleBinding"})
+    assert built(row) == expected
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ('"name":"db"', '"name":"db\\n"'),
+        ('"name":"db"', '"name":"--all"'),
+        ('"namespace":"a"', '"namespace":"a/../b"'),
+        ('"a":"b"', '"a":"\\u001b[2J"'),
+        ('"Block"', "7"),
+        ('"fast"', '"[red]"'),
+        ('{"metadata"', "[" * 100_000),
+    ],
+    ids=lambda each: each[:20],
+)
+def test_invalid_backup_affects_only_itself(old: str, new: str, capsys: pytest.CaptureFixture[str]) -> None:
+    forged = backup("a/db", 2)
+    forged["labels"][MANIFEST_LABEL] = forged["labels"][MANIFEST_LABEL].replace(old, new)
+    assert chosen([backup("a/db", 1), forged, backup("a/log", 1) | {"id": "\x1b[2J"}], "") == ["a-db1"]
+    warnings = capsys.readouterr().err
+    assert "a-db2 is ignored" in warnings and "\x1b" not in warnings
+
+
+@pytest.mark.parametrize(
+    ("arguments", "drivers"),
+    [
+        (["--driver-name=b", "--fs-driver-name=f"], {"b": False, "f": True}),
+        (["--driver-name=f", "--kind=fs"], {"f": True}),
+    ],
+)
+def test_drivers_are_taken_from_the_installation(arguments: list[str], drivers: dict[str, bool]) -> None:
+    assert restore.find_drivers([{"spec": {"containers": [{"args": arguments}, {}]}}]) == drivers
