@@ -12,7 +12,6 @@ from pathlib import Path
 
 from curve_storage.clock import ManualClock
 from curve_storage.config import EtcdConfig
-from curve_storage.errors import Unauthenticated
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api.cluster_service import handle_heartbeat
 from curve_storage.mds.config import MdsConfig
@@ -21,7 +20,6 @@ from curve_storage.mds.state.records import ChunkServerRecord, CopysetRecord, Po
 from curve_storage.mds.state.store import MemberCopy
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import TiB
-from curve_storage.wire.token import TokenClaims
 
 REPLICAS = 3
 POOLS = 10
@@ -55,9 +53,6 @@ class Signer:
 
     def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes:
         return b"x" * 120
-
-    def read_claims(self, token: bytes) -> TokenClaims:
-        raise Unauthenticated("these tokens prove nothing")
 
 
 class NullTransport:

@@ -21,7 +21,7 @@ from curve_storage.mds.volumes import chunk_ids
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, TiB
-from curve_storage.wire.inventory import Inventory, InventoryRequest, VolumeWriter
+from curve_storage.wire.inventory import FactsRequest, Inventory, InventoryRequest, SegmentPart
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.snapshots import LayerStatus, VolumeRequest, VolumeUsage
@@ -52,6 +52,8 @@ class GeneratedCluster:
         """The segments of each volume. They are numbered through the whole cluster."""
         self.attached = range(FIRST_VOLUME + 1, FIRST_VOLUME + 1 + min(sessions, volumes))
         self.addresses: dict[int, str] = {}
+        self.facts: dict[int, dict[int, tuple[int, bytes]]] = {each: {} for each in self.copysets}
+        """What the MDS has recorded in each copyset."""
         self._owners = array("I", (volume for volume, numbers in self.segments.items() for _ in numbers))
 
     def members(self, copyset: int) -> tuple[int, ...]:
@@ -99,14 +101,9 @@ class GeneratedCluster:
         return {volume: VolumeUsage(size, size, size) for volume, size in sizes.items()}
 
     def inventory(self, copyset: int) -> Inventory:
-        chunks, owners = array("Q"), array("Q")
-        for number in range(copyset - 1, len(self._owners), len(self.copysets)):
-            first = self.place(number)[1]
-            chunks.extend(range(first, first + CHUNKS_PER_SEGMENT))
-            owners.extend(array("Q", [self._owners[number]]) * CHUNKS_PER_SEGMENT)
-        writers = [VolumeWriter(volume, 1, 1, 1) for volume in set(owners[::CHUNKS_PER_SEGMENT])]
-        packed = chunks.tobytes()
-        return Inventory(packed, writers=writers, allocated_chunks=packed, allocated_volumes=owners.tobytes())
+        every, numbers = (1 << CHUNKS_PER_SEGMENT) - 1, range(copyset - 1, len(self._owners), len(self.copysets))
+        parts = [SegmentPart(self._owners[number], self.place(number)[1], every, every) for number in numbers]
+        return Inventory(facts=self.facts[copyset], fences={part.volume: 1 for part in parts}, segments=parts)
 
 
 def secret_of(disk: int) -> str:
@@ -130,9 +127,15 @@ class SimulatedChunkserver:
             handle(MessageType[kind], lambda request: request.reply())
         for kind in ("LAYER_STATUS", "FLATTEN"):
             handle(MessageType[kind], lambda request: request.reply(b"", msgspec.msgpack.encode(LayerStatus())))
+        handle(MessageType.FACTS, self._store_facts)
         handle(MessageType.USAGE, self._send_usage)
         handle(MessageType.INVENTORY, self._send_inventory)
         handle(MessageType.REPORT, self._report_now)
+
+    def _store_facts(self, request: Request) -> None:
+        sent = msgspec.msgpack.decode(request.meta, type=FactsRequest)
+        self._cluster.facts[split_group(sent.group)[1]][sent.volume] = sent.version, sent.facts
+        request.reply()
 
     def _send_inventory(self, request: Request) -> None:
         _, copyset = split_group(msgspec.msgpack.decode(request.meta, type=InventoryRequest).group)
@@ -179,14 +182,10 @@ class SimulatedChunkserver:
 class SimulatedWriter(VolumeSession):
     """The real client's session, for a generated volume. Each successful renewal adds the volume to `renewed`."""
 
-    def __init__(self, cluster: GeneratedCluster, volume: int, mds: MdsClient, renewed: set[int]) -> None:
+    def __init__(self, volume: int, mds: MdsClient, renewed: set[int]) -> None:
         super().__init__(mds, path="", volume_id=volume, epoch=1, read_only=False)
         self._id, self.generation = session_of(volume), 1
         self._renewed = renewed
-        self.segments = lambda: [
-            pb.ClaimedSegment(index=index, pool_id=POOL, first_chunk=first, copyset_ids=[copyset] * CHUNKS_PER_SEGMENT)
-            for index, first, copyset in map(cluster.place, cluster.segments[volume])
-        ]
 
     async def renew(self, timeout: float = RENEW_TIMEOUT, *, wait_for_ready: bool = True) -> None:
         await super().renew(timeout, wait_for_ready=wait_for_ready)

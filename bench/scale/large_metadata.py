@@ -343,7 +343,7 @@ async def run(arguments: argparse.Namespace, report: Report) -> None:
         for number, chunkserver in enumerate(chunkservers):
             peers.spawn(chunkserver.send_heartbeats(clients[number % _CONNECTIONS]))
         for volume in cluster.attached:
-            peers.spawn(SimulatedWriter(cluster, volume, clients[volume % _CONNECTIONS], benchmark.renewed).run())
+            peers.spawn(SimulatedWriter(volume, clients[volume % _CONNECTIONS], benchmark.renewed).run())
         # A pause of this process would delay all simulated peers at once.
         limit_pauses()
         await benchmark.cold_start()

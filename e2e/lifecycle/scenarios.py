@@ -253,7 +253,7 @@ def _lose_etcd(site: LifecycleInstallation, restore_backup: Callable[[], None]) 
     site.wait("an empty etcd", lambda: "metadata_lost" in site.curve_output("status", "-o", "json"))
     restore_backup()
     found = site.curve("metadata", "status")["findings"]
-    assert [each["kind"] for each in found if volume in each["message"]] == ["volume_found"], found
+    assert [each["kind"] for each in found if volume in each["message"]] == [], found
     box.kubectl(*site.curve_command("metadata", "accept"), stdin="")
     work.delete("pod/late")
     box.apply(pod("late", "late", "head -1 /data/mark"))

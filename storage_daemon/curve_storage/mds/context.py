@@ -23,7 +23,6 @@ from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.mds.view.operations import Operations
 from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts, OnlineState
 from curve_storage.units import format_size
-from curve_storage.wire.token import TokenClaims
 
 DEFAULT_POOLSET = "default"
 MAX_PLAUSIBLE_TIME = 3 << 30
@@ -49,9 +48,7 @@ class Fencer(Protocol):
 
 
 class Signer(Protocol):
-    """Signs and verifies access tokens. `wire.token.Keyring` implements it."""
-
-    def read_claims(self, token: bytes) -> TokenClaims: ...
+    """Signs access tokens. `wire.token.Keyring` implements it."""
 
     def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes: ...
 

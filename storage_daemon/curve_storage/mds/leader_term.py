@@ -32,6 +32,7 @@ from curve_storage.mds.topology import isolated_leaders, pool_growth
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, MetadataVersionGuard
 from curve_storage.mds.topology.registry import TopologyRegistry
+from curve_storage.mds.volumes import facts
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.broken_volumes import BrokenVolumes
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
@@ -99,11 +100,16 @@ class LeaderTerm:
         self.node_liveness = NodeLiveness(self.context, self.sessions, self.attachments)
         self.broken_volumes = BrokenVolumes(self.context)
         self.allocations = ChunkAllocations(caller)
-        cuts = Cuts(self.context, caller)
-        self.segments = Segments(self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts)
+        self.facts = facts.FactRecorder(self.context, caller)
+        cuts = Cuts(self.context, caller, self.facts)
+        self.segments = Segments(
+            self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts, self.facts
+        )
         self.flushes = Flushes(self.context.rng)
         self.meter = usage.SpaceMeter(self.context, caller)
-        self.snapshots = Snapshots(self.context, self.namespace, self.sessions, cuts, self.flushes, self.meter)
+        self.snapshots = Snapshots(
+            self.context, self.namespace, self.sessions, cuts, self.facts, self.flushes, self.meter
+        )
         self.clones = Clones(
             self.context,
             caller,
@@ -112,13 +118,16 @@ class LeaderTerm:
             self.attachments,
             self.allocations,
             cuts,
+            self.facts,
             self.snapshots,
         )
-        self.snapshot_cleaner = cleaner.SnapshotCleaner(self.context, caller, cuts, self.snapshots, self.clones)
+        self.snapshot_cleaner = cleaner.SnapshotCleaner(
+            self.context, caller, cuts, self.facts, self.snapshots, self.clones
+        )
         self.topology = TopologyRegistry(self.context, self.version_guard)
         self.heartbeats = HeartbeatHandler(self.context, self.topology, self.version_guard)
         self.scheduler_loop = SchedulerLoop(self.context)
-        self.garbage_collector = VolumeGarbageCollector(self.context, self.namespace)
+        self.garbage_collector = VolumeGarbageCollector(self.context, self.namespace, self.facts)
         self.filesystems = FilesystemRegistry(self.context)
         self.feature_levels = FeatureLevelManager(self.context, members)
         self.restore = RestoreProcedure(
@@ -126,7 +135,6 @@ class LeaderTerm:
             caller,
             self.version_guard,
             self.namespace,
-            self.sessions,
             self.allocations,
             wait_for_leadership,
         )
@@ -162,6 +170,7 @@ class LeaderTerm:
             self._spawn(self._loop("sessions", EXPIRY_INTERVAL, self.sessions.expire))
             self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.garbage_collector.run_once))
             self._spawn(self._loop("snapshots", cleaner.INTERVAL_SECONDS, self.snapshot_cleaner.run_once))
+            self._spawn(self._loop("facts", facts.INTERVAL_SECONDS, self.facts.run_once))
             self._spawn(self._loop("usage", usage.INTERVAL_SECONDS, self.meter.run_once))
             self._spawn(self._loop("full disks", FULL_DISK_INTERVAL, self.garbage_collector.relieve_full_disks))
             self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.garbage_collector.limit_trashed_segments))
@@ -211,7 +220,6 @@ class LeaderTerm:
         """Extend all heartbeat and session deadlines after `seconds` in which this MDS rejected requests."""
         self.context.monitor.extend_deadlines(seconds, self.context.clock.monotonic())
         self.sessions.extend_deadlines(seconds)
-        self.restore.extend_deadlines(seconds)
         self.node_liveness.extend_deadlines(seconds)
 
     def allow_for_overload(self, seconds: float) -> None:
@@ -223,7 +231,6 @@ class LeaderTerm:
         excused = seconds - seconds / MAX_STRETCH
         self.context.monitor.excuse_silence(excused, self.context.clock.monotonic())
         self.sessions.extend_deadlines(excused)
-        self.restore.allow_for_overload()
         self.node_liveness.extend_deadlines(excused)
 
     def close(self) -> None:

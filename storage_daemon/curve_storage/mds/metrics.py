@@ -100,6 +100,9 @@ _RECLAIMABLE = scraped.gauge("curve_mds_trash_bytes", "Bytes per replica that pu
 _CLONES = scraped.gauge(
     "curve_mds_dependent_volumes", "Volumes that depend on a snapshot, sharing or flattening", ("state",)
 )
+_UNRECORDED = scraped.gauge(
+    "curve_mds_unrecorded_volumes", "Volumes whose latest changes the copysets may not have recorded for a restore yet"
+)
 _CLEANUPS = scraped.gauge(
     "curve_mds_snapshot_cleanups_waiting", "Volumes whose background work on snapshots or clones is blocked"
 )
@@ -229,6 +232,7 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
     tables = context.tables
     volumes = [entry for entry in tables.entries.values() if not entry.directory and not entry.deleted_ms]
     yield _VOLUMES.sample(len(volumes))
+    yield _UNRECORDED.sample(len(tables.changed_facts))
     yield _SHARED.sample(sum(1 for entry in volumes if entry.shared))
     for listed in volumes:
         if (entry := tables.entries.get(listed.id)) is None:

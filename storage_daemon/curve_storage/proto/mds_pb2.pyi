@@ -1098,11 +1098,8 @@ class RefreshSessionReply(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     TOKEN_EXPIRES_MS_FIELD_NUMBER: _builtins.int
-    CLAIM_WANTED_FIELD_NUMBER: _builtins.int
     token: _builtins.bytes
     token_expires_ms: _builtins.int
-    claim_wanted: _builtins.bool
-    """The metadata was restored, and the client must call ClaimVolume. No other field is set."""
     @_builtins.property
     def volume(self) -> Global___Volume:
         """Its size may have increased."""
@@ -1113,89 +1110,14 @@ class RefreshSessionReply(_message.Message):
         volume: Global___Volume | None = ...,
         token: _builtins.bytes = ...,
         token_expires_ms: _builtins.int = ...,
-        claim_wanted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim_wanted", b"claim_wanted", "token", b"token", "token_expires_ms", b"token_expires_ms", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["token", b"token", "token_expires_ms", b"token_expires_ms", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RefreshSessionReply: _TypeAlias = RefreshSessionReply  # noqa: Y015
-
-@_typing.final
-class ClaimVolumeRequest(_message.Message):
-    """What a client knows about its open volume, for an MDS whose restored metadata may lack it."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_FIELD_NUMBER: _builtins.int
-    SESSION_FIELD_NUMBER: _builtins.int
-    TOKEN_FIELD_NUMBER: _builtins.int
-    SEGMENTS_FIELD_NUMBER: _builtins.int
-    ATTACH_EPOCH_FIELD_NUMBER: _builtins.int
-    HOST_FIELD_NUMBER: _builtins.int
-    session: _builtins.str
-    token: _builtins.bytes
-    """Proves the volume and the epoch, even if it has expired."""
-    attach_epoch: _builtins.int
-    """The epoch with which the client opened the volume. A restarted client uses it too."""
-    host: _builtins.str
-    """As in OpenVolumeRequest."""
-    @_builtins.property
-    def volume(self) -> Global___Volume:
-        """The volume as the MDS last described it."""
-
-    @_builtins.property
-    def segments(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClaimedSegment]: ...
-    def __init__(
-        self,
-        *,
-        volume: Global___Volume | None = ...,
-        session: _builtins.str = ...,
-        token: _builtins.bytes = ...,
-        segments: _abc.Iterable[Global___ClaimedSegment] | None = ...,
-        attach_epoch: _builtins.int = ...,
-        host: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach_epoch", b"attach_epoch", "host", b"host", "segments", b"segments", "session", b"session", "token", b"token", "volume", b"volume"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ClaimVolumeRequest: _TypeAlias = ClaimVolumeRequest  # noqa: Y015
-
-@_typing.final
-class ClaimedSegment(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INDEX_FIELD_NUMBER: _builtins.int
-    POOL_ID_FIELD_NUMBER: _builtins.int
-    FIRST_CHUNK_FIELD_NUMBER: _builtins.int
-    COPYSET_IDS_FIELD_NUMBER: _builtins.int
-    index: _builtins.int
-    pool_id: _builtins.int
-    first_chunk: _builtins.int
-    @_builtins.property
-    def copyset_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The copyset of each chunk."""
-
-    def __init__(
-        self,
-        *,
-        index: _builtins.int = ...,
-        pool_id: _builtins.int = ...,
-        first_chunk: _builtins.int = ...,
-        copyset_ids: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copyset_ids", b"copyset_ids", "first_chunk", b"first_chunk", "index", b"index", "pool_id", b"pool_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ClaimedSegment: _TypeAlias = ClaimedSegment  # noqa: Y015
 
 @_typing.final
 class CloseVolumeRequest(_message.Message):

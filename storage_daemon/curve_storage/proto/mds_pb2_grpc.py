@@ -114,11 +114,6 @@ class NamespaceStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.RefreshSessionRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.RefreshSessionReply.FromString,
                 _registered_method=True)
-        self.ClaimVolume = channel.unary_unary(
-                '/curve.mds.v1.Namespace/ClaimVolume',
-                request_serializer=curve__storage_dot_proto_dot_mds__pb2.ClaimVolumeRequest.SerializeToString,
-                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.RefreshSessionReply.FromString,
-                _registered_method=True)
         self.CloseVolume = channel.unary_unary(
                 '/curve.mds.v1.Namespace/CloseVolume',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.CloseVolumeRequest.SerializeToString,
@@ -230,12 +225,6 @@ class NamespaceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ClaimVolume(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def CloseVolume(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -329,11 +318,6 @@ def add_NamespaceServicer_to_server(servicer, server):
             'RefreshSession': grpc.unary_unary_rpc_method_handler(
                     servicer.RefreshSession,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.RefreshSessionRequest.FromString,
-                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.RefreshSessionReply.SerializeToString,
-            ),
-            'ClaimVolume': grpc.unary_unary_rpc_method_handler(
-                    servicer.ClaimVolume,
-                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.ClaimVolumeRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.RefreshSessionReply.SerializeToString,
             ),
             'CloseVolume': grpc.unary_unary_rpc_method_handler(
@@ -778,33 +762,6 @@ class Namespace:
             target,
             '/curve.mds.v1.Namespace/RefreshSession',
             curve__storage_dot_proto_dot_mds__pb2.RefreshSessionRequest.SerializeToString,
-            curve__storage_dot_proto_dot_mds__pb2.RefreshSessionReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ClaimVolume(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/curve.mds.v1.Namespace/ClaimVolume',
-            curve__storage_dot_proto_dot_mds__pb2.ClaimVolumeRequest.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.RefreshSessionReply.FromString,
             options,
             channel_credentials,

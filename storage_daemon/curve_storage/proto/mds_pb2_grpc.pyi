@@ -50,7 +50,6 @@ class NamespaceStub:
     ReleaseVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ReleaseVolumeRequest, _mds_pb2.VolumeReply]
     OpenVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.OpenVolumeRequest, _mds_pb2.OpenVolumeReply]
     RefreshSession: _grpc.UnaryUnaryMultiCallable[_mds_pb2.RefreshSessionRequest, _mds_pb2.RefreshSessionReply]
-    ClaimVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ClaimVolumeRequest, _mds_pb2.RefreshSessionReply]
     CloseVolume: _grpc.UnaryUnaryMultiCallable[_mds_pb2.CloseVolumeRequest, _mds_pb2.Empty]
     GetSegment: _grpc.UnaryUnaryMultiCallable[_mds_pb2.GetSegmentRequest, _mds_pb2.GetSegmentReply]
 
@@ -73,7 +72,6 @@ class NamespaceAsyncStub(NamespaceStub):
     ReleaseVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.ReleaseVolumeRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
     OpenVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.OpenVolumeRequest, _mds_pb2.OpenVolumeReply]  # type: ignore[assignment]
     RefreshSession: _aio.UnaryUnaryMultiCallable[_mds_pb2.RefreshSessionRequest, _mds_pb2.RefreshSessionReply]  # type: ignore[assignment]
-    ClaimVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.ClaimVolumeRequest, _mds_pb2.RefreshSessionReply]  # type: ignore[assignment]
     CloseVolume: _aio.UnaryUnaryMultiCallable[_mds_pb2.CloseVolumeRequest, _mds_pb2.Empty]  # type: ignore[assignment]
     GetSegment: _aio.UnaryUnaryMultiCallable[_mds_pb2.GetSegmentRequest, _mds_pb2.GetSegmentReply]  # type: ignore[assignment]
 
@@ -187,13 +185,6 @@ class NamespaceServicer(metaclass=_abc_1.ABCMeta):
     def RefreshSession(
         self,
         request: _mds_pb2.RefreshSessionRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_mds_pb2.RefreshSessionReply, _abc.Awaitable[_mds_pb2.RefreshSessionReply]]: ...
-
-    @_abc_1.abstractmethod
-    def ClaimVolume(
-        self,
-        request: _mds_pb2.ClaimVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.RefreshSessionReply, _abc.Awaitable[_mds_pb2.RefreshSessionReply]]: ...
 

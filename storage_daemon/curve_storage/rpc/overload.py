@@ -16,7 +16,7 @@ MIN_LATE_CALLS = 100
 """How many consecutive calls of one method must be late. Single ones may come from a client that is slow itself."""
 MAX_STRETCH = 10
 """The factor by which an overload can at most prolong a timeout. An overload may last, or be forged by a client."""
-_SIGNS_OF_LIFE = frozenset({"RefreshSession", "ClaimVolume", "OpenMount", "Report"})
+_SIGNS_OF_LIFE = frozenset({"RefreshSession", "OpenMount", "Report"})
 """The methods whose absence makes the MDS give up on a caller.
 
 gRPC has a queue for each method, so a backlog of another one does not delay these, and must not delay a failover.

@@ -1,4 +1,4 @@
-"""The INVENTORY messages, with which an MDS restored from a backup learns what a copyset contains."""
+"""The messages with which an MDS stores facts in a copyset, and learns what it contains after a restore."""
 
 from __future__ import annotations
 
@@ -7,26 +7,33 @@ import msgspec
 DELETED = (1 << 64) - 1
 
 
-class InventoryRequest(msgspec.Struct):
-    """Requests a copyset's inventory or, if `owners` lists chunk IDs, only the volumes that own those chunks."""
+class FactsRequest(msgspec.Struct):
+    """Stores the facts of a volume, unless the copyset has a higher version. Only the MDS interprets them."""
 
     group: int
-    owners: list[int] = []
+    volume: int
+    version: int
+    facts: bytes
 
 
-class VolumeWriter(msgspec.Struct, array_like=True):
-    """The fencing state of one volume in a copyset.
+class InventoryRequest(msgspec.Struct):
+    """Requests a copyset's inventory."""
+
+    group: int
+
+
+class SegmentPart(msgspec.Struct, array_like=True, gc=False):
+    """The chunks of one segment in a copyset. Bit `n` of a mask stands for the chunk `first_chunk + n`.
 
     Attributes:
-        fence: Writes with a lower epoch are rejected. It is `DELETED` if the volume was deleted.
-        epoch: The epoch of the last writer, or 0 if there was none.
-        generation: The generation of the last writer.
+        allocated: The chunks that the MDS has allocated here.
+        written: Those of them that have data, now or in a snapshot, or that read from a source.
     """
 
     volume: int
-    fence: int
-    epoch: int
-    generation: int
+    first_chunk: int
+    allocated: int
+    written: int
 
 
 class PartitionInventory(msgspec.Struct, array_like=True):
@@ -47,47 +54,19 @@ class PartitionInventory(msgspec.Struct, array_like=True):
     store_table: bytes = b""
 
 
-class VolumeCut(msgspec.Struct, array_like=True):
-    """A volume's sequence number in a copyset, and the version and snapshots of its latest cut there.
-
-    `version` is 0 if the copyset knows the number only from a write or a clone.
-    """
-
-    volume: int
-    version: int
-    sn: int
-    live: list[int]
-
-
-class CloneRange(msgspec.Struct, array_like=True):
-    """Consecutive chunks that were cloned at the sequence number `sn` and still depend on their source."""
-
-    first_chunk: int
-    count: int
-    volume: int
-    sn: int
-    source_chunk: int
-    source_volume: int
-    snapshot: int
-
-
 class Inventory(msgspec.Struct):
     """What a copyset contains, as its leader reports it to an MDS that was restored from a backup.
 
     Attributes:
-        chunks: The chunk IDs, as an array of u64.
-        owners: The volume ID of each requested chunk, in order, or 0 if it is unknown.
+        facts: The version and the facts of each volume that has them here, by volume ID.
+        fences: The epoch below which each volume's requests are rejected, or `DELETED`.
+        cuts: The version of each volume's latest cut, and the highest sequence number that the MDS has announced.
         level: The cluster's feature level, as last seen by this server.
-        allocated_chunks: The IDs of the chunks that the MDS has allocated, written or not, as an array of u64.
-        allocated_volumes: The volume ID of each of those chunks, as an array of u64.
     """
 
-    chunks: bytes = b""
-    owners: list[int] = []
-    writers: list[VolumeWriter] = []
+    facts: dict[int, tuple[int, bytes]] = {}
+    fences: dict[int, int] = {}
+    cuts: dict[int, tuple[int, int]] = {}
+    segments: list[SegmentPart] = []
     partitions: list[PartitionInventory] = []
     level: int = 0
-    allocated_chunks: bytes = b""
-    allocated_volumes: bytes = b""
-    cuts: list[VolumeCut] = []
-    clones: list[CloneRange] = []

@@ -67,6 +67,8 @@ class MessageType(IntEnum):
     RETIRE = 44
     LAYER_STATUS = 45
     USAGE = 46
+    # See `wire.inventory`; needs a cluster token. Replicated.
+    FACTS = 47
     # One-way; see `consensus.host.codec`. This and the snapshot requests need a cluster token.
     RAFT_BATCH = 48
     SNAPSHOT_BEGIN = 49
@@ -82,6 +84,7 @@ MAX_META: dict[int, int] = {
     MessageType.DELETE_VOLUME: 4 * MiB,
     MessageType.CLONE: 4 * MiB,
     MessageType.RETIRE: 4 * MiB,
+    MessageType.FACTS: 4 * MiB,
 }
 DEFAULT_MAX_META: Final = 64 * 1024
 MAX_PAYLOAD: dict[int, int] = {

@@ -156,13 +156,6 @@ class Keyring:
         body = _encode(_Body(scope, epoch, rights, float(expires), self.active))
         return body + hmac.digest(self.keys[self.active], body, sha256)
 
-    def read_claims(self, token: bytes) -> TokenClaims:
-        """Verify a token's signature and return what it grants, even if it has expired.
-
-        Raises the other errors of `TokenVerifier.verify`.
-        """
-        return TokenVerifier(self, self._clock).verify(token, ignore_expiry=True)
-
     def key(self, kid: str) -> bytes | None:
         self.refresh()
         secret = self.keys.get(kid)
@@ -206,7 +199,7 @@ class TokenVerifier:
         self._keyring = keyring
         self.clock = clock or SystemClock()
 
-    def verify(self, token: bytes | bytearray | memoryview, *, ignore_expiry: bool = False) -> TokenClaims:
+    def verify(self, token: bytes | bytearray | memoryview) -> TokenClaims:
         """Verify a token and return what it grants.
 
         Raises:
@@ -233,7 +226,7 @@ class TokenVerifier:
             )
         if not hmac.compare_digest(hmac.digest(key, body, sha256), mac):
             raise Unauthenticated("the token's signature is wrong", todo="Ask the MDS of this cluster for a token")
-        if not (ignore_expiry or self.clock.wall() < fields.expires):
+        if not self.clock.wall() < fields.expires:
             raise Unauthenticated("the token has expired", todo="Refresh the session at the MDS to get a new one")
         return _identity(fields)
 

@@ -104,26 +104,17 @@ async def through_a_restore(files: FsPlayground, cluster: Cluster, backup: Path,
     stop.set()
     last = await writer
 
-    for line in (
-        f"volume_found {late.volume_id}",
-        f"volume_found {idle.volume_id}",
-        f"volume_grown {quiet.volume_id}",
-        f"found {newer.id}",
-    ):
-        assert line in said
-    assert "restore_findings" in await reasons(cluster) and "LACK" not in said
-    await curve("metadata", "adopt", idle.volume_id, "/kept/idle", "--size", "4GiB", "--label", "object-store=f")
-    assert "object-store=f" in (await curve("volume", "show", "/kept/idle")).stdout
+    assert f"found {newer.id}" in said and "volume_" not in said and "LACK" not in said
+    assert "restore_findings" in await reasons(cluster)
     await curve("metadata", "adopt-fs", newer.id, "newer", status=5)
     await curve("metadata", "adopt-fs", newer.id, "newer", "--prefix", newer.prefix)
     await curve("metadata", "accept")
-    # Only the volume's writer knew which copyset holds this chunk.
     await late.write(CHUNK_SIZE, block("later"))
     for volume in (busy, late):
         await volume.close()
     expected = {
         "/busy": {GiB: last, 2 * GiB: "waited"}, "/quiet": {GiB: "/quiet"}, "/late": {0: "late", CHUNK_SIZE: "later"},
-        "/kept/idle": {GiB + CHUNK_SIZE: "idle"},
+        "/idle": {GiB + CHUNK_SIZE: "idle"},
     }  # fmt: skip
     for path, blocks in expected.items():
         volume = await BlockVolume.open(cluster, path=path)
@@ -132,7 +123,8 @@ async def through_a_restore(files: FsPlayground, cluster: Cluster, backup: Path,
         }
         await volume.close()
     listed = await namespace.ListDirectory(mds_pb2.ListDirectoryRequest(path="/"))
-    assert "/doomed" not in [each.path for each in listed.entries]
+    sizes = {each.path: each.size // GiB for each in listed.entries if each.size}
+    assert sizes == {"/busy": 3, "/quiet": 3, "/late": 2, "/idle": 4}
     fresh = await made(cluster, "/fresh", GiB)
     assert fresh.volume_id > idle.volume_id
     await fresh.close()

@@ -151,14 +151,15 @@ class Groups:
 class FakeChunkServer:
     """A fake chunkserver that registers and sends five heartbeats a second.
 
-    It executes CREATE and TRANSFER_LEADER orders, and answers ALLOCATE, FENCE and DELETE_VOLUME requests.
+    It executes CREATE and TRANSFER_LEADER orders, and answers ALLOCATE, FACTS, FENCE and DELETE_VOLUME requests.
     """
 
     def __init__(self, trio: MdsTrio, groups: Groups, zone: str) -> None:
         self.trio, self.groups, self.zone = trio, groups, zone
         self.client = trio.client()
         self.server = Server(verifier=TokenVerifier(trio.keyring), tls=trio.server_tls)
-        self.server.handle(MessageType.ALLOCATE, self._allocate, scope="cluster")
+        self.server.handle(MessageType.ALLOCATE, self._confirm, scope="cluster")
+        self.server.handle(MessageType.FACTS, self._confirm, scope="cluster")
         self.server.handle(MessageType.FENCE, self._fence, scope="cluster")
         self.server.handle(MessageType.DELETE_VOLUME, self._delete, scope="cluster")
         self.uuid = uuid.uuid4().hex
@@ -229,7 +230,7 @@ class FakeChunkServer:
             raise Unavailable("no quorum")
         return key
 
-    def _allocate(self, request: Request) -> None:
+    def _confirm(self, request: Request) -> None:
         self._key(msgspec.msgpack.decode(request.meta))
         request.reply()
 

@@ -118,9 +118,9 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         "viewer": "GetStatus GetLeader GetPlacement Locate List ListDirectory ListTrash ListPools ListServers "
         "ListChunkServers ListCopysets",
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets Admin/GetLeader "
-        "AcquireVolume ClaimVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes",
+        "AcquireVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes",
         "chunkserver": "RegisterChunkServer Report Admin/GetLeader GetCopysets ListPools ExtendVolume "
-        "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment ClaimVolume",
+        "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment",
     }
     for method in RULES.keys() - {RELAY}:
         assert await refusal(clients["shared"].call_instance(leader, method, b"", 10)) is Unauthenticated, method
@@ -176,10 +176,7 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
     passed_on = _relayed("/curve.mds.v1.Namespace/OpenVolume", pb.OpenVolumeRequest(volume=ref))
     assert await refusal(clients["b"].call_instance(other, RELAY, passed_on, 10)) is Fenced
     assert await refusal(clients["a"].call_instance(other, RELAY, passed_on, 10)) is None
-    claim = pb.ClaimVolumeRequest(volume=opened.volume, session=opened.session, token=opened.token)
-    assert [await refusal(node.ClaimVolume(claim)) for node in (a, b)] == [None, Fenced]
     await admin.ReleaseVolume(pb.ReleaseVolumeRequest(volume=ref))
-    assert await refusal(a.ClaimVolume(claim)) is Fenced
     assert [await refusal(call) for call in uses(a)] == [Fenced] * 5
     await a.CloseVolume(pb.CloseVolumeRequest(volume_id=number, session=opened.session))
 
@@ -204,11 +201,9 @@ async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
         ref = pb.VolumeRef(path=path)
         await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="s"))
         opened = await admin.OpenVolume(pb.OpenVolumeRequest(volume=ref, rights=pb.RIGHTS_READ_WRITE))
-        opened.volume.labels[VOLUME_LABEL] = "it says so itself"
         requests = {
             "GetVolume": pb.GetVolumeRequest(volume=ref),
             "RefreshSession": pb.RefreshSessionRequest(volume_id=number, session=opened.session),
-            "ClaimVolume": pb.ClaimVolumeRequest(volume=opened.volume, session=opened.session, token=opened.token),
             "GetSegment": pb.GetSegmentRequest(volume_id=number),
             "CloseVolume": pb.CloseVolumeRequest(volume_id=number, session=opened.session),
             "OpenVolume": pb.OpenVolumeRequest(volume=ref),

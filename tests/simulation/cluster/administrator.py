@@ -188,6 +188,7 @@ class Administrator(ClientMachine):
         await self.until("all volumes are removed", lambda: all(e.directory for e in self.tables.entries.values()))
         tables = self.tables
         assert not (tables.snapshots or tables.held or tables.segments or tables.freed or tables.dependants)
+        assert not tables.homes
 
     async def check_nothing_leaks(self) -> None:
         """Delete everything, and check that no chunk or layer file remains either."""
@@ -220,14 +221,13 @@ class Administrator(ClientMachine):
     def back_up_metadata(self) -> dict[str, bytes]:
         return records(self.world.etcd.backup())
 
-    async def restore_metadata(self, backup: dict[str, bytes], *, accept: bool = True) -> set[str]:
+    async def restore_metadata(self, backup: dict[str, bytes]) -> set[str]:
         """Restore a backup, and return the kinds of its findings."""
         await retry_until_ready(lambda: metadata_backup.load(self.mds, backup, force=True))
         while (state := await self.call(self.mds.metadata.GetState, metadata_pb2.Empty())).restoring:
             assert "error" not in state.restoring, state.restoring
             await asyncio.sleep(0.5)
-        if accept:
-            await self.call(self.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await self.call(self.mds.metadata.Accept, metadata_pb2.AcceptRequest())
         return {each.kind for each in state.findings}
 
 

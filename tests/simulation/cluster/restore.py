@@ -1,7 +1,7 @@
 """Simulate the loss of etcd's data and the restore of a backup, during client writes and other faults.
 
 Before the loss, a volume is created that the backup lacks. The linearizability checker verifies the data. This module
-checks that no ID is issued twice, and that the restore reports what the backup lacks.
+checks that no ID is issued twice, and that the volume comes back as it was.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from typing import Any
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client import metadata_backup
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Fenced
 from curve_storage.mds.state.records import (
     PREFIX,
     ChunkServerRecord,
@@ -73,15 +72,10 @@ class Restore:
 
     async def _write_on(self, session: WriterSession, chunk: int) -> None:
         """After the restore has queried the copysets, write to a new chunk of a segment that the backup lacks."""
-        while (
-            not ((term := self._world.term()) and term.restore._inventory_ready.is_set()) and self._director.restoring
-        ):
+        while not ((term := self._world.term()) and term.restore._inventory.volumes) and self._director.restoring:
             await asyncio.sleep(0.1)
-        try:
-            await session.write(chunk * PER_CHUNK, 1)
-            self._world.counts["writers that went on"] += 1
-        except Fenced:
-            self._director.history.refused(session.writer, session.volume.name)
+        await session.write(chunk * PER_CHUNK, 1)
+        self._world.counts["writers that went on"] += 1
 
     async def _restore(self, cluster: Cluster, rng: random.Random) -> metadata_pb2.State:
         """Restore the backup into an etcd that is intact, empty or rolled back, and return the MDS's new state."""
@@ -117,14 +111,13 @@ class Restore:
         return await self._director.persist(lambda: cluster.mds.metadata.GetState(metadata_pb2.Empty(), timeout=5))
 
     def _judge(self, lost: list[EtcdRecord], state: metadata_pb2.State, late: int) -> None:
-        """Fail the run if the restore would reuse an ID, has lost data or does not report the volume `late`.
+        """Fail the run if the restore would reuse an ID, has lost data or has changed the volume `late`.
 
         `lost` holds the MDS records as they were just before the restore.
         """
         world = self._world
         now = [decode(key, value) for key, value in records(world.etcd.backup()).items()]
         counters = {each.name: each.reserved for each in now if isinstance(each, CounterRecord)}
-        epochs = {each.id: each.epoch for each in now if isinstance(each, EntryRecord)}
         places = {(each.volume, each.index): each.first_chunk for each in now if isinstance(each, SegmentRecord)}
         for each in lost:
             if (
@@ -141,21 +134,23 @@ class Restore:
                 and places.get((late, each.index)) != each.first_chunk
             ):
                 world.fail(f"segment {each.index} of a volume that the backup lacks was not found")
-        if late not in epochs or ("volume_found", late) not in {(each.kind, each.id) for each in state.findings}:
-            world.fail("a volume that the backup lacks is not reported")
+            if isinstance(each, EntryRecord) and each.id == late and each not in now:
+                world.fail("a volume that the backup lacks did not come back as it was")
         if loud := [each.message for each in state.findings if "LACK" in each.message]:
             world.fail(f"the restore has lost data: {loud[0]}")
 
     async def _clear_up(self, cluster: Cluster, rng: random.Random) -> None:
-        """Clean up as an administrator would: delete resurrected volumes, restore sizes and replace fenced writers."""
+        """Clean up as an administrator would: delete resurrected volumes, and replace fenced writers."""
         director, namespace = self._director, cluster.mds.namespace
         every = pb.ListDirectoryRequest(path="/", recursive=True)
         for entry in (await director.persist(lambda: namespace.ListDirectory(every, timeout=5))).entries:
             if not entry.directory and entry.path not in {volume.path for volume in director.volumes}:
                 await director.remove(cluster, entry.id)
         for volume in director.volumes:
-            size = pb.ExtendVolumeRequest(volume=pb.VolumeRef(path=volume.path), size=(1 + volume.extended) * GiB)
-            found = await director.persist(lambda: namespace.ExtendVolume(size, timeout=5))  # noqa: B023
+            request = pb.GetVolumeRequest(volume=pb.VolumeRef(path=volume.path))
+            found = await director.persist(lambda: namespace.GetVolume(request, timeout=5))  # noqa: B023
+            if found.volume.size < (1 + volume.extended) * GiB:
+                self._world.fail(f"the restore has undone an expansion of {volume.path}")
             if found.volume.epoch != volume.epoch:
                 await director.attach(
                     cluster, volume, rng.choice([n for n in director.nodes if n is not volume.holder])

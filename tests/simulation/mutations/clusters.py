@@ -18,8 +18,10 @@ from curve_storage.consensus.raft.slow_disk import SlowDiskDetector
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import CurveError, StoreReadOnly
 from curve_storage.mds.restore import inventory as survey
-from curve_storage.mds.restore import volumes
 from curve_storage.mds.topology import metadata_version
+from curve_storage.wire.messages import MessageType
+from curve_storage.wire.server import Server
+from curve_storage.wire.token import VOLUME
 from tests.simulation.mutations.registry import CLUSTERS, FULL, HOSTILE, LASTING, apply_in_spite_of, mutation
 
 
@@ -46,9 +48,14 @@ def checkpoints_omit_allocations(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(AllocationTable, "dump", lambda self: {"chunks": b"", "volumes": b""})
 
 
-@mutation("A claim after a restore is not compared with the copysets' allocations", HOSTILE, "claim")
-def claimed_segments_are_trusted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(volumes, "were_allocated", lambda survey, volume, segments: True)
+@mutation("A volume's token can store facts in a copyset", HOSTILE, "facts")
+def facts_can_be_forged(patch: pytest.MonkeyPatch) -> None:
+    original = Server.handle
+
+    def handle(self: Server, kind: int, handler: Any, **options: Any) -> None:
+        original(self, kind, handler, **(options | {"scope": VOLUME} if kind == MessageType.FACTS else options))
+
+    patch.setattr(Server, "handle", handle)
 
 
 @mutation("A deposed leader serves reads", CLUSTERS)
@@ -98,7 +105,7 @@ def etcd_rollback_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A restore does not look for segments that the backup lacks", CLUSTERS, "restores")
 def restore_skips_segment_discovery(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(survey, "positions_in", lambda chunks, segments: [])
+    patch.setattr(survey, "_is_recorded", lambda tables, part: True)
 
 
 @mutation("A copyset without a majority pins the WAL that all other copysets share", CLUSTERS, "lost majority")

@@ -6,7 +6,8 @@ import pytest
 
 from curve_storage.block.client.shared_volume import SharedVolume
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.mds.restore.procedure import RestoreProcedure
+from curve_storage.mds.restore import volumes
+from curve_storage.mds.restore.inventory import VolumeTraces
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.volumes.attachment import Attachments
 from tests.simulation.mutations.registry import SHARED_VOLUMES, mutation
@@ -36,6 +37,9 @@ def write_outlives_its_ownership(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SharedVolume, "_owned_since", lambda self, session, _: not session.read_only)
 
 
-@mutation("The readers of a shared volume keep their segments across a restore", SHARED_VOLUMES, "restore")
-def restore_keeps_shared_sessions(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RestoreProcedure, "_end_shared_sessions", _unchanged)
+@mutation("A restore takes the owner of a shared volume from the backup", SHARED_VOLUMES, "restore")
+def restore_prefers_the_backup(patch: pytest.MonkeyPatch) -> None:
+    latest = volumes.latest_facts
+    patch.setattr(
+        volumes, "latest_facts", lambda tables, volume, _, **more: latest(tables, volume, VolumeTraces(), **more)
+    )

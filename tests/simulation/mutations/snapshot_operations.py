@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import replace
+
 import pytest
 
-from curve_storage.mds.restore import snapshots
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.mds.restore.segments import SegmentLayout
 from curve_storage.mds.snapshots import registry
 from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.mds.volumes.facts import FactRecorder
 from tests.simulation.mutations.registry import SNAPSHOT_OPERATIONS, mutation
 
 
@@ -21,11 +26,17 @@ def group_snapshot_outlasts_its_hold(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(registry, "_USABLE_PART_OF_HOLD", 5.0)
 
 
-@mutation("A restore keeps the backup's list of snapshots", SNAPSHOT_OPERATIONS, "restore")
-def restore_keeps_the_old_snapshot_list(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(snapshots, "surviving_snapshots", lambda tables, volume, *_: set(tables.snapshots.get(volume, ())))
+@mutation("Only background work records the facts of volumes", SNAPSHOT_OPERATIONS, "facts")
+def requests_do_not_wait_for_their_facts(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FactRecorder, "record", lambda *_: asyncio.sleep(0))
+
+
+@mutation("Checkpoints and Raft snapshots omit the facts of volumes", SNAPSHOT_OPERATIONS, "facts")
+def checkpoints_omit_facts(patch: pytest.MonkeyPatch) -> None:
+    describe = Copyset.describe
+    patch.setattr(Copyset, "describe", lambda self: replace(describe(self), facts={}))
 
 
 @mutation("A restore frees the segments that a rollback has replaced", SNAPSHOT_OPERATIONS, "restore")
 def restore_ignores_rollbacks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(snapshots, "with_rollbacks", lambda tables, entry, traces, layout, **_: layout)
+    patch.setattr(SegmentLayout, "_snapshots_with", lambda self, segment: range(0))

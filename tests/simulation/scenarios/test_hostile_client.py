@@ -10,14 +10,17 @@ from typing import TypeVar
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client import metadata_backup
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import ChunkNotExist, CurveError, Fenced, InvalidArgument, PermissionDenied
+from curve_storage.errors import ChunkNotExist, CurveError, PermissionDenied
 from curve_storage.mds.volumes import chunk_ids
+from curve_storage.mds.volumes.facts import VolumeFacts
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from curve_storage.wire.inventory import FactsRequest
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
 from tests.simulation.cluster import restore
 from tests.simulation.cluster.scripted import Script, drain, scripted
@@ -108,60 +111,23 @@ def test_deleting_a_volume_keeps_listed_chunks_of_other_volumes() -> None:
     assert run(scenario) == SECRET
 
 
-def test_invented_ids_can_be_neither_written_nor_claimed_after_a_restore() -> None:
+def test_volume_token_cannot_forge_the_facts_that_a_restore_uses() -> None:
     async def scenario(script: Script, cluster: Cluster) -> None:
         attacker, group, _ = await create(cluster, "/attacker")
+        tables, session = script.world.term().context.tables, attacker._session
+        entry = tables.entries[attacker.volume_id]
+        facts = VolumeFacts(replace(entry, size=1024 * GiB), "/chosen", [], []).encode()
+        request = msgspec.msgpack.encode(FactsRequest(group, entry.id, 1 << 62, facts))
         with refused(PermissionDenied):
-            await attacker._data.mutate(MessageType.CHUNK_WRITE, group, 2**64 - 2**24, 0, BLOCK_SIZE, SECRET)
+            await attacker._data.calls.call(MessageType.FACTS, group, lambda *_: request, b"", length=-1)
+        session.volume.size, session.volume.path, session.volume.labels["chosen"] = 1024 * GiB, "/chosen", "yes"
         pairs = restore.records(script.world.etcd.backup())
         await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
         await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
-        _, _, latest = await create(cluster, "/victim")
-
-        session = attacker._session
-        future = pb.ClaimedSegment(
-            index=1,
-            pool_id=1,
-            first_chunk=chunk_ids.first_chunk(chunk_ids.serial_of(latest) + 1, 1),
-            copyset_ids=[1] * 64,
-        )
-        newer = f"w.{session.epoch}.{session.generation + 1}.{0:016x}"
-        for segments, error in (([future], Fenced), ([future, future], InvalidArgument)):
-            claim = pb.ClaimVolumeRequest(volume=session.volume, session=newer, token=session.token, segments=segments)
-            with refused(error):
-                await cluster.mds.namespace.ClaimVolume(claim)
+        await session.renew()
+        assert script.world.term().context.tables.entries[entry.id] == entry
 
     run(scenario)
-
-
-def test_claim_of_a_segment_with_foreign_data_is_refused_during_a_restore() -> None:
-    async def scenario(script: Script, cluster: Cluster) -> bytes:
-        attacker, _, _ = await create(cluster, "/attacker")
-        pairs = restore.records(script.world.etcd.backup())
-        victim, _, chunk = await create(cluster, "/victim")
-        victim_id, session = victim._session.volume.id, attacker._session
-        await victim.close()
-        await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
-        claim = pb.ClaimVolumeRequest(
-            volume=session.volume,
-            session=f"w.{session.epoch}.{session.generation + 1}.{0:016x}",
-            token=session.token,
-            segments=[pb.ClaimedSegment(index=0, pool_id=1, first_chunk=chunk, copyset_ids=[1] * 64)],
-        )
-
-        async def is_refused() -> bool:
-            try:
-                await cluster.mds.namespace.ClaimVolume(claim, timeout=5)
-            except Fenced:
-                return True
-            return False
-
-        assert await retry_until_ready(is_refused)
-        await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
-        found = await BlockVolume.open(cluster, path=f"/lost+found/{victim_id}", timeout=30.0)
-        return bytes(await found.read(0, BLOCK_SIZE))
-
-    assert run(scenario) == SECRET
 
 
 async def attack_chunk(attacker: BlockVolume, group: int, chunk: int) -> None:
@@ -240,51 +206,12 @@ def test_token_reaches_only_chunks_that_are_allocated_to_its_volume() -> None:
         perform(script, attack)
 
 
-def claim_of(volume: BlockVolume, index: int, first_chunk: int) -> pb.ClaimVolumeRequest:
-    session = volume._session
-    return pb.ClaimVolumeRequest(
-        volume=session.volume,
-        session=f"w.{session.epoch}.{session.generation + 1}.{0:016x}",
-        token=session.token,
-        segments=[pb.ClaimedSegment(index=index, pool_id=1, first_chunk=first_chunk, copyset_ids=[1] * 64)],
-    )
-
-
-def test_claim_of_a_segment_that_was_not_allocated_to_the_volume_is_refused() -> None:
-    """The segments are empty and older than the restore, so only the copysets' allocation tables can tell."""
-
-    async def scenario(script: Script, cluster: Cluster) -> None:
-        attacker, _, own = await create(cluster, "/attacker")
-        victim, _, _ = await create(cluster, "/victim")
-        pairs = restore.records(script.world.etcd.backup())
-        await victim.write(GiB, SECRET)
-        await victim.discard(GiB, CHUNK_SIZE)
-        foreign, invented = victim._segments.get(1)[0][1], chunk_ids.first_chunk(chunk_ids.serial_of(own) - 1, 1)
-
-        async def is_refused(first_chunk: int) -> bool:
-            try:
-                await cluster.mds.namespace.ClaimVolume(claim_of(attacker, 1, first_chunk), timeout=5)
-            except Fenced:
-                return True
-            return False
-
-        await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
-        for _ in ("during the restore", "after the restore"):
-            for first_chunk in (invented, foreign):
-                assert await retry_until_ready(partial(is_refused, first_chunk))
-            await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
-        await victim.write(GiB, SECRET)
-        assert bytes(await victim.read(GiB, BLOCK_SIZE)) == SECRET
-
-    run(scenario)
-
-
-def test_unclaimed_volume_can_write_all_its_chunks_after_a_restore() -> None:
+def test_closed_volume_can_write_all_its_chunks_after_a_restore() -> None:
     """The backup lacks the volume, so the restore must rebuild its segment from the copysets."""
 
     async def scenario(script: Script, cluster: Cluster) -> None:
         pairs = restore.records(script.world.etcd.backup())
-        volume, _, _ = await create(cluster, "/unclaimed")
+        volume, _, _ = await create(cluster, "/closed")
         await volume.close()
         await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
         await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
@@ -299,6 +226,6 @@ def test_unclaimed_volume_can_write_all_its_chunks_after_a_restore() -> None:
 CHECKS: dict[str, Callable[[], None]] = {
     "race": partial(test_hostile_request_racing_with_a_first_write_destroys_no_data, MessageType.CHUNK_DELETE),
     "allocation": test_token_reaches_only_chunks_that_are_allocated_to_its_volume,
-    "claim": test_claim_of_a_segment_that_was_not_allocated_to_the_volume_is_refused,
+    "facts": test_volume_token_cannot_forge_the_facts_that_a_restore_uses,
 }
 """The scenarios that must detect the mutations in `mutations/clusters.py`, by the mutation's focus."""

@@ -250,12 +250,10 @@ async def test_metadata_restore_keeps_the_newer_owner_and_readers_stay_current(a
     await owner.acquire(30)
     # Only the reader knows the second segment, so the restore has to rebuild it.
     assert await read(reader, GiB) == A
-    before = await reader.wait_for_session()
     assert await admin.restore_metadata(backup) == set()
     for offset in range(GiB, GiB + 4 * CHUNK_SIZE, CHUNK_SIZE):
         await owner.write(offset, B)
         assert await read(reader, offset) == B
-    assert before.fenced
     assert await fails(former.write(0, B), PermissionDenied)
 
 
@@ -266,8 +264,8 @@ async def test_metadata_restore_does_not_return_ownership_to_the_owner_in_the_ba
     await owner.acquire(30)
     await owner.write(0, B)
     await owner.close()
-    assert await admin.restore_metadata(backup) == {"attachment_lost"}
-    assert await fails(former.write(0, A), Fenced)
+    assert await admin.restore_metadata(backup) == set()
+    assert await fails(former.write(0, A), PermissionDenied)
     await admin.expect({"/v": "b..."})
 
 

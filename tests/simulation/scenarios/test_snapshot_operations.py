@@ -11,19 +11,21 @@ from typing import Any
 
 import pytest
 
+from curve_csi.block.backend import BlockBackend
+from curve_csi.block.controller import ControllerService
+from curve_csi.block.snapshots.groups import GroupControllerService
+from curve_csi.proto import csi_pb2 as csi
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.errors import DeadlineExceeded, Fenced, InUse, SnapshotGone, Unavailable
+from curve_storage.errors import DeadlineExceeded, Fenced, InUse, SnapshotGone
 from curve_storage.mds.api import snapshot_service
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.restore.procedure import RestoreProcedure
-from curve_storage.mds.restore.volumes import WriterClaim
-from curve_storage.mds.snapshots import cleaner
 from curve_storage.mds.snapshots.admission import LONG_CHAIN
 from curve_storage.mds.snapshots.clones import Clones
 from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.state.tables import ClusterState
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
-from curve_storage.mds.volumes.cuts import Cut, Cuts
+from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from curve_storage.wire.messages import MessageType
@@ -268,8 +270,8 @@ async def test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback(admin:
     backup = admin.back_up_metadata()
     await admin.delete("/v@deleted")
     await admin.write("/v", "b..b")
-    newer = f"/v@found-{(await admin.snapshot('/v@newer')).sn}"
-    clone = str((await admin.clone("/v@newer", "/c")).id)
+    await admin.snapshot(newer := "/v@newer")
+    clone = str((await admin.clone(newer, "/c")).id)
     await admin.rollback("/v@kept")
     await admin.flatten("/v")
     writer = await admin.open("/v")
@@ -282,7 +284,7 @@ async def test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback(admin:
     await admin.settle()
     await admin.expect({"/v": "acad", "/v@kept": "aaa.", newer: "baab", clone: "baab", "/v@next": "aca."})
     assert await admin.snapshots() == ["/v@kept", newer, "/v@next"]
-    assert findings == {"rollback_found", "snapshots_found", "volume_found"}
+    assert not findings
     await admin.delete(newer)
     await admin.settle()
     await admin.expect({clone: "baab"})
@@ -362,39 +364,73 @@ async def discard_second_segment(admin: Administrator) -> None:
     await writer.close()
 
 
-def test_claim_of_a_superseded_writer_keeps_the_empty_segments_of_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(admin: Administrator) -> None:
-        await admin.create("/v", "aaax")
-        await discard_second_segment(admin)
-        request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path="/v"), node="node")
-        volume = (await admin.call(admin.mds.namespace.AttachVolume, request)).volume
-        old = await BlockVolume.open(admin.connection, path="/v", epoch=volume.epoch)
-        backup = admin.back_up_metadata()
-        new = await BlockVolume.open(admin.connection, path="/v", epoch=volume.epoch)
-        await new.read(GiB, BLOCK_SIZE)
-        # The metadata is lost when a snapshot has reached only one copyset.
-        sn, copysets = int(admin.process.wall()), admin.tables.copysets_with_layers(volume.id)
-        await admin.world.term().snapshots._cuts.send(Cut(volume.id, sn, sn + 1, [sn]), copysets[:1], 5)
-        claim, has_written = RestoreProcedure.claim, False
+@simulated
+async def test_restore_right_after_a_power_failure_keeps_every_acknowledged_change(admin: Administrator) -> None:
+    namespace, ref = admin.mds.namespace, mds_pb2.VolumeRef
+    for path in ("/a", "/b", "/trashed", "/recovered"):
+        await admin.create(path, "aaa.")
+    await admin.call(namespace.DeleteVolume, mds_pb2.DeleteVolumeRequest(volume=ref(path="/recovered")))
+    backup = admin.back_up_metadata()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(FactRecorder, "_catch_up", lambda *_: asyncio.sleep(0))
+        for old, new in (("/a", "/c"), ("/b", "/a"), ("/c", "/b")):
+            await admin.call(namespace.RenameVolume, mds_pb2.RenameVolumeRequest(volume=ref(path=old), target_path=new))
+        await admin.call(namespace.UpdateVolume, mds_pb2.UpdateVolumeRequest(volume=ref(path="/a"), labels={"k": "v"}))
+        await admin.call(namespace.ExtendVolume, mds_pb2.ExtendVolumeRequest(volume=ref(path="/a"), size=5 * GiB))
+        await admin.call(namespace.AttachVolume, mds_pb2.AttachVolumeRequest(volume=ref(path="/b"), node="node"))
+        await admin.call(namespace.RecoverVolume, mds_pb2.RecoverVolumeRequest(volume=ref(path="/recovered")))
+        await admin.call(namespace.DeleteVolume, mds_pb2.DeleteVolumeRequest(volume=ref(path="/trashed")))
+        await admin.call(namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path="/never-written", size=GiB))
+        await admin.snapshot("/a@g", "/never-written@g")
+        before = admin.tables.entries, admin.tables.snapshots
+        for machine in admin.world.chunkservers:
+            for copyset in machine.server.copysets.by_group.values():
+                machine.process.loop.call_soon(lambda each=copyset: asyncio.ensure_future(each.checkpoint()))
+        await asyncio.sleep(1)
+        for machine in admin.world.chunkservers:
+            admin.crash(machine.process)
+        assert not await admin.restore_metadata(backup)
+    assert (admin.tables.entries, admin.tables.snapshots) == before
 
-        async def delay_new_writer(restore: RestoreProcedure, claimed: WriterClaim, timeout: float) -> None:
-            if claimed.session.id == new._session.id and not has_written:
-                raise Unavailable("the claim is delayed")
-            await claim(restore, claimed, timeout)
 
-        monkeypatch.setattr(RestoreProcedure, "claim", delay_new_writer)
-        restoring = asyncio.ensure_future(admin.restore_metadata(backup))
-        await admin.until("the old writer has claimed", lambda: admin.world.term().restore.serves(volume.id))
-        await new.write(GiB, b"b" * BLOCK_SIZE)
-        has_written = True
-        await restoring
-        await admin.expect({"/v": "aaab"})
-        await admin.snapshot("/v@s")
-        await admin.expect({"/v@s": "aaab"})
-        for writer in (old, new):
-            await writer.close()
+@simulated
+async def test_volume_snapshots_that_are_newer_than_the_backup_can_be_deleted_through_csi(admin: Administrator) -> None:
+    backend = BlockBackend(admin.mds, "driver")
+    controller, groups = ControllerService(backend, None), GroupControllerService(backend)
+    backup, handles = admin.back_up_metadata(), []
+    capability = {"block": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}
+    for name in ("data", "wal"):
+        request = csi.CreateVolumeRequest(name=name, volume_capabilities=[capability])
+        handles.append((await controller.CreateVolume(request, None)).volume.volume_id)
+    hourly = await controller.CreateSnapshot(csi.CreateSnapshotRequest(name="h", source_volume_id=handles[0]), None)
+    both = csi.CreateVolumeGroupSnapshotRequest(name="both", source_volume_ids=handles)
+    group = (await groups.CreateVolumeGroupSnapshot(both, None)).group_snapshot
+    assert not await admin.restore_metadata(backup)
+    assert len(await admin.snapshots()) == 3
+    await controller.DeleteSnapshot(csi.DeleteSnapshotRequest(snapshot_id=hourly.snapshot.snapshot_id), None)
+    members = [each.snapshot_id for each in group.snapshots]
+    await groups.DeleteVolumeGroupSnapshot(
+        csi.DeleteVolumeGroupSnapshotRequest(group_snapshot_id=group.group_snapshot_id, snapshot_ids=members), None
+    )
+    assert not await admin.snapshots()
 
-    run_scenario(scenario)
+
+@simulated
+async def test_writer_that_misses_the_restore_loses_no_write_to_a_segment_without_data(admin: Administrator) -> None:
+    await admin.create("/v", "....")
+    backup = admin.back_up_metadata()
+    writer = await admin.open("/v")
+    await writer._segment(1, allocate=True)
+    writer._session._renewal.cancel()
+    await admin.restore_metadata(backup)
+    await writer.write(GiB, b"a" * BLOCK_SIZE)
+    await admin.expect({"/v": "...a"})
+    request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path="/v"), node="other")
+    await admin.call(admin.mds.namespace.AttachVolume, request)
+    with pytest.raises(Fenced):
+        await writer.write(GiB, b"b" * BLOCK_SIZE)
+    await writer.close()
+    await admin.expect({"/v": "...a"})
 
 
 @pytest.mark.parametrize(("restores", "backed_up"), [(1, "bbbb"), (2, "bbbb"), (2, "bbb.")])
@@ -416,7 +452,7 @@ def test_empty_segment_does_not_make_an_interrupted_rollback_lose_writes(restore
             assert running.cancel()
         await admin.restore_metadata(backup)
         await admin.settle()
-        assert await admin.read("/v") in (("aaa.", "bbb.") if restores == 1 else ("bbbb",))
+        await admin.expect({"/v": "aaa."})
         await admin.write("/v", "cccc")
         if restores == 2:
             await discard_second_segment(admin)
@@ -463,12 +499,8 @@ def test_two_restores_agree_on_a_rollback_with_a_partly_allocated_segment(second
     run_scenario(scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("remedy", ["older", "latest"])
 @pytest.mark.parametrize("rollback", ["interrupted", "complete"])
-def test_writes_that_a_restore_takes_for_rolled_back_are_kept_until_it_is_accepted(rollback: str, remedy: str) -> None:
-    """The newer backup records segments of a rollback that the restore of the older one has dropped."""
-
+def test_restore_of_a_backup_from_after_a_rollback_keeps_the_writes_since_an_earlier_restore(rollback: str) -> None:
     async def scenario(admin: Administrator) -> None:
         await admin.create("/v", "aaa.")
         await admin.snapshot("/v@s")
@@ -484,42 +516,37 @@ def test_writes_that_a_restore_takes_for_rolled_back_are_kept_until_it_is_accept
         newer = admin.back_up_metadata()
         await admin.restore_metadata(older)
         await admin.settle()
-        latest = admin.back_up_metadata()
+        await admin.expect({"/v": "aaa."})
         await admin.write("/v", "cccc")
-
-        findings = await admin.restore_metadata(newer, accept=False)
-        await asyncio.sleep(5 * cleaner.INTERVAL_SECONDS)
-        await admin.restore_metadata(older if remedy == "older" else latest)
+        assert not await admin.restore_metadata(newer)
         await admin.settle()
-        await admin.expect({"/v": "cccc", "/v@s": "aaa."})
-        assert "rollback_found" in findings
+        await admin.expect({"/v": "cccc", "/v@s": "aaa."} | ({"/v@t": "bbb."} if rollback == "complete" else {}))
+        await admin.check_nothing_leaks()
 
     run_scenario(scenario)
 
 
 @simulated
-async def test_rollback_that_a_second_restore_repeats_frees_nothing_until_it_is_accepted(admin: Administrator) -> None:
+async def test_second_restore_does_not_carry_out_a_rollback_that_only_its_backup_has(admin: Administrator) -> None:
     await admin.create("/v", "aaaa")
     await admin.snapshot("/v@s")
     older = admin.back_up_metadata()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Clones, "complete", lambda *_: asyncio.sleep(10_000))
+        patch.setattr(FactRecorder, "_attempt", lambda *_, **__: asyncio.sleep(10_000))
         running = asyncio.ensure_future(admin.rollback("/v@s"))
         await asyncio.wait([running], timeout=1)
         assert running.cancel()
         newer = admin.back_up_metadata()
     await admin.restore_metadata(older)
     await admin.write("/v", "cccc")
-
-    assert "rollback_found" in await admin.restore_metadata(newer, accept=False)
-    await asyncio.sleep(5 * cleaner.INTERVAL_SECONDS)
-    (held,) = admin.tables.held.values()
-    assert held and not any(each.retired for each in held.values())
+    await admin.restore_metadata(newer)
+    await admin.settle()
+    await admin.expect({"/v": "cccc", "/v@s": "aaaa"})
 
 
 @pytest.mark.parametrize("rollback", [False, True])
 def test_restore_of_an_older_and_then_a_newer_backup_keeps_the_writes_in_between(rollback: bool) -> None:
-    """The first restore forgets an empty segment that the newer backup records."""
+    """Only the newer backup records an empty segment."""
 
     async def scenario(admin: Administrator) -> None:
         await admin.create("/v", "aaa.")
@@ -533,7 +560,7 @@ def test_restore_of_an_older_and_then_a_newer_backup_keeps_the_writes_in_between
         if rollback:
             await admin.rollback(*await admin.snapshots())
         await admin.write("/v", contents := "bbb." if rollback else "bbbb")
-        between = f"/v@found-{(await admin.snapshot('/v@between')).sn}"
+        await admin.snapshot(between := "/v@between")
         await admin.restore_metadata(newer)
         await admin.snapshot("/v@last")
         await admin.settle()
@@ -558,7 +585,8 @@ def test_second_restore_finds_the_chunks_that_were_unwritten_at_the_first(second
         await admin.restore_metadata(backups["same"])
         for path in contents:
             await admin.write(path, "bbb.")
-        taken = [f"{path}@found-{(await admin.snapshot(f'{path}@s')).sn}" for path in contents]
+        taken = [f"{path}@s" for path in contents]
+        await admin.snapshot(*taken)
         await admin.restore_metadata(backups[second])
         for name in (*contents, *taken):
             await admin.expect({name: "bbb."})
@@ -625,6 +653,12 @@ async def prepare(admin: Administrator) -> None:
     await admin.write("/c", ".c..")
 
 
+async def read_everything(admin: Administrator) -> dict[str, str]:
+    tables = admin.tables
+    volumes = [tables.path(each) for each in tables.entries.values() if not (each.directory or each.deleted_ms)]
+    return {name: await admin.read(name) for name in (*volumes, *await admin.snapshots())}
+
+
 def at_every_step(patch: pytest.MonkeyPatch, attempt: Callable[[Administrator, Steps], Awaitable[bool]]) -> None:
     """Run `attempt` with its action at the first step, the second and so on, until it returns False."""
     steps = Steps(patch)
@@ -682,41 +716,44 @@ def test_completed_operation_survives_the_restore_of_a_backup_from_every_step(
         await admin.settle()
         if not steps.disarm():
             return False
-        await admin.restore_metadata(backup)
+        assert not await admin.restore_metadata(backup)
         await admin.settle()
-        # Names that the backup lacks are lost, so only the contents can be compared.
-        volumes = [str(each.id) for each in admin.tables.entries.values() if not each.directory]
-        found = [await admin.read(each) for each in (*volumes, *await admin.snapshots())]
-        assert sorted(found) == sorted(expected.values())
+        assert await read_everything(admin) == expected
         return True
 
     at_every_step(monkeypatch, attempt)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["snapshot", "rollback"])
-def test_operation_interrupted_by_the_loss_of_etcd_is_done_or_gone(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", [name for name in OPERATIONS if name != "delete-and-flatten"])
+def test_operation_interrupted_by_the_loss_of_etcd_is_done_or_gone_in_every_restore(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     operation, expected = OPERATIONS[name]
 
     async def attempt(admin: Administrator, steps: Steps) -> bool:
-        backup = admin.back_up_metadata()
+        older = admin.back_up_metadata()
         steps.action = lambda: asyncio.sleep(10_000)
         running = asyncio.ensure_future(operation(admin))
         await asyncio.wait([running], timeout=1)
         running.cancel()
         if not steps.disarm():
             return False
-        await admin.restore_metadata(backup)
+        newer = admin.back_up_metadata()
+        await admin.restore_metadata(older)
         await admin.settle()
-        assert await admin.read("/v") in (BEFORE["/v"], expected["/v"])
-        await admin.write("/v", "xxxx")
-        assert [await admin.read(each) for each in await admin.snapshots()] in (["aaa."], ["aaa.", "baab"])
+        found = await read_everything(admin)
+        assert found in (BEFORE, expected)
 
-        # What remains of the operation must not mislead a later restore either.
-        later = f"/v@found-{(await admin.snapshot('/v@later')).sn}"
+        # What remains of the operation must not mislead a later restore, even if that backup has more of it.
+        await admin.write("/v", "xxxx")
+        await admin.restore_metadata(newer)
+        await admin.settle()
+        assert await read_everything(admin) == found | {"/v": "xxxx"}
+        await admin.snapshot("/v@later")
         await admin.rollback("/v@s")
-        await admin.restore_metadata(backup)
-        await admin.expect({"/v": "aaa.", later: "xxxx"})
+        await admin.restore_metadata(older)
+        assert await read_everything(admin) == found | {"/v": "aaa.", "/v@later": "xxxx"}
         return True
 
     at_every_step(monkeypatch, attempt)
@@ -724,6 +761,7 @@ def test_operation_interrupted_by_the_loss_of_etcd_is_done_or_gone(name: str, mo
 
 CHECKS = {
     "group": test_group_snapshot_is_consistent_when_one_cut_is_late,
+    "facts": test_restore_right_after_a_power_failure_keeps_every_acknowledged_change,
     "restore": test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback,
 }
 """The scenarios that detect mutations."""

@@ -98,7 +98,7 @@ async def test_deleting_a_source_copies_nothing_and_leaves_no_recurring_work(
     for _ in range(3):
         await term.snapshot_cleaner.run_once()
         assert await term.garbage_collector.run_once() == 0
-    assert [kind for kind, _, _ in cluster.frames] == [MessageType.RETIRE]
+    assert [kind for kind, _, _ in cluster.frames] == [MessageType.FACTS, MessageType.FACTS, MessageType.RETIRE]
     assert not tables.changed_layered and not any(each.flattening for each in tables.entries.values())
     await term.namespace.delete("/vm", 0, force=True)
     assert [await term.garbage_collector.run_once() for _ in range(2)] == [1, 1]

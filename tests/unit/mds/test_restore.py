@@ -1,9 +1,10 @@
-"""Tests for restoring a metadata backup and reconciling it with copysets and live writers."""
+"""Tests for restoring a metadata backup and reconciling it with the copysets."""
 
 from __future__ import annotations
 
 import asyncio
-from array import array
+import copy
+import uuid
 from collections import defaultdict
 from collections.abc import Awaitable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
@@ -19,14 +20,12 @@ from curve_storage.errors import (
     InUse,
     NotFound,
     NotLeader,
-    PermissionDenied,
     Unavailable,
 )
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds import feature_level, health
-from curve_storage.mds.api import convert
-from curve_storage.mds.restore import filesystems, load_backup, procedure, writer_claims
-from curve_storage.mds.restore.inventory import ClusterInventory, collect
+from curve_storage.mds.restore import filesystems, load_backup, procedure
+from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.state.records import (
     DELETING,
     CopysetRecord,
@@ -47,13 +46,10 @@ from curve_storage.mds.view.builder import PENDING, RETIRED
 from curve_storage.mds.view.reports import DiskState
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import OpenedVolume
-from curve_storage.proto import filesystems_pb2, mds_pb2
-from curve_storage.rpc.overload import MAX_STRETCH
-from curve_storage.telemetry.claims import SPEC_LABEL
+from curve_storage.proto import filesystems_pb2
 from curve_storage.units import GiB
-from curve_storage.wire.inventory import DELETED, Inventory, PartitionInventory, VolumeWriter
+from curve_storage.wire.inventory import DELETED, Inventory, PartitionInventory, SegmentPart
 from curve_storage.wire.messages import MessageType, split_group
-from curve_storage.wire.token import Keyring
 from tests.support.memory_store import MemoryStore
 
 if TYPE_CHECKING:
@@ -63,40 +59,47 @@ else:
 
 
 class RestoreHarness:
-    """A cluster whose copysets record their chunks and writers and answer inventory requests."""
+    """A cluster whose copysets keep facts, fences and allocations, and answer inventory requests."""
 
     def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
         self.cluster = cluster
-        # Each chunk ID maps to the chunk's copyset and the ID of the volume that owns it.
-        self.chunks: dict[int, tuple[tuple[int, int], int]] = {}
-        self.writers: dict[int, VolumeWriter] = {}
-        # The volume ID of each allocated chunk, by Raft group.
-        self.allocated = defaultdict[int, dict[int, int]](dict)
+        self.copysets = defaultdict[tuple[int, int], Inventory](Inventory)
         self.level = LEVEL
-        self.keyring = Keyring.generate()
+        self.silent: set[tuple[int, int]] = set()
         usual = cluster.call
 
         async def call(address: str, type: int, meta: bytes, timeout: float) -> bytes:
+            request = msgspec.msgpack.decode(meta)
+            if (key := split_group(request["group"])) in self.silent:
+                # The caller would retry other errors until its deadline.
+                raise FailedPrecondition("no quorum")
             await usual(address, type, meta, timeout)
+            copyset = self.copysets[key]
             if type == MessageType.ALLOCATE:
-                request = msgspec.msgpack.decode(meta)
-                self.allocated[request["group"]].update(request["chunks"])
-            return self._inventory(msgspec.msgpack.decode(meta)) if type == MessageType.INVENTORY else b""
+                self.allocate(key, request["chunks"])
+            elif type == MessageType.FACTS:
+                copyset.facts[request["volume"]] = request["version"], request["facts"]
+            elif type == MessageType.FENCE:
+                copyset.fences[request["volume"]] = request["epoch"]
+            elif type == MessageType.DELETE_VOLUME:
+                copyset.facts.pop(request["volume"], None)
+                copyset.fences[request["volume"]] = DELETED
+            copyset.level = self.level
+            return msgspec.msgpack.encode(copyset) if type == MessageType.INVENTORY else b""
 
         patch.setattr(cluster, "call", call)
 
-    def _inventory(self, wish: dict[str, Any]) -> bytes:
-        mine = array("Q", [chunk for chunk, (key, _) in self.chunks.items() if key == split_group(wish["group"])])
-        owners = [self.chunks[chunk][1] for chunk in wish["owners"]]
-        allocated = self.allocated[wish["group"]]
-        inventory = Inventory(mine.tobytes(), owners, list(self.writers.values()), level=self.level)
-        inventory.allocated_chunks = array("Q", allocated).tobytes()
-        inventory.allocated_volumes = array("Q", allocated.values()).tobytes()
-        return msgspec.msgpack.encode(inventory)
+    def allocate(self, key: tuple[int, int], chunks: Iterable[tuple[int, int]], *, written: bool = False) -> None:
+        parts = self.copysets[key].segments
+        for chunk, volume in chunks:
+            first, bit = chunk - chunk % 64, 1 << chunk % 64
+            if not (part := next((each for each in parts if each.first_chunk == first), None)):
+                parts.append(part := SegmentPart(volume, first, 0, 0))
+            part.allocated |= bit
+            part.written |= bit * written
 
     @property
     def term(self) -> Any:
-        self.cluster.term.context.signer = self.keyring
         return self.cluster.term
 
     @property
@@ -107,7 +110,9 @@ class RestoreHarness:
         if self.term.namespace.lookup([path[1:]]) is None:
             await self.term.namespace.create_volume(path, size)
         await self.term.attachments.attach(path, 0, node=node, read_only=False, force=True, timeout=1)
-        return await self.term.attachments.open(path, 0, epoch=0, write=True, client="c", timeout=1)
+        opened = await self.term.attachments.open(path, 0, epoch=0, write=True, client="c", timeout=1)
+        await self.term.facts.record(opened.entry.id, 8)
+        return opened
 
     async def write(self, opened: OpenedVolume, index: int, *chunks: int) -> SegmentRecord:
         volume, session = opened.entry.id, opened.session
@@ -115,24 +120,8 @@ class RestoreHarness:
             volume, index * GiB, session=session.id, epoch=session.epoch, timeout=1
         )
         for chunk, copyset in (segment.chunks()[number] for number in chunks):
-            self.chunks[chunk] = ((segment.pool, copyset), volume)
-            self.writers[volume] = VolumeWriter(volume, session.epoch, session.epoch, session.generation)
+            self.allocate((segment.pool, copyset), [(chunk, volume)], written=True)
         return segment
-
-    def claim(self, opened: OpenedVolume, *segments: SegmentRecord) -> mds_pb2.ClaimVolumeRequest:
-        """Build a writer's claim request. Call this before the metadata is lost."""
-        entry = self.term.context.tables.entries[opened.entry.id]
-        told = [
-            mds_pb2.ClaimedSegment(
-                index=s.index, pool_id=s.pool, first_chunk=s.first_chunk, copyset_ids=s.copyset_ids()
-            )
-            for s in segments
-        ]
-        volume = convert.volume(self.term.context, self.term.sessions, entry)
-        return mds_pb2.ClaimVolumeRequest(volume=volume, session=opened.session.id, token=opened.token, segments=told)
-
-    async def say(self, request: mds_pb2.ClaimVolumeRequest) -> None:
-        await self.term.restore.claim(writer_claims.validate_claim(self.term.context, self.term.sessions, request), 0)
 
     async def interrupt(self, work: Awaitable[None], after: int) -> None:
         """Run `work` and fail over to another MDS after `after` commits."""
@@ -147,7 +136,7 @@ class RestoreHarness:
             await work
         await self.cluster.lead()
 
-    async def begin(self, backup: Mapping[str, bytes], *, skip: bool = False) -> None:
+    async def load(self, backup: Mapping[str, bytes], *, skip: bool = False) -> None:
         cluster = self.cluster
         await cluster.term.version_guard.stamp()
         await cluster.beats(2)
@@ -161,15 +150,12 @@ class RestoreHarness:
             if disk.up:
                 await disk.register()
         await cluster.beats(int(cluster.config.heartbeat.grace) + 1)
-        await self.term.restore.begin()
 
-    async def restore(self, backup: Mapping[str, bytes], *said: mds_pb2.ClaimVolumeRequest, skip: bool = False) -> None:
-        await self.begin(backup, skip=skip)
-        for request in said:
-            await self.say(request)
+    async def restore(self, backup: Mapping[str, bytes], *, skip: bool = False) -> None:
+        await self.load(backup, skip=skip)
         with pytest.raises(Unavailable, match="being restored"):
             await self.term.version_guard.wait_confirmed(0)
-        await self.term.restore.end()
+        await self.term.restore.run_once()
         # The result must be persisted and pass the rollback check of a new leader.
         await self.cluster.lead()
         await self.cluster.beats(2)
@@ -192,131 +178,117 @@ def test_chunk_id_encodes_segment_index() -> None:
     assert first + 63 < 1 << 62
 
 
-async def test_live_writer_keeps_its_segments_after_restore(scene: RestoreHarness) -> None:
+async def test_live_writer_keeps_its_session_and_segments_after_restore(scene: RestoreHarness) -> None:
     await scene.opened("/a")
     backup = dict(scene.cluster.pairs)
     await scene.term.namespace.extend("/a", 0, 4 * GiB)
     opened = await scene.opened("/a", node="n2")
     written, unwritten = await scene.write(opened, 1, 5), await scene.write(opened, 2)
-    await scene.restore(backup, scene.claim(opened, written, unwritten))
+    await scene.restore(backup)
+    assert scene.term.sessions.live_writers(opened.entry.id) == [opened.session]
     entry = (await scene.term.attachments.refresh(opened.entry.id, opened.session.id)).entry
     assert (entry.attached_node, entry.size, scene.found) == ("n2", 4 * GiB, [])
     assert scene.term.context.tables.segments[entry.id] == {1: written, 2: unwritten}
+    with pytest.raises(InUse):
+        await scene.term.attachments.attach("/a", 0, node="n3", read_only=False, force=False, timeout=1)
 
 
-async def test_restore_fences_unresponsive_writer_in_all_copysets_and_recovers_its_segments(
-    scene: RestoreHarness,
-) -> None:
+async def test_restore_fences_a_writer_whose_takeover_was_interrupted(scene: RestoreHarness) -> None:
     opened = await scene.opened("/a")
+    await scene.write(opened, 0, 5)
     backup = dict(scene.cluster.pairs)
-    await scene.term.namespace.extend("/a", 0, 4 * GiB)
-    segment = await scene.write(opened, 2, 5, 9)
-    request, volume = scene.claim(opened, segment), opened.entry.id
+    taken = await scene.term.attachments.attach("/a", 0, node="n2", read_only=False, force=True, timeout=1)
     await scene.restore(backup)
-    found = scene.term.segments.get(volume, 2 * GiB).chunks()
-    assert [found[5], found[9]] == [segment.chunks()[5], segment.chunks()[9]]
-    fenced = {key for _, epoch, key in scene.cluster.fences() if epoch > opened.session.epoch}
-    assert fenced == scene.term.context.tables.copysets.keys() and scene.found == [("volume_grown", volume)]
-    await scene.say(request)
+    fenced = {key for _, epoch, key in scene.cluster.fences() if epoch > taken.epoch}
+    assert fenced == scene.term.context.tables.copysets.keys()
     with pytest.raises(Fenced):
-        await scene.term.attachments.refresh(volume, opened.session.id)
+        await scene.term.attachments.refresh(opened.entry.id, opened.session.id)
     again = scene.term.attachments.open("/a", 0, epoch=opened.session.epoch, write=True, client="c", timeout=1)
-    assert (await again).session.epoch > opened.session.epoch, "its node may open it as it was attached"
+    assert (await again).session.epoch > taken.epoch, "its node may open it as it was attached"
 
 
-async def test_restore_fences_only_copysets_in_which_a_chunk_was_allocated_to_the_volume(scene: RestoreHarness) -> None:
-    cluster = scene.cluster
-    await scene.term.topology.create_pool("large", copysets=30)
-    await cluster.beats(3)
-    scene.term.context.config = cluster.config.model_copy(update={"copysets_per_segment": 1})
-    opened = await scene.opened("/a", 4 * GiB)
-    segments = [await scene.write(opened, 0, 1)]
-    backup = dict(cluster.pairs)
-    # Only the writer knows the last one, which has no data yet.
-    segments += [await scene.write(opened, 1, 1), await scene.write(opened, 2)]
-    await scene.restore(backup)
-    fenced = {key for _, epoch, key in cluster.fences() if epoch > opened.session.epoch}
-    assert {(each.pool, each.copyset_ids()[0]) for each in segments} <= fenced and len(fenced) <= 4
-
-
-async def test_volume_with_unclaimed_attachment_can_be_attached_elsewhere_after_restore(scene: RestoreHarness) -> None:
-    await scene.opened("/a")
-    await scene.restore(dict(scene.cluster.pairs))
-    await scene.term.attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=1)
-
-
-@pytest.mark.parametrize("of_a_store", [False, True])
-async def test_unclaimed_attachment_is_released_and_reported_after_restore(
-    scene: RestoreHarness, of_a_store: bool
+@pytest.mark.parametrize("with_data", ["older", "newer", "neither"])
+async def test_failed_allocation_never_replaces_the_segment_that_the_writer_uses(
+    scene: RestoreHarness, with_data: str
 ) -> None:
-    """Object server volumes are not reported, because those servers reattach automatically."""
-    await scene.opened("/a")
-    await scene.term.namespace.update("/a", 0, throttle=None, labels={"object-store": "f" * of_a_store})
-    backup = dict(scene.cluster.pairs)
-    opened = await scene.opened("/a", node="n2")
-    await scene.write(opened, 0, 0)
-    await scene.restore(backup)
-    assert scene.found == ([] if of_a_store else [("attachment_lost", opened.entry.id)])
-    assert not scene.term.namespace.find_volume("/a", 0).attached_node
-
-
-async def test_claim_is_accepted_only_from_last_writer_for_its_own_volume(scene: RestoreHarness) -> None:
-    old, other = await scene.opened("/a"), await scene.opened("/b")
-    foreign = await scene.write(other, 0, 0)
-    backup, stale = dict(scene.cluster.pairs), scene.claim(old)
-    new = await scene.opened("/a", node="n2")
-    await scene.write(new, 0, 0)
-    greedy, forged = scene.claim(new, foreign), scene.claim(new)
-    forged.token = other.token
-    await scene.begin(backup)
-    for request, error in ((stale, Fenced), (greedy, Fenced), (forged, PermissionDenied)):
-        with pytest.raises(error):
-            await scene.say(request)
-
-
-async def test_writer_that_is_told_to_claim_later_is_waited_for(
-    scene: RestoreHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(procedure, "MAX_PENDING_CLAIMS", 1)
     opened = await scene.opened("/a")
-    request = scene.claim(opened)
-    await scene.begin(dict(scene.cluster.pairs))
-    restore, context = scene.term.restore, scene.term.context
-    async with context.locks.hold(opened.entry.id):
-        claiming = asyncio.create_task(scene.say(request))
-        await asyncio.sleep(0)
-        with pytest.raises(Unavailable, match="many writers are waiting"):
-            restore.admit_claim()
-        assert restore._claim_deadline - context.clock.monotonic() > 1.2 * context.config.session_ttl / 3
-    await claiming
-    restore.admit_claim()
+    backup, segments = dict(scene.cluster.pairs), {}
+    for name in ("older", "newer"):
+        segments[name] = await scene.write(opened, 0, *[3] * (name == with_data))
+        await scene.term.context.state.commit(delete=[segments[name]])
+    partial = chunk_ids.first_chunk(await chunk_ids.reserve(scene.term.context), 0)
+    scene.allocate((1, 1), [(partial, opened.entry.id)])
+    for _ in range(2):
+        await scene.restore(backup)
+        tables = scene.term.context.tables
+        assert tables.segments[opened.entry.id] == {0: segments.get(with_data, segments["newer"])}
+        assert len(tables.freed) == 2
+        assert bool(scene.term.sessions.live_writers(opened.entry.id)) is (with_data != "neither")
 
 
-async def test_overload_prolongs_a_restore_only_while_a_writer_is_missing(scene: RestoreHarness) -> None:
-    request = scene.claim(await scene.opened("/a"))
-    await scene.begin(dict(scene.cluster.pairs))
-    term, clock = scene.term, scene.cluster.clock
-    started = term.context.monitor.started
-    for is_missing in (True, False):
-        clock.advance(100)
-        term.allow_for_overload(1)
-        assert (term.restore._claim_deadline > clock.monotonic()) is is_missing
-        await scene.say(request)
-    assert term.context.monitor.started == started
+async def test_facts_move_to_another_copyset_only_if_no_home_answers(scene: RestoreHarness) -> None:
+    backup, tables = dict(scene.cluster.pairs), scene.term.context.tables
+    volume = (await scene.opened("/a")).entry.id
+    for home, node, homes in zip(tables.homes[volume].copysets, ("n2", "n3"), (2, 4), strict=True):
+        scene.silent.add(home)
+        await scene.opened("/a", node=node)
+        assert len(tables.homes[volume].copysets) == homes
+    scene.silent.clear()
+    await scene.restore(backup)
+    assert scene.term.namespace.find_volume("/a", 0).attached_node == "n3"
+    await scene.term.attachments.release("/a", 0, node="")
+    await scene.cluster.beats(int(scene.cluster.config.session_ttl))
+    await scene.term.namespace.delete("/a", 0, force=True)
+    await scene.term.garbage_collector.run_once()
+    assert not any(each.facts for each in scene.copysets.values()) and not scene.term.context.tables.homes
 
 
-async def test_lasting_overload_prolongs_a_restore_only_while_writers_keep_claiming(scene: RestoreHarness) -> None:
-    request = scene.claim(await scene.opened("/a"))
-    await scene.opened("/b")
-    await scene.begin(dict(scene.cluster.pairs))
-    term, clock = scene.term, scene.cluster.clock
-    limit = MAX_STRETCH * term.context.config.session_ttl
-    clock.advance(limit - 1)
-    await scene.say(request)
-    for seconds, is_waiting in ((limit - 1, True), (2, False)):
-        clock.advance(seconds)
-        term.allow_for_overload(1)
-        assert (term.restore._claim_deadline > clock.monotonic()) is is_waiting
+async def test_change_that_no_copyset_records_is_refused_or_recorded_later(scene: RestoreHarness) -> None:
+    backup = dict(scene.cluster.pairs)
+    volume = (await scene.term.namespace.create_volume("/d/a", GiB, create_parents=True)).id
+    scene.silent.update(scene.term.context.tables.copysets)
+    await scene.term.facts.try_to_record(volume)
+    with pytest.raises(Unavailable, match="no copyset"):
+        await scene.term.facts.record(volume, 1)
+    scene.silent.clear()
+    await scene.cluster.lead()
+    await scene.cluster.beats(2)
+    await scene.term.facts.run_once()
+    await scene.term.namespace.rename("/d", 0, "/e")
+    await scene.term.facts.run_once()
+    await scene.restore(backup)
+    assert scene.term.namespace.find_volume("/e/a", 0).id == volume
+
+
+async def test_new_leader_does_not_record_unchanged_volumes(scene: RestoreHarness) -> None:
+    await scene.opened("/a")
+    await scene.cluster.lead()
+    await scene.cluster.beats(2)
+    scene.cluster.frames.clear()
+    await scene.term.facts.run_once()
+    assert not scene.cluster.frames and not scene.term.context.tables.changed_facts
+
+
+async def test_facts_outlive_the_pool_of_their_homes(scene: RestoreHarness) -> None:
+    volume = (await scene.opened("/a")).entry.id
+    pool = await scene.term.topology.create_pool("second", copysets=4)
+    await scene.cluster.beats(3)
+    await scene.term.facts.run_once()
+    await delete_pool(scene.term.context, "default")
+    await scene.term.facts.run_once()
+    assert [key[0] for key in scene.term.context.tables.homes[volume].copysets] == [pool.id] * 2
+
+
+async def test_facts_of_a_volume_with_hourly_snapshots_take_under_4_kib(scene: RestoreHarness) -> None:
+    volume = (await scene.opened("/a")).entry.id
+    for _ in range(24):
+        scene.cluster.clock.advance(3600)
+        await scene.cluster.beats()
+        labels = {"namespace": "production", "content": f"snapcontent-{uuid.uuid4()}"}
+        await scene.term.snapshots.create([volume], f"snapshot-{uuid.uuid4()}", labels=labels, timeout=1)
+    scene.cluster.frames.clear()
+    await scene.term.facts.record(volume, 1)
+    assert [len(body["facts"]) < 4096 for _, _, body in scene.cluster.frames] == [True, True]
 
 
 async def test_backup_is_verified_in_short_steps_on_the_event_loop(
@@ -342,85 +314,90 @@ async def test_backup_is_verified_in_short_steps_on_the_event_loop(
         await load_backup.verify_backup_in_steps({**backup, counters[-1].key: b""})
 
 
-async def test_few_large_copysets_are_asked_for_their_inventory_at_a_time(scene: RestoreHarness) -> None:
-    tables, asked = scene.term.context.tables, list[int]()
-    for index in range(2000 * len(tables.copysets)):
-        tables.put(SegmentRecord(volume=9, index=index, pool=1, first_chunk=64 * index, copysets=bytes(4)))
-
-    class Caller:
-        in_flight = 0
-
-        async def request(self, *_: object) -> bytes:
-            self.in_flight += 1
-            asked.append(self.in_flight)
-            await asyncio.sleep(0)
-            self.in_flight -= 1
-            return msgspec.msgpack.encode(Inventory(b""))
-
-    caller: Any = Caller()
-    await collect(tables, caller, sorted(tables.copysets), ClusterInventory())
-    assert len(asked) == len(tables.copysets) > max(asked) == 2
-
-
-async def test_writer_with_unverifiable_token_is_fenced(scene: RestoreHarness) -> None:
-    """The keyring was lost with etcd, so the segments that the writer has cached are allocated again."""
-    opened = await scene.opened("/a")
+async def test_volumes_that_the_backup_lacks_come_back_and_their_ids_are_not_reused(scene: RestoreHarness) -> None:
     backup = dict(scene.cluster.pairs)
-    request = scene.claim(opened, await scene.write(opened, 0, 5))
-    scene.keyring = Keyring.generate()
-    await scene.begin(backup)
-    with pytest.raises(Fenced):
-        await scene.say(request)
-
-
-@pytest.mark.parametrize("cut_short", [False, True])
-async def test_writer_without_written_chunks_can_claim_after_restore(scene: RestoreHarness, cut_short: bool) -> None:
-    await scene.term.namespace.create_volume("/a", GiB)
-    backup = dict(scene.cluster.pairs)
-    opened = await scene.opened("/a")
-    segment = await scene.write(opened, 0)
-    request = scene.claim(opened, segment)
+    written, unwritten = [await scene.opened(path, 3 * GiB) for path in ("/written", "/unwritten")]
+    last = await scene.write(written, 1, 0)
     await scene.restore(backup)
-    if cut_short:
-        await scene.interrupt(scene.say(request), after=1)
-    await scene.say(request)
-    assert scene.term.segments.get(opened.entry.id, 0) == segment
-
-
-async def test_freed_segment_is_replaced_by_newer_allocation(scene: RestoreHarness) -> None:
-    opened = await scene.opened("/a")
-    old = await scene.write(opened, 0)
-    backup = dict(scene.cluster.pairs)
-    await scene.term.context.state.commit(old.as_freed(), delete=[old])
-    new = await scene.write(opened, 0, 3)
-    await scene.restore(backup)
-    assert scene.term.segments.get(old.volume, 0).first_chunk == new.first_chunk
-    assert list(scene.term.context.tables.freed) == [(old.volume, old.first_chunk)]
-
-
-async def test_unknown_volumes_are_recovered_and_their_ids_not_reused(scene: RestoreHarness) -> None:
-    backup = dict(scene.cluster.pairs)
-    told, silent, unseen = [await scene.opened(path, 3 * GiB) for path in ("/told", "/silent", "/unseen")]
-    await scene.write(silent, 1, 0)
-    last = await scene.write(unseen, 0)
-    await scene.restore(backup, scene.claim(told))
-    await scene.term.garbage_collector.run_once()
-    assert scene.term.namespace.find_volume("/told", 0).size == 3 * GiB
-    assert scene.term.namespace.find_volume(f"/lost+found/{silent.entry.id}", 0).size == 2 * GiB
-    assert scene.found == [("volume_found", each.entry.id) for each in (told, silent)]
-    assert scene.cluster.words() == ("degraded", ["restore_findings"])
+    assert list(scene.term.context.tables.entries.values()) == [written.entry, unwritten.entry]
+    assert scene.cluster.words() == ("healthy", [])
     new = await scene.opened("/new")
-    assert new.entry.id > unseen.entry.id and (await scene.write(new, 0)).first_chunk > last.first_chunk
+    assert new.entry.id > unwritten.entry.id and (await scene.write(new, 0)).first_chunk > last.first_chunk
 
 
-async def test_chunks_of_an_unknown_volume_are_reported(scene: RestoreHarness) -> None:
-    opened = await scene.opened("/a")
-    volume, segment = opened.entry.id, await scene.write(opened, 0, 0)
-    backup = {key: value for key, value in scene.cluster.pairs.items() if "/segment/" not in key}
-    scene.chunks |= {99: ((1, 2), 0), segment.first_chunk + 1: ((1, 3), 0)}
-    await scene.restore(backup)
-    assert scene.found == [("chunks_nameless", 0)]
-    assert scene.term.segments.get(volume, 0).copyset_ids()[1] == 3, "its segment tells whose it is"
+async def test_backup_that_is_newer_than_the_disks_gives_the_volumes_on_the_disks(scene: RestoreHarness) -> None:
+    opened = await scene.opened("/a", 2 * GiB)
+    segment, disks = await scene.write(opened, 0, 0), copy.deepcopy(scene.copysets)
+    await scene.write(await scene.opened("/a", node="n2"), 1, 0)
+    later = await scene.opened("/later")
+    scene.copysets = disks
+    await scene.restore(dict(scene.cluster.pairs))
+    tables = scene.term.context.tables
+    assert (tables.entries[segment.volume], tables.segments[segment.volume]) == (opened.entry, {0: segment})
+    assert tables.entries[later.entry.id].status == DELETING
+
+
+@pytest.mark.parametrize("lost_homes", [1, 2])
+async def test_skipped_copysets_fence_writers_and_cost_a_volume_its_path_only_with_both_homes(
+    scene: RestoreHarness, lost_homes: int
+) -> None:
+    backup = dict(scene.cluster.pairs)
+    opened = await scene.opened("/a", 3 * GiB)
+    volume, segment = opened.entry.id, await scene.write(opened, 1, *range(64))
+    scene.silent.update(scene.term.context.tables.homes[volume].copysets[:lost_homes])
+    await scene.restore(backup, skip=True)
+    entry = scene.term.namespace.find_volume("/a" if lost_homes == 1 else f"/lost+found/{volume}", 0)
+    assert entry.size == (3 if lost_homes == 1 else 2) * GiB and entry.epoch > opened.entry.epoch
+    assert scene.found == [("copysets_skipped", 1), *[("volume_found", volume)] * (lost_homes == 2)]
+    kept = {each for each in segment.chunks() if (1, each[1]) not in scene.silent}
+    assert kept < set(scene.term.segments.get(volume, GiB).chunks())
+    with pytest.raises(Unavailable, match="skipped"):
+        scene.term.segments.get(volume, 0)
+    await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())
+    assert scene.term.segments.get(volume, 0) is None
+
+
+async def test_skipped_homes_that_return_before_they_are_given_up_bring_back_the_snapshots(
+    scene: RestoreHarness,
+) -> None:
+    backup = dict(scene.cluster.pairs)
+    volume = (await scene.write(await scene.opened("/a"), 0, *range(64))).volume
+    snapshots = await scene.term.snapshots.create([volume], "s", skip_flush=True, timeout=1)
+    await scene.term.facts.run_once()
+    scene.silent.update(scene.term.context.tables.homes[volume].copysets)
+    await scene.restore(backup, skip=True)
+    await scene.term.facts.run_once()
+    scene.silent.clear()
+    await scene.restore(dict(scene.cluster.pairs))
+    assert scene.term.snapshots.select(scene.term.namespace.find_with_deleted("/a", 0)) == snapshots
+    assert scene.found == []
+
+
+@pytest.mark.parametrize("commits", range(1, 11))
+async def test_interrupted_restore_of_swapped_paths_and_a_rollback_is_repeated(
+    scene: RestoreHarness, commits: int
+) -> None:
+    term = scene.term
+    volumes = [await scene.opened(path) for path in ("/a", "/b")]
+    volume = (await scene.write(volumes[0], 0, 0)).volume
+    backup = dict(scene.cluster.pairs)
+    (snapshot,) = await term.snapshots.create([volume], "s", skip_flush=True, timeout=1)
+    await term.attachments.release("/a", 0, node="")
+    await term.attachments.close(volume, volumes[0].session.id)
+    await term.clones.rollback(volume, snapshot.sn, "", 1)
+    tables = term.context.tables
+    for chunk, copyset in tables.segments[volume][0].chunks():
+        scene.allocate((1, copyset), [(chunk, volume)], written=True)
+    for old, new in (("/a", "/c"), ("/b", "/a"), ("/c", "/b")):
+        await term.namespace.rename(old, 0, new)
+    await term.facts.run_once()
+    await scene.load(backup)
+    await scene.interrupt(scene.term.restore.run_once(), commits)
+    await scene.cluster.beats(int(scene.cluster.config.heartbeat.grace) + 1)
+    await scene.term.restore.run_once()
+    restored = scene.term.context.tables
+    assert (restored.children, restored.segments, restored.findings) == (tables.children, tables.segments, {})
+    assert restored.segments_at(volume, snapshot.sn) == tables.segments_at(volume, snapshot.sn)
 
 
 @pytest.mark.parametrize("known_to", ["etcd", "the copysets"])
@@ -436,21 +413,31 @@ async def test_restore_does_not_lower_the_feature_level(
         await scene.cluster.lead()
     else:
         scene.level = LEVEL + 1
-        await scene.begin(backup)
+        await scene.load(backup)
+        await scene.term.restore.run_once()
     assert scene.term.context.tables.level == LEVEL + 1
 
 
-async def test_restore_suspends_trash_purge_and_resumes_deletions(scene: RestoreHarness) -> None:
+@pytest.mark.parametrize("is_remembered", [True, False])
+async def test_restore_keeps_recoveries_and_resumes_removals(scene: RestoreHarness, is_remembered: bool) -> None:
     namespace = scene.term.namespace
     kept, used, gone = [(await namespace.create_volume(path, GiB)).id for path in ("/kept", "/used", "/gone")]
-    for volume in (kept, used):
-        await namespace.delete("", volume, force=False)
+    await namespace.delete("", used, force=False)
+    await scene.term.facts.run_once()
     backup = dict(scene.cluster.pairs)
     await namespace.recover("", used, target_path="")
-    scene.writers[gone] = VolumeWriter(gone, DELETED, 0, 0)
-    await scene.restore(backup, scene.claim(await scene.opened("/used")))
-    assert await scene.term.namespace.purge(0) == 0 and scene.found == [("volume_trashed", kept)]
-    assert scene.term.namespace.find_volume("/used", 0) and scene.term.context.tables.entries[gone].status == DELETING
+    await namespace.delete("", kept, force=False)
+    await namespace.delete("", gone, force=True)
+    await scene.term.garbage_collector.run_once()
+    successor = await scene.opened("/gone")
+    await scene.term.facts.run_once()
+    for copyset in () if is_remembered else scene.copysets.values():
+        copyset.fences.pop(gone, None)
+    await scene.restore(backup)
+    tables = scene.term.context.tables
+    assert {each.id: each.status == DELETING for each in tables.trashed()} == {kept: False, gone: True}
+    assert [scene.term.namespace.find_volume(path, 0).id for path in ("/used", "/gone")] == [used, successor.entry.id]
+    assert scene.found == []
 
 
 async def test_restore_reconciles_added_and_removed_chunkservers_and_pools(scene: RestoreHarness) -> None:
@@ -474,13 +461,13 @@ async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: Restore
     cluster, backup = scene.cluster, dict(scene.cluster.pairs)
     for disk in cluster.disks[1:]:
         disk.up = False
-    waiting = asyncio.create_task(scene.begin(backup))
+    waiting = asyncio.create_task(scene.restore(backup))
     while "--skip-unreachable" not in scene.term.context.restore_status:
         assert not waiting.done()
         await asyncio.sleep(0.01)
     waiting.cancel()
-    await scene.begin(backup, skip=True)
-    await scene.term.restore.end()
+    await scene.load(backup, skip=True)
+    await scene.term.restore.run_once()
     assert scene.found == [("copysets_skipped", 1)]
 
 
@@ -503,7 +490,7 @@ async def hide_copyset(scene: RestoreHarness, *, disks_in_backup: bool = True) -
     await cluster.beats(3)
     chunk = chunk_ids.first_chunk(1, 0)
     await state.commit(SegmentRecord(volume=volume, index=0, pool=1, first_chunk=chunk, copysets=pack_ids([9] * 64)))
-    scene.chunks[chunk] = ((1, 9), volume)
+    scene.allocate((1, 9), [(chunk + number, volume) for number in range(64)], written=True)
     for disk in cluster.disks[3:]:
         disk.up = False
     return backup, volume
@@ -521,7 +508,7 @@ async def test_restore_waits_for_chunkservers_that_may_hold_a_whole_unknown_copy
     scene: RestoreHarness, disks: str
 ) -> None:
     backup, volume = await hide_copyset(scene, disks_in_backup=disks != "added later")
-    waiting = asyncio.create_task(scene.begin(backup))
+    waiting = asyncio.create_task(scene.restore(backup))
     while "chunkservers 4, 5, 6" not in scene.term.context.restore_status:
         assert not waiting.done()
         await asyncio.sleep(0.01)
@@ -533,7 +520,6 @@ async def test_restore_waits_for_chunkservers_that_may_hold_a_whole_unknown_copy
         assert not waiting.done()
     await start_disks(scene.cluster, 4, 5)
     await waiting
-    await scene.term.restore.end()
     assert scene.term.segments.get(volume, 0).copyset_ids()[0] == 9 and scene.found == []
 
 
@@ -549,10 +535,10 @@ async def test_restore_waits_for_added_chunkservers_that_share_no_copyset_with_a
         await state.commit(msgspec.structs.replace(state.tables.pools[1], id=2, name="single", replicas=1, zones=1))
     await state.commit(CopysetRecord(pool=key[0], id=key[1], members=members))
     await cluster.beats(3)
-    scene.chunks[chunk_ids.first_chunk(1, 0)] = (key, volume)
+    scene.allocate(key, [(chunk_ids.first_chunk(1, 0) + number, volume) for number in range(64)], written=True)
     for disk in cluster.disks[3:]:
         disk.up = False
-    waiting = asyncio.create_task(scene.begin(backup))
+    waiting = asyncio.create_task(scene.restore(backup))
     while f"chunkservers {', '.join(map(str, members))}, which" not in scene.term.context.restore_status:
         assert not waiting.done()
         await asyncio.sleep(0.01)
@@ -560,7 +546,6 @@ async def test_restore_waits_for_added_chunkservers_that_share_no_copyset_with_a
     assert cluster.disks[-1].id not in members, "a new disk must not pass for one that is awaited"
     await start_disks(cluster, *members)
     await waiting
-    await scene.term.restore.end()
     segment = scene.term.segments.get(volume, 0)
     assert (segment.pool, segment.copyset_ids()[0]) == key
 
@@ -685,75 +670,26 @@ def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:
     assert tables.findings["filesystem_found", 3].partitions == ((2, 5),)
 
 
-@pytest.mark.parametrize("waits_for", ["chunkservers", "writers"])
-async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: RestoreHarness, waits_for: str) -> None:
+async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: RestoreHarness) -> None:
     cluster, leading = scene.cluster, asyncio.Event()
-    brief = {"session_ttl": 0.01, "heartbeat": cluster.config.heartbeat.model_copy(update={"grace": 0.01})}
+    brief = {"heartbeat": cluster.config.heartbeat.model_copy(update={"grace": 0.01})}
     cluster.config = cluster.config.model_copy(update=brief)
     await scene.opened("/a")
     await scene.term.context.state.commit(RestoreRecord(id=1))
     term = await cluster.lead(settled=leading.wait)
-    if waits_for == "writers":
-        leading.set()
-        await cluster.beats()
     restoring = asyncio.create_task(term.restore.run())
-    while waits_for not in term.context.restore_status:
+    while "chunkservers" not in term.context.restore_status:
         await asyncio.sleep(0)
-    leading.clear()
     cluster.clock.advance(20)
     await asyncio.sleep(0.3)
     term.resume(20)
     leading.set()
     await asyncio.sleep(0.05)
     restoring.cancel()
-    assert term.context.restore_status.startswith(f"waiting for {waits_for}")
+    assert term.context.restore_status.startswith("waiting for chunkservers to report")
 
 
-async def test_surviving_writer_can_reopen_with_original_attach_epoch(scene: RestoreHarness) -> None:
-    attached = (await scene.opened("/a")).session.epoch
-    backup = dict(scene.cluster.pairs)
-
-    async def reopened(host: str) -> OpenedVolume:
-        found: OpenedVolume = await scene.term.attachments.open(
-            "/a", 0, epoch=attached, write=True, client="c", timeout=1, host=host
-        )
-        return found
-
-    await scene.restore(backup)
-    request = scene.claim(opened := await reopened("machine"))
-    request.attach_epoch, request.host = attached, "machine"
-    await scene.restore(backup, request)
-    assert (await reopened("machine")).session.epoch == opened.session.epoch > attached
-    assert (await reopened("its clone")).session.epoch > opened.session.epoch
-
-
-async def test_volume_recovered_and_written_after_backup_is_not_purged(scene: RestoreHarness) -> None:
-    volume = (await scene.term.namespace.create_volume("/a", GiB)).id
-    await scene.term.namespace.delete("", volume, force=False)
-    backup = dict(scene.cluster.pairs)
-    await scene.term.namespace.recover("", volume, target_path="")
-    await scene.write(await scene.opened("/a"), 0, 0)
-    await scene.restore(backup)
-    # Simulate that an administrator has accepted the restore findings.
-    await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())
-    assert await scene.term.namespace.purge(0) == 0 and scene.term.namespace.find_volume("/a", 0).id == volume
-
-
-async def test_late_claim_does_not_take_volume_from_newer_writer(scene: RestoreHarness) -> None:
-    await scene.term.namespace.create_volume("/a", GiB)
-    backup = dict(scene.cluster.pairs)
-    await scene.opened("/a")
-    request = scene.claim(await scene.opened("/a", node="n2"))
-    await scene.restore(backup)
-    later = await scene.opened("/a", node="n3")
-    await scene.write(later, 0, 0)
-    await scene.say(request)
-    assert (await scene.term.attachments.refresh(later.entry.id, later.session.id)).entry.attached_node == "n3"
-    with pytest.raises(Fenced):
-        await scene.term.attachments.refresh(later.entry.id, request.session)
-
-
-async def test_incomplete_fence_without_restore_keeps_attachment_exclusive(scene: RestoreHarness) -> None:
+async def test_incomplete_fence_keeps_the_attachment_exclusive(scene: RestoreHarness) -> None:
     attachments = scene.term.attachments
     await scene.write(await scene.opened("/a"), 0, 0)
     await attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1, host="old")
@@ -763,22 +699,3 @@ async def test_incomplete_fence_without_restore_keeps_attachment_exclusive(scene
         await attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1, host="new")
     with pytest.raises(InUse):
         await attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=1)
-
-
-async def test_claim_with_session_from_after_restore_is_ignored(scene: RestoreHarness) -> None:
-    await scene.restore(dict(scene.cluster.pairs))
-    opened = await scene.opened("/a")
-    request = scene.claim(opened)
-    request.session = f"w.{opened.session.epoch}.{opened.session.generation + 1}.{'0' * 16}"
-    request.volume.size = 1024 * GiB
-    await scene.say(request)
-    assert scene.term.namespace.find_volume("/a", 0).size == GiB
-
-
-async def test_writer_cannot_choose_the_persistent_volume_of_a_restored_claim(scene: RestoreHarness) -> None:
-    opened = await scene.opened("/a")
-    claim = scene.claim(opened)
-    claim.volume.labels.update({SPEC_LABEL: '{"hostPath": {"path": "/"}}', "other": "kept"})
-    await scene.restore(dict(scene.cluster.pairs), claim)
-    labels = scene.term.context.tables.entries[opened.entry.id].labels
-    assert SPEC_LABEL not in labels and labels["other"] == "kept"

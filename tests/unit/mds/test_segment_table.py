@@ -38,8 +38,6 @@ def test_table_behaves_like_a_dictionary_of_records(changes: list[tuple[SegmentR
         assert dict(table) == model
         assert set(table.copysets()) == {(each.pool, one) for each in model.values() for one in each.copyset_ids()}
     assert dict(table.copy(born_by=1)) == {index: each for index, each in model.items() if each.born <= 1}
-    assert table.first_chunks() == [each.first_chunk for each in model.values()]
-    assert all(table.newest_chunk >= each.first_chunk for each in model.values())
 
 
 def test_segments_give_the_garbage_collector_no_objects_to_visit() -> None:

@@ -17,15 +17,12 @@ from curve_storage.errors import (
     PoolsetFull,
     Unavailable,
 )
-from curve_storage.mds.restore.inventory import ClusterInventory
-from curve_storage.mds.restore.snapshots import abandoned_segments, without_missed_snapshots
 from curve_storage.mds.snapshots import flushes, registry
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import SnapshotRecord
 from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.objectstore.api import VOLUME_LABEL
-from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
-from curve_storage.wire.inventory import VolumeCut
+from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
 from tests.unit.mds.conftest import MiniCluster
 
@@ -81,6 +78,7 @@ async def test_failed_snapshot_is_withdrawn_by_the_next_leader(pooled: MiniClust
         await take(pooled, volume)
     pooled.disks[0].up, pooled.frames = True, []
     term = await pooled.lead()
+    await pooled.beats(2)
     await term.snapshot_cleaner.run_once()
     sent = {key: body["live"] for kind, key, body in pooled.frames if kind == MessageType.CUT}
     assert sent == {key: [] for key in pooled.groups} and not term.snapshots.select()
@@ -164,20 +162,3 @@ async def test_only_the_attached_node_sees_and_confirms_a_flush(
     for number in requests:
         term.flushes.finish(number, node, flushed=True)
     assert (await taking).flushed == (node == "own")
-
-
-@pytest.mark.parametrize("reason_to_keep", ["", "has data", "is unreachable", "has the snapshot"])
-async def test_restore_takes_only_an_empty_segment_out_of_a_snapshot_that_has_missed_it(
-    pooled: MiniCluster, volume: int, reason_to_keep: str
-) -> None:
-    tables, inventory = pooled.term.context.tables, ClusterInventory()
-    segment, copysets = tables.segments[volume][0], tables.copysets_with_layers(volume)
-    informed = copysets if reason_to_keep == "has the snapshot" else [(segment.pool + 1, 1)]
-    inventory.volumes[volume].cuts = dict.fromkeys(informed, VolumeCut(volume, 1, 11, [10]))
-    if reason_to_keep == "has data":
-        inventory.occupied[segment.first_chunk // CHUNKS_PER_SEGMENT] = None
-    elif reason_to_keep == "is unreachable":
-        inventory.unreached[copysets[0]] = "no leader"
-    changed = without_missed_snapshots(tables, tables.entries[volume], inventory)
-    assert [each.born for each in changed] == ([] if reason_to_keep else [11])
-    assert not abandoned_segments(tables, tables.entries[volume], inventory, ())

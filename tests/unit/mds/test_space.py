@@ -10,7 +10,6 @@ import pytest
 
 from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolsetFull, SnapshotSpaceFull, Unavailable
 from curve_storage.mds.snapshots.clones import CloneTarget
-from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, SnapshotRecord
 from curve_storage.mds.view import trash
 from curve_storage.mds.view.ledger import SpaceLedger
@@ -355,14 +354,6 @@ async def test_trash_is_not_purged_in_vain(pool: Pool) -> None:
     assert await pool.trash() == ["a-kept", "a-plain"] and pool.charged == 80
     await pool.create("a-new", 60)
     assert await pool.trash() == ["a-kept"]
-
-
-async def test_volume_that_a_restore_has_in_doubt_does_not_give_way(pool: Pool) -> None:
-    await pool.create("a-data", 40, 40)
-    await pool.delete("a-data")
-    await pool.term.context.state.commit(restore_findings.volume_trashed(pool.id("a-data"), "/a-data"))
-    with pytest.raises(PoolsetFull):
-        await pool.create("a-new", 61)
 
 
 async def test_recovery_displaces_other_volumes_but_not_itself(pool: Pool) -> None:

@@ -1,56 +1,32 @@
-"""Report a copyset's chunks, writers, snapshots and clones to an MDS that has been restored from a backup."""
+"""Report a copyset's facts, segments, fences and cuts to an MDS that has been restored from a backup."""
 
 from __future__ import annotations
 
-from array import array
-
-from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
-from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
+from curve_storage.aio.pacing import batches
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.wire.inventory import CloneRange, Inventory, InventoryRequest, VolumeCut, VolumeWriter
+from curve_storage.units import CHUNKS_PER_SEGMENT
+from curve_storage.wire.inventory import Inventory, InventoryRequest, SegmentPart
+
+_CHUNKS_PER_STEP = 5000
 
 
 async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Inventory:
-    """Return the copyset's inventory, or only the owners of chunks if the request lists any.
-
-    Raises:
-        DiskFailed: A chunk cannot be read.
-        Unavailable: The replica was removed.
-    """
-    if request.owners:
-        owners = []
-        for chunk in request.owners:
-            await copyset.chunks.prefetch(chunk, copyset.context.io)
-            owners.append(copyset.owner(chunk))
-        return Inventory(owners=owners)
-    table = copyset.writers.dump()
-    allocated = copyset.allocations.volumes
+    """Return the copyset's inventory. This reads nothing from the disk."""
     layers = copyset.layers
-    chunks = {file for file in (*copyset.chunks.ids(), *copyset.deferred.chunks()) if not is_layer(file)}
-    chunks.update(chunk for chunk, stack in layers.stacks.items() if stack.layers or stack.origin)
-    return Inventory(
-        allocated_chunks=array("Q", allocated).tobytes(),
-        allocated_volumes=array("Q", allocated.values()).tobytes(),
-        chunks=array("Q", sorted(chunks)).tobytes(),
-        cuts=[VolumeCut(volume, cuts.version, cuts.sn, cuts.confirmed()) for volume, cuts in layers.volumes.items()],
-        clones=_clone_ranges(layers),
-        writers=[
-            VolumeWriter(volume, fence, *table["writers"].get(volume, (0, 0))[:2])
-            for volume, fence in table["fences"].items()
-        ],
+    inventory = Inventory(
+        facts=dict(copyset.facts),
+        fences=copyset.writers.dump()["fences"],
+        cuts={volume: (cuts.version, cuts.confirmed_sn) for volume, cuts in layers.volumes.items()},
     )
-
-
-def _clone_ranges(layers: LayerTable) -> list[CloneRange]:
-    """Return the chunks that depend on a source, combining consecutive ones."""
-    ranges: list[CloneRange] = []
-    expected = None
-    for chunk, stack in sorted(layers.stacks.items()):
-        if (origin := stack.origin) is None:
-            continue
-        if (chunk, stack.volume, origin) == expected:
-            ranges[-1].count += 1
-        else:
-            ranges.append(CloneRange(chunk, 1, stack.volume, origin.sn, origin.chunk, origin.volume, origin.snapshot))
-        expected = (chunk + 1, stack.volume, origin._replace(chunk=origin.chunk + 1))
-    return ranges
+    written = {*copyset.chunks.ids(), *copyset.deferred.chunks()}
+    written.update(chunk for chunk, stack in layers.stacks.items() if stack.layers or stack.origin)
+    parts: dict[tuple[int, int], SegmentPart] = {}
+    async for allocations in batches(copyset.allocations.volumes.copy().items(), _CHUNKS_PER_STEP):
+        for chunk, volume in allocations:
+            position = chunk % CHUNKS_PER_SEGMENT
+            if (part := parts.get((volume, chunk - position))) is None:
+                part = parts[volume, chunk - position] = SegmentPart(volume, chunk - position, 0, 0)
+            part.allocated |= 1 << position
+            part.written |= (chunk in written) << position
+    inventory.segments = list(parts.values())
+    return inventory

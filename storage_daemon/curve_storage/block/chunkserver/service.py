@@ -328,10 +328,7 @@ class ChunkService:
         self.spawn(request, self._delete_volume(request, decode(DeleteVolumeMeta, request.meta)))
 
     async def _delete_volume(self, request: Request, meta: DeleteVolumeMeta) -> None:
-        """Delete a volume's chunks from a copyset, skipping any listed chunk that belongs to another volume.
-
-        The list cannot be trusted, because after a restore of the MDS it may have come from a client.
-        """
+        """Delete a volume's chunks from a copyset, skipping any listed chunk that belongs to another volume."""
         copyset = self.leading_copyset(meta.group)
         await self._host.read_barrier(meta.group)
         for chunk in meta.chunks:

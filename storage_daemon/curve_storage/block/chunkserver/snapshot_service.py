@@ -1,4 +1,4 @@
-"""Handle the data-plane requests for snapshots and clones, which `wire.snapshots` describes."""
+"""Handle the data-plane requests for snapshots and clones (`wire.snapshots`), and for the facts of volumes."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from curve_storage.block.chunkserver.service import ChunkService
 from curve_storage.block.chunkserver.space import usage
 from curve_storage.consensus.api import ConsensusHost
 from curve_storage.errors import InvalidArgument
+from curve_storage.wire.inventory import FactsRequest
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.snapshots import (
@@ -36,7 +37,14 @@ from curve_storage.wire.snapshots import (
 from curve_storage.wire.token import CLUSTER_SCOPE, SNAPSHOT
 
 MetaT = TypeVar(
-    "MetaT", bound=ChangedBlocksRequest | CloneRequest | CutRequest | ReleaseRequest | RetireRequest | VolumeRequest
+    "MetaT",
+    bound=ChangedBlocksRequest
+    | CloneRequest
+    | CutRequest
+    | ReleaseRequest
+    | RetireRequest
+    | VolumeRequest
+    | FactsRequest,
 )
 
 
@@ -54,6 +62,7 @@ class SnapshotService:
             (MessageType.RELEASE, self._handler(ReleaseRequest, self._propose)),
             (MessageType.CLONE, self._handler(CloneRequest, self._clone)),
             (MessageType.RETIRE, self._handler(RetireRequest, self._propose)),
+            (MessageType.FACTS, self._handler(FactsRequest, self._propose)),
             (MessageType.FLATTEN, self._handler(VolumeRequest, self._flatten)),
             (MessageType.LAYER_STATUS, self._handler(VolumeRequest, self._status)),
             (MessageType.USAGE, self._handler(VolumeRequest, self._usage)),

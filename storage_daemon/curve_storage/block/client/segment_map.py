@@ -116,14 +116,5 @@ class SegmentMap:
         self._cache_unpacked(index, chunks)
         return chunks
 
-    def to_claims(self) -> list[mds_pb2.ClaimedSegment]:
-        """Return all cached segments, to report them to an MDS that was restored from a backup."""
-        claims = []
-        for index, packed in self._packed.items():
-            # The MDS only allocates segments that fit the compact layout.
-            pool, first, *copysets = _COMPACT_LAYOUT.unpack(packed)
-            claims.append(mds_pb2.ClaimedSegment(index=index, pool_id=pool, first_chunk=first, copyset_ids=copysets))
-        return claims
-
     def __len__(self) -> int:
         return len(self._packed)

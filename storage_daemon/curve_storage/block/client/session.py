@@ -2,7 +2,7 @@
 
 The session is renewed in the background and never blocks I/O: while the MDS is unavailable, I/O continues with cached
 information. If the MDS no longer has the session, it is reopened at the same epoch, which gives the writer a higher
-generation. If the MDS was restored from a backup, the client reports its own state to it and keeps its identity.
+generation.
 """
 
 from __future__ import annotations
@@ -32,8 +32,6 @@ from curve_storage.telemetry import logs
 
 OPEN_TIMEOUT = 5.0
 RENEW_TIMEOUT = 5.0
-_CLAIM_RETRY_INTERVAL = 0.5
-"""Seconds before the first retry to report the volume's state to a restored MDS."""
 _log = logs.get("client")
 
 
@@ -48,7 +46,6 @@ class VolumeSession:
         shared_node: This node's name if the volume is shared between nodes, and otherwise empty.
         on_volume: Called with the volume's record whenever the MDS sends it.
         on_lost: Called when the MDS refuses to renew or reopen the session.
-        segments: Returns the cached segments, which are reported to a restored MDS.
     """
 
     def __init__(
@@ -77,14 +74,12 @@ class VolumeSession:
         self._reopening: asyncio.Task[None] | None = None
         self.volume = mds_pb2.Volume(path=path, id=volume_id)
         self.volume_id = volume_id
-        self.epoch = self._attach_epoch = epoch
+        self.epoch = epoch
         self.generation = 0
         self.sn = 0
         self.token = b""
         self.on_volume: Callable[[mds_pb2.Volume], None] = lambda _volume: None
         self.on_lost: Callable[[CurveError], None] = lambda _error: None
-        self.segments: Callable[[], list[mds_pb2.ClaimedSegment]] = list
-        self._claiming = False
 
     @property
     def where(self) -> str:
@@ -139,18 +134,6 @@ class VolumeSession:
             timeout=timeout,
             wait_for_ready=wait_for_ready,
         )
-        self._claiming = reply.claim_wanted
-        if reply.claim_wanted:
-            claim = mds_pb2.ClaimVolumeRequest(
-                volume=self.volume,
-                session=self._id,
-                token=self.token,
-                segments=self.segments(),
-                attach_epoch=self._attach_epoch,
-                host=self._host,
-            )
-            reply = await self._mds.namespace.ClaimVolume(claim, timeout=timeout, wait_for_ready=wait_for_ready)
-            self._claiming = False
         if reply.token and reply.token != self.token:
             # Open connections send the new token with their next request.
             self.token = reply.token
@@ -237,7 +220,7 @@ class VolumeSession:
                         volume=self.volume.path,
                         error=str(error),
                     )
-                    retries = Backoff(_CLAIM_RETRY_INTERVAL if self._claiming else self._ttl / 6, self._ttl / 3)
+                    retries = Backoff(self._ttl / 6, self._ttl / 3)
             else:
                 if retries is not None:
                     _log.info("renewed the volume's session at the MDS after earlier failures", volume=self.volume.path)

@@ -83,11 +83,7 @@ class BlockVolume:
         self.read_only = session.read_only
         self.size = 0
         self.fenced = False
-        session.on_volume, session.on_lost, session.segments = (
-            self._on_volume_update,
-            self._on_session_lost,
-            self._segments.to_claims,
-        )
+        session.on_volume, session.on_lost = self._on_volume_update, self._on_session_lost
         self._calls = self._data.calls
         self._data.on_fenced = self._on_fenced
         self._on_volume_update(session.volume)

@@ -235,7 +235,7 @@ def accept(
     ids: Annotated[list[int] | None, typer.Argument(metavar="ID", help="Default: all except file systems.")] = None,
     config: ConfigOption = None,
 ) -> None:
-    """Accept the findings of a restore. They are no longer reported, and held volumes can leave the trash."""
+    """Accept the findings of a restore. This gives up the data in any copysets that it has skipped."""
     run_on_cluster(config, lambda cluster: cluster.mds.metadata.Accept(pb.AcceptRequest(ids=ids or ())))
 
 

@@ -34,7 +34,7 @@ def _rules(service: str, roles: frozenset[CallerRole], methods: str) -> dict[str
 
 RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("mds.v1.Namespace", _DAEMONS, "GetVolume OpenVolume RefreshSession CloseVolume"),
-    **_rules("mds.v1.Namespace", _DAEMONS, "GetSegment ClaimVolume"),
+    **_rules("mds.v1.Namespace", _DAEMONS, "GetSegment"),
     **_rules("mds.v1.Namespace", _NODES, "AcquireVolume"),
     **_rules("mds.v1.Namespace", _ADMIN_ONLY, "CreateVolume CreateDirectory DeleteVolume RecoverVolume"),
     **_rules("mds.v1.Namespace", _ADMIN_ONLY, "RenameVolume UpdateVolume PurgeTrash"),

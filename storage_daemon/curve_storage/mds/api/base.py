@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Protocol, TypeVar
 
 import grpc.aio
 
+from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Unavailable
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.rpc import caller_identity
@@ -44,6 +45,11 @@ def time_left(context: Context[Any, Any]) -> float:
 def calling_node() -> str:
     """Return the node named in the caller's certificate, or "" if it is not a node certificate."""
     return caller_identity.current.get().node
+
+
+async def record_facts(term: LeaderTerm, volumes: Iterable[int], context: Context[Any, Any]) -> None:
+    """Make the changes of volumes survive a loss of etcd before the caller relies on them, or raise Unavailable."""
+    await term.run(gather_all([term.facts.record(volume, time_left(context)) for volume in volumes]))
 
 
 class Service:

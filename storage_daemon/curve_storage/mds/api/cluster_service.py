@@ -10,7 +10,7 @@ import grpc.aio
 from curve_storage import __version__
 from curve_storage.mds import copyset_survey, health
 from curve_storage.mds.api import convert
-from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, time_left
+from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, record_facts, time_left
 from curve_storage.mds.api.placement import describe_placement
 from curve_storage.mds.api.volume_service import NamespaceService
 from curve_storage.mds.leader_term import LeaderTerm
@@ -249,6 +249,7 @@ class AdminService(Service, rpc.AdminServicer):
         await term.run(
             term.node_liveness.fence(request.node, request.silent_ms / 1000, request.volumes, time_left(context))
         )
+        await record_facts(term, request.volumes, context)
         found = (term.context.tables.mounts.get(mount_id) for mount_id in request.mounts)
         mounts = [each for each in found if each is not None and each.node == request.node]
         return pb.FenceNodeReply(tokens={each.id: term.filesystems.token(each.filesystem, each) for each in mounts})

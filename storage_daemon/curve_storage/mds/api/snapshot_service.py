@@ -8,7 +8,7 @@ from typing import Any
 from curve_storage.aio.pacing import batches
 from curve_storage.errors import NotFound
 from curve_storage.mds.api import convert
-from curve_storage.mds.api.base import Context, Service, calling_node, time_left
+from curve_storage.mds.api.base import Context, Service, calling_node, record_facts, time_left
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import TRASH_ID, EntryRecord, SnapshotRecord
@@ -60,7 +60,8 @@ def _describe(term: LeaderTerm, snapshot: SnapshotRecord, layers: dict[int, int]
     )
 
 
-def _volume_reply(term: LeaderTerm, entry: EntryRecord) -> mds_pb2.VolumeReply:
+async def _volume_reply(term: LeaderTerm, entry: EntryRecord, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
+    await record_facts(term, [entry.id], context)
     return mds_pb2.VolumeReply(volume=convert.volume(term.context, term.sessions, entry))
 
 
@@ -81,7 +82,9 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
                 timeout=time_left(context),
             )
         )
-        return pb.SnapshotList(snapshots=[_describe(term, each) for each in created])
+        reply = pb.SnapshotList(snapshots=[_describe(term, each) for each in created])
+        await record_facts(term, [each.volume for each in created], context)
+        return reply
 
     async def CreateTogether(self, request: pb.CreateTogetherRequest, context: Context[Any, Any]) -> pb.SnapshotList:
         term = await self._term_for_client(context)
@@ -90,7 +93,9 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
                 dict(request.names), dict(request.labels), for_backup=request.for_backup, timeout=time_left(context)
             )
         )
-        return pb.SnapshotList(snapshots=[_describe(term, each) for each in created])
+        reply = pb.SnapshotList(snapshots=[_describe(term, each) for each in created])
+        await record_facts(term, sorted(request.names), context)
+        return reply
 
     async def Get(self, request: pb.SnapshotRef, context: Context[Any, Any]) -> pb.Snapshot:
         term = await self._term_for_client(context)
@@ -147,18 +152,19 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
             create_parents=wanted.create_parents,
         )
         volume, sn = _source(term, request.source)
-        return _volume_reply(term, await term.run(term.clones.clone(volume, sn, target, time_left(context))))
+        entry = await term.run(term.clones.clone(volume, sn, target, time_left(context)))
+        return await _volume_reply(term, entry, context)
 
     async def Flatten(self, request: mds_pb2.VolumeRef, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
         term = await self._term_for_client(context)
         entry = term.namespace.find_volume(request.path, request.id)
-        return _volume_reply(term, await term.run(term.clones.start_flattening(entry.id)))
+        return await _volume_reply(term, await term.run(term.clones.start_flattening(entry.id)), context)
 
     async def Rollback(self, request: pb.RollbackRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
         term = await self._term_for_client(context)
         volume, sn = _source(term, request.snapshot)
         entry = await term.run(term.clones.rollback(volume, sn, request.request_id, time_left(context)))
-        return _volume_reply(term, entry)
+        return await _volume_reply(term, entry, context)
 
     async def PollFlushes(self, request: pb.PollFlushesRequest, context: Context[Any, Any]) -> pb.PollFlushesReply:
         timeout = min(time_left(context) / 2, _MAX_POLL_SECONDS)

@@ -10,14 +10,16 @@ from typing import Any
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.authorization import check_server
-from curve_storage.mds.api.base import Context, Service, calling_node, time_left
+from curve_storage.mds.api.base import Context, Service, calling_node, record_facts, time_left
 from curve_storage.mds.leader_term import LeaderTerm
-from curve_storage.mds.restore import writer_claims
 from curve_storage.mds.state.records import DELETING, EntryRecord
 from curve_storage.mds.volumes.attachment import OpenedVolume, check_node
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import mds_pb2_grpc as rpc
 from curve_storage.rpc import caller_identity
+
+_MAX_CLIENT_TEXT = 255
+"""The characters kept of a name that a node supplies. It becomes part of the facts, which volumes store together."""
 
 
 def _restrict_server(term: LeaderTerm, path: str, volume: int) -> None:
@@ -34,10 +36,17 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     """Implements the `Namespace` service of mds.proto."""
 
     async def _entry(
-        self, context: Context[Any, Any], work: Callable[[LeaderTerm], Coroutine[Any, Any, EntryRecord]]
+        self,
+        context: Context[Any, Any],
+        work: Callable[[LeaderTerm], Coroutine[Any, Any, EntryRecord]],
+        *,
+        must_record: bool = False,
     ) -> pb.VolumeReply:
+        """Change an entry and record its facts. `must_record` is for changes whose loss could cost data."""
         term = await self._confirmed_term(context)
-        return pb.VolumeReply(volume=convert.volume(term.context, term.sessions, await term.run(work(term))))
+        entry = await term.run(work(term))
+        await (record_facts(term, [entry.id], context) if must_record else term.run(term.facts.try_to_record(entry.id)))
+        return pb.VolumeReply(volume=convert.volume(term.context, term.sessions, entry))
 
     async def CreateVolume(self, request: pb.CreateVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         return await self._entry(
@@ -85,9 +94,11 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         async def delete(term: LeaderTerm) -> None:
             path, volume = request.volume.path, request.volume.id
             await term.namespace.delete(path, volume, force=request.force, keep_snapshots=request.keep_snapshots)
-            # The volume is charged for all its segments until it has been measured.
             with suppress(NotFound):
-                await term.meter.measure(volume or term.namespace.find_with_deleted(path, 0)[0])
+                volume = volume or term.namespace.find_with_deleted(path, 0)[0]
+                await term.facts.try_to_record(volume)
+                # The volume is charged for all its segments until it has been measured.
+                await term.meter.measure(volume)
 
         await self._run(context, delete)
         return pb.Empty()
@@ -98,6 +109,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             lambda term: term.namespace.recover(
                 request.volume.path, request.volume.id, target_path=request.target_path
             ),
+            must_record=True,
         )
 
     async def RenameVolume(self, request: pb.RenameVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
@@ -108,7 +120,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def ExtendVolume(self, request: pb.ExtendVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         _restrict_server(await self._confirmed_term(context), request.volume.path, request.volume.id)
         return await self._entry(
-            context, lambda term: term.namespace.extend(request.volume.path, request.volume.id, request.size)
+            context,
+            lambda term: term.namespace.extend(request.volume.path, request.volume.id, request.size),
+            must_record=True,
         )
 
     async def UpdateVolume(self, request: pb.UpdateVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
@@ -157,17 +171,19 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 by=request.by,
             )
         )
+        await record_facts(term, [entry.id], context)
         volume = convert.volume(term.context, term.sessions, entry)
         return pb.AttachVolumeReply(volume=volume, epoch=entry.epoch_of(request.node))
 
     async def AcquireVolume(self, request: pb.AcquireVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         await self._term_for_client(context)
-        node = calling_node() or request.node
+        node, host = calling_node() or request.node, request.host[:_MAX_CLIENT_TEXT]
         return await self._entry(
             context,
             lambda term: term.attachments.acquire(
-                request.volume_id, epoch=request.epoch, node=node, host=request.host, timeout=time_left(context)
+                request.volume_id, epoch=request.epoch, node=node, host=host, timeout=time_left(context)
             ),
+            must_record=True,
         )
 
     async def ReleaseVolume(self, request: pb.ReleaseVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
@@ -186,16 +202,18 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 request.volume.id,
                 epoch=request.epoch,
                 write=request.rights == pb.RIGHTS_READ_WRITE,
-                client=request.client,
+                client=request.client[:_MAX_CLIENT_TEXT],
                 timeout=time_left(context),
                 opener=request.opener,
                 attempt=request.attempt,
-                host=request.host,
+                host=request.host[:_MAX_CLIENT_TEXT],
                 node=calling_node(),
                 shared_node=shared_node,
             )
         )
         term.node_liveness.record_session_contact(opened.entry, opened.session, shared_node)
+        if opened.session.write:
+            await record_facts(term, [opened.entry.id], context)
         return pb.OpenVolumeReply(
             volume=convert.volume(term.context, term.sessions, opened.entry),
             session=opened.session.id,
@@ -209,42 +227,10 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def RefreshSession(
         self, request: pb.RefreshSessionRequest, context: Context[Any, Any]
     ) -> pb.RefreshSessionReply:
-        restore = self._leadership.term().restore
-        if restore.wants_claim(request.volume_id, request.session):
-            restore.admit_claim()
-            return pb.RefreshSessionReply(claim_wanted=True)
-        return await self._refresh(request.volume_id, request.session, context, request.shared_node)
-
-    async def ClaimVolume(self, request: pb.ClaimVolumeRequest, context: Context[Any, Any]) -> pb.RefreshSessionReply:
-        term = self._leadership.term()
-        if not term.restore.running:
-            await self._term_for_client(context)
-        claim = writer_claims.validate_claim(term.context, term.sessions, request, calling_node())
-        _restrict_server(term, "", request.volume.id)
-        check_server(claim.entry)
-        await term.run(term.restore.claim(claim, time_left(context)))
-        return await self._refresh(request.volume.id, request.session, context)
-
-    async def _term_for_volume(self, volume: int, context: Context[Any, Any]) -> LeaderTerm:
-        """Return the leader's services for a request about one volume, or raise Unavailable if it cannot be served yet.
-
-        During a metadata restore, a volume is served as soon as its own records are complete.
-        """
-        term = self._leadership.term()
-        if not term.restore.running:
-            return await self._term_for_client(context)
-        term.context.state.check()
-        if not term.restore.serves(volume):
-            raise term.version_guard.restore_in_progress_error()
-        return term
-
-    async def _refresh(
-        self, volume: int, session: str, context: Context[Any, Any], shared_node: str = ""
-    ) -> pb.RefreshSessionReply:
-        term = await self._term_for_volume(volume, context)
-        _restrict_server(term, "", volume)
-        opened = await term.run(term.attachments.refresh(volume, session, calling_node()))
-        term.node_liveness.record_session_contact(opened.entry, opened.session, calling_node() or shared_node)
+        term = await self._term_for_client(context)
+        _restrict_server(term, "", request.volume_id)
+        opened = await term.run(term.attachments.refresh(request.volume_id, request.session, calling_node()))
+        term.node_liveness.record_session_contact(opened.entry, opened.session, calling_node() or request.shared_node)
         return pb.RefreshSessionReply(
             volume=convert.volume(term.context, term.sessions, opened.entry),
             token=opened.token,
@@ -254,10 +240,12 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def CloseVolume(self, request: pb.CloseVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
         _restrict_server(await self._confirmed_term(context), "", request.volume_id)
         await self._run(context, lambda term: term.attachments.close(request.volume_id, request.session))
+        if request.session.startswith("w."):
+            await self._run(context, lambda term: term.facts.try_to_record(request.volume_id))
         return pb.Empty()
 
     async def GetSegment(self, request: pb.GetSegmentRequest, context: Context[Any, Any]) -> pb.GetSegmentReply:
-        term = await self._term_for_volume(request.volume_id, context)
+        term = await self._term_for_client(context)
         _restrict_server(term, "", request.volume_id)
         found = term.segments.get(request.volume_id, request.offset, calling_node())
         if found is None and request.allocate:

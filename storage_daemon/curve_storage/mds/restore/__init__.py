@@ -3,10 +3,10 @@
 `load_backup` writes the records of the backup to etcd, together with a `RestoreRecord`. The next leadership term finds
 that record and runs `procedure` before it serves requests.
 
-The procedure collects an `inventory` of the chunks in every copyset, and `writer_claims`, in which clients describe the
-volumes that they still have open. The rules in `volumes`, `snapshots`, `filesystems` and `pools`, which perform no I/O,
-reconcile these with the records. Anything that an administrator must review is stored as a finding
-(`state.restore_findings`).
+The procedure collects the `inventory` of every copyset, which has its segments and the facts of some volumes (see
+`mds.volumes.facts`). The rules in `volumes`, `segments`, `filesystems` and `pools`, which perform no I/O, turn these
+into records. The volumes come from the copysets alone, so all backups give the same result, and clients are never
+asked. Anything that an administrator must review is stored as a finding (`state.restore_findings`).
 
 A restore never reissues an ID or an epoch, and every step can be repeated after a crash.
 """

@@ -13,11 +13,11 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.clones import SEGMENTS_PER_ROUND, Clones
 from curve_storage.mds.snapshots.registry import Snapshots
-from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
 from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import RetireRequest
 
@@ -34,12 +34,19 @@ class SnapshotCleaner:
     """
 
     def __init__(
-        self, context: MdsContext, caller: CopysetCaller, cuts: Cuts, snapshots: Snapshots, clones: Clones
+        self,
+        context: MdsContext,
+        caller: CopysetCaller,
+        cuts: Cuts,
+        facts: FactRecorder,
+        snapshots: Snapshots,
+        clones: Clones,
     ) -> None:
         self._context = context
         self._tables = context.tables
         self._caller = caller
         self._cuts = cuts
+        self._facts = facts
         self._snapshots = snapshots
         self._clones = clones
         self.blocked: dict[int, str] = {}
@@ -55,8 +62,7 @@ class SnapshotCleaner:
     def _is_unfinished(self, entry: EntryRecord | None) -> bool:
         if entry is None or self._tables.is_removable(entry):
             return False
-        is_paused = (restore_findings.ROLLBACK, entry.id) in self._tables.findings
-        return bool(is_paused or entry.pending_clone or entry.flattening or entry.sent_cut_version != entry.cut_version)
+        return bool(entry.pending_clone or entry.flattening or entry.sent_cut_version != entry.cut_version)
 
     async def _attempt(self, volume: int) -> None:
         tables, is_done = self._tables, False
@@ -80,9 +86,6 @@ class SnapshotCleaner:
     async def _clean(self, volume: int) -> None:
         entries = self._tables.entries
         await self._clones.complete(volume, _TIMEOUT_SECONDS)
-        # A restore may have misjudged which data and snapshots are current, so nothing is freed until it is accepted.
-        if (restore_findings.ROLLBACK, volume) in self._tables.findings:
-            return
         async with self._context.locks.hold(volume):
             if volume not in entries or self._tables.is_removable(entries[volume]):
                 return
@@ -99,6 +102,8 @@ class SnapshotCleaner:
         entry = tables.entries.get(volume)
         if entry is None or entry.status != DELETING or entry.retired or entry.pending_clone:
             return
+        # A restore of the metadata must not bring the volume back without its data.
+        await self._facts.record(volume, _TIMEOUT_SECONDS)
         await self._retire(volume, tables.segments_of(volume).copy().values())
         async with context.locks.hold(volume):
             if (entry := tables.entries.get(volume)) is not None:

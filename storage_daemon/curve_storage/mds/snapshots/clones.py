@@ -38,6 +38,7 @@ from curve_storage.mds.volumes import chunk_ids, paths
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.objectstore.api import VOLUME_LABEL
@@ -75,6 +76,7 @@ class Clones:
         attachments: Attachments,
         allocations: ChunkAllocations,
         cuts: Cuts,
+        facts: FactRecorder,
         snapshots: Snapshots,
     ) -> None:
         self._context = context
@@ -85,6 +87,7 @@ class Clones:
         self._attachments = attachments
         self._allocations = allocations
         self._cuts = cuts
+        self._facts = facts
         self._snapshots = snapshots
         # The bytes on each disk of the clones that have been admitted but have no segments yet, by path.
         self._admitted: dict[str, Counter[int]] = {}
@@ -143,6 +146,8 @@ class Clones:
             if snapshot is None:
                 draft = SnapshotRecord(volume=volume, name=f"clone-{entry_id}", flushed=flushed, hidden=True)
                 (snapshot,) = await self._snapshots.take([draft], timeout)
+            # A restore of the metadata must not find the clone without its source.
+            await self._facts.record(volume, timeout)
             entry = EntryRecord(
                 id=entry_id, parent=parent.id, name=names[-1], owner=target.owner, created_ms=context.now_ms(),
                 size=size, poolset=source.poolset, labels=target.labels, iops=target.iops,
@@ -234,6 +239,8 @@ class Clones:
             entry = tables.entries.get(volume)
             if entry is None or (pending := entry.pending_clone) is None or entry.status == DELETING:
                 return
+            # From here on, a restore of the metadata completes the operation too.
+            await self._facts.record(volume, timeout)
             entry = await self._attachments.fence(entry, timeout)
             sources = tables.segments_at(pending.volume, pending.sn)
             async for indices in batches(sorted({*tables.segments_of(volume), *sources})):
@@ -243,11 +250,9 @@ class Clones:
             if entry.epoch > 1:
                 await self._caller.fence(volume, entry.epoch, copysets, timeout)
             await self._cuts.send(self._cuts.current(entry), copysets, timeout)
-            # After a restore of the metadata, the clone may be complete already and its source deleted.
-            if tables.snapshots[pending.volume][pending.sn].readable:
-                async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
-                    requests = _clone_requests(volume, pending, (sources[index] for index in indices))
-                    await self._caller.request_all(MessageType.CLONE, requests, timeout)
+            async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
+                requests = _clone_requests(volume, pending, (sources[index] for index in indices))
+                await self._caller.request_all(MessageType.CLONE, requests, timeout)
             empty = (segments[index] for index in segments if index not in sources)
             await self._allocations.announce(volume, empty, timeout)
             await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
@@ -257,8 +262,7 @@ class Clones:
     ) -> list[EtcdRecord]:
         """Return the missing records of these segments, in an order in which any prefix can be committed.
 
-        A segment that the snapshot lacks is replaced by an empty one instead of being dropped, so that the copysets
-        have evidence of the rollback if the metadata is restored from a backup.
+        A segment that the snapshot lacks is replaced by an empty one.
         """
         present, born = self._tables.segments_of(volume), chunk_ids.birth_of(pending.serial)
         records: list[EtcdRecord] = []

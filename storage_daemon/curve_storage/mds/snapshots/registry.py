@@ -1,10 +1,11 @@
 """Take, find and delete snapshots.
 
-A snapshot is taken under its volume's lock, in three steps:
+A snapshot is taken under its volume's lock, in four steps:
 
 1. The volume's new snapshot number is committed to etcd, with a pending cut of version v + 1 that lacks the snapshot.
 2. Every copyset commits a cut of version v that includes the snapshot.
 3. The snapshot's record is committed, and the cut is no longer pending.
+4. The volume's facts are recorded, so that a restore of the metadata keeps the snapshot.
 
 If the third step is never reached, the cleaner sends the pending cut, which removes the snapshot from the copysets.
 """
@@ -32,8 +33,9 @@ from curve_storage.mds.snapshots.flushes import Flushes
 from curve_storage.mds.snapshots.usage import SpaceMeter
 from curve_storage.mds.state.records import EntryRecord, SnapshotRecord
 from curve_storage.mds.state.store import MAX_CHANGES
-from curve_storage.mds.volumes import paths
+from curve_storage.mds.volumes import chunk_ids, paths
 from curve_storage.mds.volumes.cuts import Cut, Cuts
+from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 
@@ -56,6 +58,7 @@ class Snapshots:
         namespace: Namespace,
         sessions: Sessions,
         cuts: Cuts,
+        facts: FactRecorder,
         flushes: Flushes,
         meter: SpaceMeter,
     ) -> None:
@@ -64,6 +67,7 @@ class Snapshots:
         self._namespace = namespace
         self._sessions = sessions
         self._cuts = cuts
+        self._facts = facts
         self._flushes = flushes
         self._meter = meter
         self._names_being_taken: set[str] = set()
@@ -205,14 +209,19 @@ class Snapshots:
         """Take the snapshots, and store them with their number, size and time. The caller holds the volumes' locks."""
         context = self._context
         entries, snapshots, cuts = [], [], []
+        end_serial = await chunk_ids.reserve(context)
         # Equal times show that snapshots were taken together.
         now_ms = context.now_ms()
         for draft in drafts:
             entry = self._check_ready(draft.volume)
             sn, version = context.next_epoch(max(entry.sn, 1) - 1), context.next_epoch(entry.cut_version)
             entries.append(replace(entry, sn=sn + 1, cut_version=version + 1))
-            snapshots.append(replace(draft, sn=sn, size=entry.size, created_ms=now_ms))
+            snapshot = replace(draft, sn=sn, size=entry.size, created_ms=now_ms)
+            snapshots.append(replace(snapshot, first_serial=entry.first_serial, end_serial=end_serial))
             cuts.append(Cut(entry.id, version, sn + 1, [*self._cuts.current(entry).live, sn]))
+        if drafts[0].group:
+            group_cuts = tuple((each.id, each.cut_version) for each in entries)
+            snapshots = [replace(each, group_cuts=group_cuts) for each in snapshots]
         names = join_truncated([self._tables.snapshot_name(each) for each in snapshots])
         limit = min(timeout, context.config.fence_timeout)
         with self._reporting_failure(names):
@@ -243,6 +252,7 @@ class Snapshots:
         """Announce the volume's present number, because a copyset accepts only one further number from a writer."""
         entry = self._tables.entries[volume]
         if entry.sent_cut_version != entry.cut_version:
+            await self._facts.record(volume, timeout)
             await self._cuts.send(self._cuts.current(entry), self._tables.copysets_with_layers(volume), timeout)
 
     async def _cut_with_hold(self, cuts: Sequence[Cut]) -> None:
@@ -276,6 +286,7 @@ class Snapshots:
                 context.on_event("snapshot_deleted", {"snapshot": tables.snapshot_name(snapshot)})
                 await self.release_hidden(snapshot.volume)
         # The cleaner would do this too, but a restore of the metadata before then would bring the snapshot back.
+        await gather_all([self._facts.try_to_record(volume) for volume in volumes])
         with suppress(CurveError):
             await gather_all([self._cuts.synchronize(volume, _DELETE_TIMEOUT_SECONDS) for volume in volumes])
 

@@ -108,6 +108,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         sent_cut_version: The version whose contents all copysets of the volume are known to have.
         sources: The (volume ID, number) of each snapshot whose data the volume shares.
         pending_clone: The clone or rollback that must be completed before the volume can be used.
+        first_serial: The serial number of its last completed clone or rollback. None of its segments has a lower one.
         retired: The volume was purged, and the copysets have discarded the data that none of its snapshots includes.
         rollback_id: The ID of the last rollback request, which is used to recognize a retry.
     """
@@ -141,6 +142,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     origin: Origin | None = None
     sources: tuple[tuple[int, int], ...] = ()
     pending_clone: PendingClone | None = None
+    first_serial: int = 0
     flattening: bool = False
     retired: bool = False
     rollback_id: str = ""
@@ -157,7 +159,8 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     def without_pending_clone(self) -> EntryRecord:
         """Return the volume as it is after its clone or rollback has reached all copysets."""
         status = CREATED if self.status == CLONING else self.status
-        return msgspec.structs.replace(self, pending_clone=None, status=status)
+        serial = self.pending_clone.serial if self.pending_clone else self.first_serial
+        return msgspec.structs.replace(self, pending_clone=None, status=status, first_serial=serial)
 
     @property
     def key(self) -> str:
@@ -195,15 +198,11 @@ class SegmentRecord(EtcdRecord, frozen=True, kw_only=True):
         )
 
 
-NEVER_LIVE = 0
-"""The value of `HeldSegmentRecord.died` for a segment of an undone rollback, which belongs to no snapshot."""
-
-
 class HeldSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
     """A segment that a rollback has replaced. It is kept for the snapshots that include it.
 
     Attributes:
-        died: The volume's snapshot number when the segment was replaced, or `NEVER_LIVE`.
+        died: The volume's snapshot number when the segment was replaced.
         retired: The copysets have discarded the data that no snapshot includes.
     """
 
@@ -227,6 +226,9 @@ class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
         flushed: No write from before the snapshot can have remained in a node's cache.
         hidden: It exists only for the volumes that share its data.
         readable: It is part of the volume's cut. Otherwise the copysets keep only what its clones need.
+        first_serial: The volume's `first_serial` when the snapshot was taken.
+        end_serial: A serial number above those of its segments, and below those of all later ones.
+        group_cuts: The ID of each volume of its group, with the `sent_cut_version` that the group gave it.
     """
 
     volume: int
@@ -239,6 +241,9 @@ class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
     hidden: bool = False
     readable: bool = True
+    first_serial: int = 0
+    end_serial: int = 0
+    group_cuts: tuple[tuple[int, int], ...] = ()
 
     @property
     def key(self) -> str:
@@ -254,7 +259,7 @@ def unpack_ids(packed: bytes) -> tuple[int, ...]:
 
 
 class FreedSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
-    """A segment that a restore found to be out of use. Its chunks are deleted when the volume is removed."""
+    """A segment that is out of use. Its chunks are deleted when the volume is removed."""
 
     volume: int
     first_chunk: int
@@ -264,6 +269,25 @@ class FreedSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         return f"{PREFIX}freed/{self.volume:016x}/{self.first_chunk:016x}"
+
+
+class HomeRecord(EtcdRecord, frozen=True, kw_only=True):
+    """Where the facts of a volume are kept. See `volumes.facts`.
+
+    Attributes:
+        copysets: The (pool ID, copyset ID) of every copyset that may have a version of them.
+        version: The version that was last recorded.
+        digest: The hash of that version.
+    """
+
+    volume: int
+    copysets: tuple[tuple[int, int], ...] = ()
+    version: int = 0
+    digest: bytes = b""
+
+    @property
+    def key(self) -> str:
+        return f"{PREFIX}home/{self.volume:016x}"
 
 
 class SessionRecord(EtcdRecord, frozen=True, kw_only=True):
@@ -538,6 +562,7 @@ TABLES: dict[str, type[EtcdRecord]] = {
     "freed": FreedSegmentRecord,
     "held": HeldSegmentRecord,
     "snapshot": SnapshotRecord,
+    "home": HomeRecord,
     "session": SessionRecord,
     "chunkserver": ChunkServerRecord,
     "pool": PoolRecord,

@@ -6,93 +6,44 @@ The cluster is degraded until each finding is accepted with `curve metadata acce
 from __future__ import annotations
 
 from curve_storage.mds.state.records import FindingRecord
-from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.units import format_size
+from curve_storage.mds.state.tables import CopysetKey, Tables
 
 LOST_AND_FOUND = "/lost+found"
 """The directory for volumes whose path is unknown or taken."""
-VOLUME, TRASHED, FILESYSTEM = "volume_found", "volume_trashed", "filesystem_found"
-ROLLBACK = "rollback_found"
+VOLUME, FILESYSTEM = "volume_found", "filesystem_found"
+SKIPPED = _COPYSETS_SKIPPED, _CHUNKSERVERS_SKIPPED = "copysets_skipped", "chunkservers_skipped"
+"""The kinds of findings after which segments and facts may exist that the metadata lacks."""
 
 
-def volume_found(volume: int, path: str, *, claimed: bool) -> FindingRecord:
-    """Report a volume that was created after the backup.
+def has_skipped(tables: Tables) -> bool:
+    """Return whether a restore has skipped copysets whose data the administrator has not given up yet."""
+    return any(kind in SKIPPED for kind, _ in tables.findings)
 
-    `claimed` means that a client had the volume open and has supplied its path and size.
-    """
-    if claimed:
-        text = f"volume {volume} was created after the backup. It was recovered from its writer's information as {path}"
-    else:
-        text = (
-            f"volume {volume} was created after the backup, and is now {path}. Its name and size are unknown. To "
-            f"keep it: curve metadata adopt {volume} PATH --size SIZE. To remove it: curve volume delete {volume}"
-        )
+
+def volume_found(volume: int, path: str) -> FindingRecord:
+    text = (
+        f"volume {volume} is now {path}, because its path is taken, or was recorded only in copysets that were "
+        f"skipped. To keep it: curve metadata adopt {volume} PATH --size SIZE. To remove it: curve volume delete "
+        f"{volume}"
+    )
     return FindingRecord(kind=VOLUME, id=volume, message=text)
-
-
-def volume_grown(volume: int, path: str, size: int) -> FindingRecord:
-    text = (
-        f"{path} was extended after the backup. Its size is now {format_size(size)}, which covers all of its data. "
-        f"If it was larger, run: curve volume extend {volume} SIZE"
-    )
-    return FindingRecord(kind="volume_grown", id=volume, message=text)
-
-
-def snapshots_found(volume: int, path: str, count: int) -> FindingRecord:
-    text = (
-        f"{count} snapshots of {path} were taken after the backup. They are intact, but their names, groups and labels "
-        f"are unknown. To list them: curve snapshot list {volume}"
-    )
-    return FindingRecord(kind="snapshots_found", id=volume, message=text)
-
-
-def rollback_found(volume: int, path: str) -> FindingRecord:
-    text = (
-        f"{path} was rolled back, or its rollback was interrupted. None of its replaced data and deleted snapshots "
-        "is freed until this finding is accepted. If the metadata was restored before, check the volume's "
-        "contents first. If writes are missing, restore a backup from between the restores, or the one used before"
-    )
-    return FindingRecord(kind=ROLLBACK, id=volume, message=text)
-
-
-def attachment_lost(volume: int, path: str) -> FindingRecord:
-    text = (
-        f"{path} was used after the backup, but no node has claimed it. If a node is using it, attach it there "
-        "again. On Kubernetes, stop its pod until the VolumeAttachment is gone"
-    )
-    return FindingRecord(kind="attachment_lost", id=volume, message=text)
-
-
-def volume_trashed(volume: int, path: str) -> FindingRecord:
-    text = (
-        f"{path} is in the trash, but may have been recovered after the backup. It is kept until this finding "
-        f"is accepted. If it is needed, run: curve volume recover {volume}"
-    )
-    return FindingRecord(kind=TRASHED, id=volume, message=text)
-
-
-def chunks_nameless(chunks: int) -> FindingRecord:
-    text = (
-        f"{chunks} chunks were written after the backup, but their volume cannot be identified, so that volume LACKS "
-        "DATA. The chunks are kept. Restore a later backup, or check the contents of the volumes"
-    )
-    return FindingRecord(kind="chunks_nameless", id=0, message=text)
 
 
 def copysets_skipped(pool: int, names: str) -> FindingRecord:
     text = (
         f"copysets {names} did not respond and were skipped. Any volume may LACK DATA that it wrote to them after "
-        "the backup"
+        "the backup. Accepting this gives up that data. If they return first: curve metadata restore --in-place --force"
     )
-    return FindingRecord(kind="copysets_skipped", id=pool, message=text)
+    return FindingRecord(kind=_COPYSETS_SKIPPED, id=pool, message=text)
 
 
 def chunkservers_skipped(names: str) -> FindingRecord:
     text = (
         f"chunkservers {names} did not report and were skipped. If a copyset was added on them after the backup, any "
-        "volume may LACK DATA. If they return, run: curve metadata restore --in-place --force"
+        "volume may LACK DATA. Accepting this gives up that data. If they return first: curve metadata restore "
+        "--in-place --force"
     )
-    return FindingRecord(kind="chunkservers_skipped", id=0, message=text)
+    return FindingRecord(kind=_CHUNKSERVERS_SKIPPED, id=0, message=text)
 
 
 def pool_found(pool: int, name: str) -> FindingRecord:

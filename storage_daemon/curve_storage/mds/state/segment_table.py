@@ -45,13 +45,9 @@ def count_chunks(pool: int, copysets: bytes) -> tuple[tuple[CopysetKey, int], ..
 
 
 class VolumeSegments(Mapping[int, SegmentRecord]):
-    """The segments of one volume, by index.
+    """The segments of one volume, by index."""
 
-    Attributes:
-        newest_chunk: No segment has a higher first chunk.
-    """
-
-    __slots__ = ("_copysets", "_examined", "_newer", "_packed", "_volume", "newest_chunk")
+    __slots__ = ("_copysets", "_examined", "_newer", "_packed", "_volume")
 
     def __init__(self, volume: int) -> None:
         self._volume = volume
@@ -61,7 +57,6 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
         self._copysets: tuple[CopysetKey, ...] = ()
         self._examined = 0
         """The number of segments, from the start of `_packed`, that `_copysets` covers."""
-        self.newest_chunk = 0
 
     def __len__(self) -> int:
         return len(self._packed)
@@ -98,8 +93,6 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
             self._newer[record.index] = record
         elif self._newer:
             self._newer.pop(record.index, None)
-        if record.first_chunk > self.newest_chunk:
-            self.newest_chunk = record.first_chunk
 
     def remove(self, index: int) -> None:
         del self._packed[index]
@@ -115,12 +108,7 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
             if born_by is None or _IDENTITY.unpack_from(packed)[1] <= born_by
         }
         result._newer = {index: record for index, record in self._newer.items() if index in result._packed}
-        result.newest_chunk = self.newest_chunk
         return result
-
-    def first_chunks(self) -> list[int]:
-        """Return the ID of the first chunk of each segment."""
-        return [_IDENTITY.unpack_from(packed)[0] for packed in self._packed.values()]
 
     def count_chunks(self) -> Counter[CopysetKey]:
         """Return the number of chunks in each copyset."""

@@ -41,6 +41,7 @@ from curve_storage.mds.state.records import (
     FindingRecord,
     FreedSegmentRecord,
     HeldSegmentRecord,
+    HomeRecord,
     LevelRecord,
     MountRecord,
     PoolRecord,
@@ -89,6 +90,9 @@ class Tables:
     layered: set[int] = field(default_factory=set)
     # Those of them whose records, or whose clones, have changed. The snapshot cleaner removes what it has dealt with.
     changed_layered: set[int] = field(default_factory=set, compare=False)
+    homes: dict[int, HomeRecord] = field(default_factory=dict)
+    # The entries whose facts may have changed. The fact recorder removes what it has dealt with.
+    changed_facts: set[int] = field(default_factory=set, compare=False)
     sessions: dict[int, dict[str, SessionRecord]] = field(default_factory=dict)
     chunkservers: dict[int, ChunkServerRecord] = field(default_factory=dict)
     by_uuid: dict[str, int] = field(default_factory=dict)
@@ -127,7 +131,7 @@ class Tables:
     address_version: int = 0
     # For each chunkserver, increases whenever the membership of one of its copysets changes.
     versions: Tally[int] = field(default_factory=Tally)
-    # If this is set, it receives the ID of each volume whose entry, snapshots, segments or findings change.
+    # If this is set, it receives the ID of each volume whose entry, snapshots or segments change.
     changed_volumes: set[int] | None = field(default=None, compare=False)
 
     def find(self, record: EtcdRecord) -> EtcdRecord | None:
@@ -151,6 +155,8 @@ class Tables:
                 return self.held.get(number(volume), {}).get(number(first_chunk))
             case ["snapshot", volume, sn]:
                 return self.snapshots.get(number(volume), {}).get(number(sn))
+            case ["home", volume]:
+                return self.homes.get(number(volume))
             case ["session", volume, session]:
                 return self.sessions.get(number(volume), {}).get(session)
             case ["chunkserver", chunkserver]:
@@ -203,6 +209,8 @@ class Tables:
                 self.changed_layered.add(record.volume)
             case FreedSegmentRecord():
                 self.freed[record.volume, record.first_chunk] = record
+            case HomeRecord():
+                self.homes[record.volume] = record
             case SessionRecord():
                 self.sessions.setdefault(record.volume, {})[record.id] = record
             case PoolRecord() if record.deleted:
@@ -230,11 +238,15 @@ class Tables:
                 self.findings[record.kind, record.id] = record
 
     def _note_change(self, record: EtcdRecord) -> None:
+        if isinstance(record, EntryRecord):
+            self.changed_facts.add(record.id)
+        elif isinstance(record, (SnapshotRecord, SessionRecord)):
+            self.changed_facts.add(record.volume)
         if self.changed_volumes is not None:
             match record:
                 case SegmentRecord() | SnapshotRecord():
                     self.changed_volumes.add(record.volume)
-                case EntryRecord() | FindingRecord():
+                case EntryRecord():
                     self.changed_volumes.add(record.id)
 
     def remove(self, record: EtcdRecord) -> None:
@@ -242,6 +254,8 @@ class Tables:
         if isinstance(record, EntryRecord) and _is_deleted(record):
             self._count_deleted(self.segments_of(record.id).count_chunks().items(), -1)
         self._unindex(record)
+        if isinstance(record, EntryRecord):
+            self.changed_facts.discard(record.id)
 
     def _unindex(self, record: EtcdRecord) -> None:
         match record:
@@ -271,6 +285,8 @@ class Tables:
                     del self.segments[record.volume]
             case FreedSegmentRecord():
                 del self.freed[record.volume, record.first_chunk]
+            case HomeRecord():
+                del self.homes[record.volume]
             case SessionRecord():
                 volume_sessions = self.sessions[record.volume]
                 del volume_sessions[record.id]

@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from curve_storage import snapshot_space
 from curve_storage.aio.pacing import cooperatively
-from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, TRASH_ID, EntryRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.telemetry.claims import claim_of
@@ -261,8 +260,6 @@ class SpaceLedger:
             elif snapshot_need is Need.NONE and any(self._clones_of(entry.id)):
                 charged = entry.size
             shared = self._shared(entry)
-        elif (restore_findings.TRASHED, entry.id) in self._tables.findings:
-            charged = usage.stored
         elif snapshot_need is Need.IN_USE:
             reclaimable = 0 if self.is_purged(entry) else usage.unshared
             kept = max(0, usage.stored - usage.unshared - self._inherited(entry.id))

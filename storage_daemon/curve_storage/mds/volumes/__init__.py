@@ -2,7 +2,8 @@
 
 `namespace` and `paths` manage the directory tree and the trash, and `gc` removes deleted volumes. A volume is
 thin-provisioned in segments of 1 GiB, each of which consists of chunks that are stored in copysets (`segments`,
-`allocation`, `chunk_ids`, `chunk_allocations`). `cuts` tells the copysets which snapshots a volume has.
+`allocation`, `chunk_ids`, `chunk_allocations`). `cuts` tells the copysets which snapshots a volume has, and
+`facts` keeps a copy of its other records in them for a restore.
 
 A volume has at most one writer, identified by (epoch, generation). The epoch increases when the volume passes to
 another node (`attachment`, `node_liveness`), and the generation each time it is opened for writing (`sessions`). A new

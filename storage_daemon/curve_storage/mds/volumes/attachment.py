@@ -36,8 +36,7 @@ _ATTACHED_BY_LABEL = "attached-by"
 def attached_by(entry: EntryRecord) -> str:
     """Return the component that requested the volume's current attachment, or "" if that is unknown.
 
-    It is read from the label `attached-by`. The label includes the node name, because a restore of the metadata can
-    change the node and leave the label.
+    It is read from the label `attached-by`. The label includes the node name, so that it applies to no other node.
     """
     by, _, node = entry.labels.get(_ATTACHED_BY_LABEL, "").partition("@")
     return by if node == entry.attached_node else ""
@@ -144,10 +143,7 @@ class Attachments:
                         todo=f"Detach it first: curve volume detach {where}",
                     )
                 return await self.fence(entry, timeout)
-            # After a restore, the recorded node may have released the volume since the backup. Its attachment blocks
-            # other nodes only once it has opened the volume again.
-            unconfirmed = entry.attach_epoch and not entry.generation and not self._sessions.live_sessions(entry.id)
-            if entry.attached_node and not (force or (unconfirmed and self._is_older_than_restore(entry))):
+            if entry.attached_node and not force:
                 raise InUse(
                     f"the volume is attached to node {entry.attached_node}",
                     where=where,
@@ -160,9 +156,8 @@ class Attachments:
                 "labels": _labels(entry, by, node),
             }  # fmt: skip
             # A previous writer, on this or another node, must not write alongside the new one, so start a new epoch.
-            # That is unnecessary if nobody opened the volume for writing in this epoch, unless a restore may have lost
-            # the record of it.
-            if previous or entry.generation or self._is_older_than_restore(entry):
+            # That is unnecessary if nobody opened the volume for writing in this epoch.
+            if previous or entry.generation:
                 changes |= {"epoch": self._context.next_epoch(entry.epoch), "generation": 0}
             entry = msgspec.structs.replace(entry, **changes)
             await self._sessions.commit_epoch(entry)
@@ -292,8 +287,6 @@ class Attachments:
             entry = self._namespace.find_complete_volume(entry.id)
             check_node(entry, node)
             where = self._context.tables.path(entry)
-            if entry.epoch < epoch <= self._context.next_epoch(entry.epoch) and self._is_unused_since_restore(entry):
-                entry = await self._store(entry, epoch=epoch, generation=0, hosts=(), attach_epoch=0)
             self.check_epoch(entry, self._effective_epoch(entry, epoch, host))
             if write and entry.read_only_attach:
                 raise PermissionDenied(
@@ -316,22 +309,6 @@ class Attachments:
                 entry, write=write, client=client, opener=opener, attempt=attempt
             )
             return self._issue_token(entry, session)
-
-    def _is_unused_since_restore(self, entry: EntryRecord) -> bool:
-        """Return whether the volume predates the last restore and has neither segments nor sessions.
-
-        If such a volume was attached after the backup, no copyset has recorded the epoch of that attachment.
-        """
-        tables = self._context.tables
-        return (
-            self._is_older_than_restore(entry)
-            and not tables.segments.get(entry.id)
-            and not self._sessions.live_sessions(entry.id)
-        )
-
-    def _is_older_than_restore(self, entry: EntryRecord) -> bool:
-        cluster = self._context.tables.cluster
-        return cluster is not None and bool(cluster.restored_ms) and entry.created_ms < cluster.restored_ms
 
     def _effective_epoch(self, entry: EntryRecord, epoch: int, host: str) -> int:
         """Return the fencing epoch to validate for a client that opens a volume with `epoch`.

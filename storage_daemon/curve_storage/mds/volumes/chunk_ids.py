@@ -2,8 +2,8 @@
 
     segment serial number (37 bits) | segment index in the volume (18 bits) | chunk in segment (6 bits)
 
-The chunk file records which volume the chunk belongs to. All IDs stay below 2**62, so that code compiled with mypyc
-keeps them unboxed.
+The copyset records which volume the chunk belongs to. All IDs stay below 2**62, so that code compiled with mypyc keeps
+them unboxed.
 """
 
 from __future__ import annotations
@@ -13,8 +13,6 @@ from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS
 
 SERIAL = "segment"
 """The name of the counter of segment serial numbers."""
-RESTORED_SERIAL = "segment_at_restore"
-"""Name of the counter that separates the serial numbers before the last restore from those after it."""
 _SERIAL_UNIT = MAX_SEGMENTS * CHUNKS_PER_SEGMENT
 
 
@@ -33,16 +31,14 @@ def serial_of(chunk: int) -> int:
     return chunk // _SERIAL_UNIT
 
 
-async def reserve(context: MdsContext, index: int) -> int:
-    """Reserve the chunk IDs of a new segment and return the first one.
+async def reserve(context: MdsContext) -> int:
+    """Reserve a serial number that is higher than all earlier ones.
 
     The counter never falls behind the wall clock, so IDs that were issued just before a loss of metadata are not
     reused.
     """
     now = int(context.clock.wall())
-    return first_chunk(
-        await context.state.reserve(SERIAL, batch=256, floor=now << 5 if now < MAX_PLAUSIBLE_TIME else 0), index
-    )
+    return await context.state.reserve(SERIAL, batch=256, floor=now << 5 if now < MAX_PLAUSIBLE_TIME else 0)
 
 
 def birth_of(serial: int) -> int:
@@ -51,8 +47,5 @@ def birth_of(serial: int) -> int:
 
 
 async def reserve_for_clone(context: MdsContext, sn: int) -> int:
-    """Reserve one serial number for all segments of a clone or rollback, whose `birth_of` is at least `sn`.
-
-    The chunk IDs thereby tell a restore which snapshots were taken before a rollback and which after it.
-    """
+    """Reserve one serial number for all segments of a clone or rollback, whose `birth_of` is at least `sn`."""
     return await context.state.reserve(SERIAL, batch=256, minimum=context.next_epoch(sn - 1) << 5)

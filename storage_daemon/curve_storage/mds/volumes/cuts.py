@@ -14,6 +14,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import CutRequest, ReleaseRequest
 
@@ -31,9 +32,10 @@ class Cut:
 class Cuts:
     """Sends the cuts of volumes to their copysets. Methods raise Unavailable if a copyset does not answer in time."""
 
-    def __init__(self, context: MdsContext, caller: CopysetCaller) -> None:
+    def __init__(self, context: MdsContext, caller: CopysetCaller, facts: FactRecorder) -> None:
         self._context = context
         self._caller = caller
+        self._facts = facts
 
     def current(self, entry: EntryRecord) -> Cut:
         """Return the cut that the records describe. The caller must hold the volume's lock."""
@@ -41,6 +43,7 @@ class Cuts:
         return Cut(entry.id, entry.cut_version, entry.sn, live)
 
     async def send(self, cut: Cut, copysets: Iterable[CopysetKey], timeout: float, hold_ms: int = 0) -> None:
+        """Send a cut. The caller must have recorded the volume's facts since it last deleted a snapshot."""
         requests = {
             key: CutRequest(group_id(*key), cut.volume, cut.version, cut.sn, cut.live, hold_ms) for key in copysets
         }
@@ -60,6 +63,7 @@ class Cuts:
                 return
             cut = self.current(entry)
         # The lock is not held while waiting, so that an unreachable copyset does not block the volume's sessions.
+        await self._facts.record(volume, timeout)
         await self.send(cut, tables.copysets_with_layers(volume), timeout)
         async with context.locks.hold(volume):
             entry = tables.entries.get(volume)

@@ -22,6 +22,7 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view import trash
 from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
+from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
 
 CALL_TIMEOUT = 5.0
@@ -39,7 +40,8 @@ _MIN_FREE_FRACTION = 0.02
 class VolumeGarbageCollector:
     """Purges the trash and removes the volumes that are marked for removal."""
 
-    def __init__(self, context: MdsContext, namespace: Namespace) -> None:
+    def __init__(self, context: MdsContext, namespace: Namespace, facts: FactRecorder) -> None:
+        self._facts = facts
         self._context = context
         self._namespace = namespace
         self._turnstile = Turnstile()
@@ -123,7 +125,7 @@ class VolumeGarbageCollector:
         others = [*freed, *tables.held.get(entry.id, {}).values(), *tables.snapshots_of(entry.id)]
         async for records in batches(chain(segments.values(), others), MAX_CHANGES):
             await self._context.state.commit(delete=records)
-        async with self._context.locks.hold(entry.id):
+        async with self._context.locks.hold(entry.id), self._facts.removal(entry.id, CALL_TIMEOUT):
             present = self._context.tables.entries.get(entry.id)
             if present is not None:
                 sessions = list(self._context.tables.sessions.get(entry.id, {}).values())[: MAX_CHANGES - 1]

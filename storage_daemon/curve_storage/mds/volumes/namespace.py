@@ -19,7 +19,6 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
-from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID, EntryRecord
 from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import paths
@@ -396,16 +395,11 @@ class Namespace:
         return sum([await self.purge_volume(entry) for entry in old if entry.status != DELETING])
 
     async def purge_volume(self, entry: EntryRecord) -> bool:
-        """Mark a volume in the trash for removal. Return False if it has changed, or a restore's finding keeps it."""
+        """Mark a volume in the trash for removal. Return False if it has changed."""
         tables = self._context.tables
         async with self._context.locks.hold(entry.id):
             now = tables.entries.get(entry.id)
-            if (
-                now is None
-                or (now.parent, now.deleted_ms) != (TRASH_ID, entry.deleted_ms)
-                or now.status == DELETING
-                or (restore_findings.TRASHED, entry.id) in tables.findings
-            ):
+            if now is None or (now.parent, now.deleted_ms) != (TRASH_ID, entry.deleted_ms) or now.status == DELETING:
                 return False
             await self._context.state.commit(msgspec.structs.replace(now, status=DELETING))
             return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.reports import DiskState, OnlineState
@@ -12,6 +13,7 @@ from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, Weights
 from curve_storage.mds.volumes.attachment import Attachments, check_node
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, format_size
@@ -23,8 +25,8 @@ MAX_SAMPLED_COPYSETS = 256
 class Segments:
     """Looks up and allocates segments, the 1 GiB units in which volumes are provisioned.
 
-    A segment stays allocated when its data is discarded. A snapshot may include it, and a restore of the metadata would
-    mistake its successor for a rollback.
+    A segment stays allocated when its data is discarded. A snapshot may include it, and a restore of the metadata
+    relies on each index having one segment between two rollbacks.
 
     The `node` parameter of the methods is the node named in the caller's certificate; see `check_node`.
     """
@@ -37,8 +39,10 @@ class Segments:
         attachments: Attachments,
         allocations: ChunkAllocations,
         cuts: Cuts,
+        facts: FactRecorder,
     ) -> None:
         self._cuts = cuts
+        self._facts = facts
         self._allocations = allocations
         self._context = context
         self._namespace = namespace
@@ -47,11 +51,23 @@ class Segments:
         self._allocator = SegmentAllocator(context.rng)
 
     def get(self, volume: int, offset: int, node: str = "") -> SegmentRecord | None:
-        """Return the segment that contains `offset`, or None if it is not allocated."""
+        """Return the segment that contains `offset`, or None if it is not allocated.
+
+        Raises:
+            Unavailable: The segment may be in a copyset that a restore has skipped, and that has not been given up.
+        """
         entry = self._namespace.find_volume("", volume)
         check_node(entry, node)
         self._check_offset(entry, offset)
-        return self._context.tables.segments_of(volume).get(offset // SEGMENT_SIZE)
+        tables = self._context.tables
+        segment = tables.segments_of(volume).get(offset // SEGMENT_SIZE)
+        if segment is None and restore_findings.has_skipped(tables):
+            raise Unavailable(
+                f"cannot tell whether offset {offset} has data, because a restore of the metadata has skipped copysets",
+                where=tables.path(entry),
+                todo="Start their chunkservers and repeat the restore, or give up their data: curve metadata accept",
+            )
+        return segment
 
     async def allocate(
         self, volume: int, offset: int, *, session: str, epoch: int, timeout: float, node: str = ""
@@ -72,12 +88,13 @@ class Segments:
                 await self._fence_new(entry, sorted(set(copysets)), timeout)
                 if entry.sn:
                     limit = min(timeout, self._context.config.fence_timeout)
+                    await self._facts.record(volume, limit)
                     await self._cuts.send(self._cuts.current(entry), sorted(set(copysets)), limit)
                 segment = SegmentRecord(
                     volume=volume,
                     index=index,
                     pool=pool.id,
-                    first_chunk=await chunk_ids.reserve(self._context, index),
+                    first_chunk=chunk_ids.first_chunk(await chunk_ids.reserve(self._context), index),
                     copysets=pack_ids([copyset for _, copyset in copysets]),
                     born=entry.sn,
                 )

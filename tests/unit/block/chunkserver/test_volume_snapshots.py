@@ -31,7 +31,7 @@ from curve_storage.errors import (
     SnapshotGone,
 )
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
-from curve_storage.wire.inventory import CloneRange, InventoryRequest, VolumeCut
+from curve_storage.wire.inventory import InventoryRequest, SegmentPart
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.snapshots import ChunkChanges, LayerStatus, VolumeUsage
 from curve_storage.wire.token import snapshot_scope, volume_scope
@@ -372,9 +372,21 @@ async def test_inventory_reports_snapshots_and_unwritten_clones(port: Port) -> N
     await port.write(1, 0, 3)
     await port.clone(6, 100, 10)
     inventory = await build_inventory(port.node.machine, InventoryRequest(0))
-    assert inventory.cuts == [VolumeCut(VOLUME, 1, 11, [10]), VolumeCut(6, 0, 11, [])]
-    assert inventory.clones == [CloneRange(100, 2, 6, 11, 1, VOLUME, 10)]
-    assert sorted(memoryview(inventory.chunks).cast("Q")) == [1, 100, 101]
+    assert inventory.cuts == {VOLUME: (1, 11), 6: (0, 11)}
+    assert SegmentPart(6, 64, 3 << 36, 3 << 36) in inventory.segments
+    assert [part.written for part in inventory.segments if part.volume == VOLUME and part.written] == [1 << 1]
+
+
+async def test_copyset_keeps_the_newest_facts_until_their_volume_is_deleted(port: Port) -> None:
+    for version, facts in ((1, b"first"), (3, b"newest"), (2, b"delayed")):
+        await port.send(MessageType.FACTS, version=version, facts=facts)
+    machine = port.node.machine
+    await machine.checkpoint()
+    machine.load()
+    assert (await build_inventory(machine, InventoryRequest(0))).facts == {VOLUME: (3, b"newest")}
+    await port.send(MessageType.DELETE_VOLUME, chunks=[])
+    await port.send(MessageType.FACTS, version=4, facts=b"late")
+    assert not machine.facts
 
 
 async def test_chunk_show_decodes_a_layer_and_reports_a_corrupt_header(port: Port) -> None:

@@ -19,7 +19,7 @@ from curve_storage.system.atomic_file import seal, unseal
 
 FILE = "meta"
 MAGIC = b"CURVECPM"
-VERSION = 3
+VERSION = 4
 
 
 @dataclass(slots=True)
@@ -39,6 +39,7 @@ class CopysetMeta:
         writers: The result of `WriterTable.dump`.
         allocations: The result of `AllocationTable.dump`.
         layers: The result of `LayerTable.dump`.
+        facts: The version and the facts of each volume that has them in this copyset.
     """
 
     group: int
@@ -53,6 +54,7 @@ class CopysetMeta:
     writers: dict[str, Any] = field(default_factory=lambda: {"fences": {}, "writers": {}})
     allocations: dict[str, Any] = field(default_factory=lambda: {"chunks": b"", "volumes": b""})
     layers: dict[str, Any] = field(default_factory=dict)
+    facts: dict[int, tuple[int, bytes]] = field(default_factory=dict)
 
 
 def encode(meta: CopysetMeta) -> bytes:
@@ -70,6 +72,7 @@ def encode(meta: CopysetMeta) -> bytes:
         "writers": meta.writers,
         "allocations": meta.allocations,
         "layers": meta.layers,
+        "facts": meta.facts,
     }
     return seal(MAGIC, msgspec.msgpack.encode(body))
 
@@ -100,6 +103,7 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
             writers=state["writers"],
             allocations=state["allocations"],
             layers=state["layers"],
+            facts=msgspec.convert(state["facts"], dict[int, tuple[int, bytes]]),
         )
     except (KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
         raise Corruption(

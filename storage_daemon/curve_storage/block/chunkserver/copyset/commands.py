@@ -10,7 +10,7 @@ followed by:
 - DELETE_VOLUME: the volume, and the deleted volumes whose tombstones expire. The payload lists the chunk IDs.
 - ALLOCATE: nothing. The payload holds (chunk, volume) pairs.
 
-`layer_commands` describes the commands for snapshots and clones.
+`layer_commands` describes the commands for snapshots, clones and the facts of volumes.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ CLONE: Final = 11
 FLATTEN: Final = 12
 RETIRE: Final = 13
 MOVE: Final = 14
+FACTS: Final = 15
 
 PREFIX: Final = Struct("<BB")
 _FENCE: Final = Struct("<QQ")

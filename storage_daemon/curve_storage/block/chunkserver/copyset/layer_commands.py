@@ -1,4 +1,4 @@
-"""Encode and apply the Raft commands for snapshots and clones.
+"""Encode and apply the Raft commands for snapshots, clones and the facts of volumes.
 
 After the usual prefix (see `commands`), the header of MOVE holds the chunk, the source file and the target file (u64
 each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The other commands
@@ -19,6 +19,7 @@ from curve_storage.block.chunkserver.copyset.layer_table import ChunkFiles, Laye
 from curve_storage.block.chunkserver.copyset.writer_table import DELETED, WriterTable
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap, to_mask
 from curve_storage.errors import CurveError, PermissionDenied
+from curve_storage.wire.inventory import FactsRequest
 from curve_storage.wire.snapshots import CloneRequest, CutRequest, ReleaseRequest, RetireRequest, VolumeRequest
 
 
@@ -29,6 +30,7 @@ class LayeredCopyset(ChunkFiles, Protocol):
     writers: WriterTable
     allocations: AllocationTable
     holds: WriteHolds
+    facts: dict[int, tuple[int, bytes]]
 
 
 class Survey(msgspec.Struct):
@@ -38,7 +40,7 @@ class Survey(msgspec.Struct):
     chunks: list[int]
 
 
-Command = CutRequest | ReleaseRequest | CloneRequest | RetireRequest | VolumeRequest | Survey
+Command = CutRequest | ReleaseRequest | CloneRequest | RetireRequest | VolumeRequest | Survey | FactsRequest
 
 _TYPES: Final[dict[int, type[Command]]] = {
     commands.CUT: CutRequest,
@@ -47,6 +49,7 @@ _TYPES: Final[dict[int, type[Command]]] = {
     commands.RETIRE: RetireRequest,
     commands.FLATTEN: VolumeRequest,
     commands.SURVEY: Survey,
+    commands.FACTS: FactsRequest,
 }
 _CODES: Final = {kind: op for op, kind in _TYPES.items()}
 _MOVE: Final = Struct("<QQQ512s512s")
@@ -74,6 +77,10 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
     volume = command.volume
     if copyset.writers.epoch(volume) == DELETED:
         # A request that was delayed past the deletion of its volume must not leave entries behind.
+        return None
+    if isinstance(command, FactsRequest):
+        if command.version > copyset.facts.get(volume, (0, b""))[0]:
+            copyset.facts[volume] = command.version, command.facts
         return None
     cuts = layers.track(volume)
     match command:

@@ -116,6 +116,8 @@ class Copyset:
         self.writers = WriterTable()
         self.allocations = AllocationTable()
         self.layers = LayerTable()
+        self.facts: dict[int, tuple[int, bytes]] = {}
+        """What the MDS has recorded about volumes for a restore of its metadata, as (version, facts) by volume ID."""
         self.holds = WriteHolds()
         self.membership = Membership(voters=())
         self.leader = False
@@ -155,6 +157,7 @@ class Copyset:
         self.writers.restore(meta.writers)
         self.allocations.restore(meta.allocations)
         self.layers.restore(meta.layers)
+        self.facts = dict(meta.facts)
         for volume, cuts in self.layers.volumes.items():
             self.holds.set(volume, cuts.hold_ms)
         self.changes = change_index.load(self.path, self.group, meta.index, meta.term)
@@ -361,6 +364,7 @@ class Copyset:
             self.delete_files([chunk for chunk in chunk_ids if not (is_layer(chunk) or is_foreign(chunk, volume))])
             self.writers.delete(volume, expired)
             self.allocations.remove_volume(volume)
+            self.facts.pop(volume, None)
             return None
         if op == commands.ALLOCATE:
             pairs = commands.parse_allocate(payload)
@@ -553,6 +557,7 @@ class Copyset:
             writers=self.writers.dump(),
             allocations=self.allocations.dump(),
             layers=self.layers.dump(),
+            facts=dict(self.facts),
         )
 
     def checkpoint_policy(self) -> CheckpointPolicy | None:

@@ -34,10 +34,6 @@ class VolumeCuts(msgspec.Struct):
     older_chunks: set[int] | None = None
     stamps: list[tuple[int, bytes]] = []
 
-    def confirmed(self) -> list[int]:
-        """Return the snapshots that the MDS has announced."""
-        return [snapshot for snapshot in self.live if snapshot < self.confirmed_sn]
-
     @property
     def is_unannounced(self) -> bool:
         """Whether a writer has raised the sequence number, and no cut has confirmed it since."""

@@ -1,0 +1,154 @@
+"""Assign the segments in the copysets to a volume and its snapshots. This module performs no I/O.
+
+A segment is in its copysets before a client can learn of it, and its chunk IDs contain its index and a serial number
+that increases with each allocation. A clone or rollback replaces all segments of the volume, and the facts record its
+serial number. The volume therefore consists of the segments from `EntryRecord.first_serial` on, and a snapshot of those
+from its `first_serial` up to its `end_serial`.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from itertools import groupby, zip_longest
+
+from msgspec.structs import replace
+
+from curve_storage.mds.restore.inventory import VolumeTraces
+from curve_storage.mds.state.records import DELETING, EtcdRecord, HeldSegmentRecord, SegmentRecord, pack_ids
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.volumes import chunk_ids
+from curve_storage.mds.volumes.facts import VolumeFacts
+from curve_storage.units import CHUNKS_PER_SEGMENT
+from curve_storage.wire.inventory import SegmentPart
+
+
+def _serial(segment: SegmentRecord) -> int:
+    return chunk_ids.serial_of(segment.first_chunk)
+
+
+def _locate(parts: Mapping[CopysetKey, SegmentPart]) -> dict[int, CopysetKey]:
+    """Return the copyset of each allocated chunk of a segment, by its position."""
+    # A restore that skipped a copyset may have allocated a chunk a second time. The copyset with its data counts.
+    masks = [(key, part.allocated) for key, part in sorted(parts.items())]
+    masks += [(key, part.written) for key, part in sorted(parts.items()) if len(parts) > 1]
+    return {position: key for key, mask in masks for position in range(CHUNKS_PER_SEGMENT) if mask >> position & 1}
+
+
+class SegmentLayout:
+    """Computes the changes to the segment records of one volume, index by index.
+
+    Attributes:
+        puts: The records to store.
+        deletes: The records to delete first.
+        incomplete: The segments with chunks in a skipped copyset. Those chunks must be allocated in their new places.
+        is_ambiguous: An index has several segments without data, so the writer may know another one than was chosen.
+    """
+
+    def __init__(
+        self, tables: Tables, facts: VolumeFacts, traces: VolumeTraces, unreached: Collection[CopysetKey] | None
+    ) -> None:
+        """`unreached` is None unless copysets or chunkservers were skipped."""
+        self._tables, self._entry, self._traces, self._unreached = tables, facts.entry, traces, unreached
+        self._numbers = [each.sn for each in facts.snapshots]
+        self._firsts = [each.first_serial for each in facts.snapshots]
+        self._ends = [each.end_serial for each in facts.snapshots]
+        self._held: defaultdict[int, list[HeldSegmentRecord]] = defaultdict(list)
+        for held in tables.held.get(facts.entry.id, {}).values():
+            self._held[held.segment.index].append(held)
+        self._found: defaultdict[int, list[int]] = defaultdict(list)
+        for first in sorted(traces.found):
+            self._found[chunk_ids.index_of(first)].append(first)
+        self.puts: list[EtcdRecord] = []
+        self.deletes: list[EtcdRecord] = []
+        self.incomplete: list[SegmentRecord] = []
+        self.is_ambiguous = False
+
+    def indices(self) -> list[int]:
+        """Return the indices whose records may change: all after a rollback, or if the copysets lack a segment."""
+        entry, old, traces = self._entry, self._tables.entries.get(self._entry.id), self._traces
+        present, held = self._tables.segments_of(entry.id), self._tables.held.get(entry.id, ())
+        is_same = old is not None and (old.first_serial, old.pending_clone) == (entry.first_serial, entry.pending_clone)
+        if is_same and len(traces.has_data) == len(present) + len(held) + len(traces.found):
+            return sorted(self._found)
+        return sorted({*self._found, *self._held, *present})
+
+    def place(self, index: int) -> None:
+        """Add the changes for all segments that the volume has ever had at an index."""
+        tables, held = self._tables, self._held.get(index, [])
+        present = [each] if (each := tables.segments_of(self._entry.id).get(index)) else []
+        found = [self._rebuild(first) for first in self._found.get(index, ())]
+        segments = [*present, *(each.segment for each in held), *(each for each, is_usable in found if is_usable)]
+        if self._unreached is None:
+            # The backup can be newer than the disks, if all machines were reverted to snapshots.
+            segments = [each for each in segments if each.first_chunk in self._traces.has_data]
+        records = self._assign(sorted(segments, key=_serial))
+        records += [each.as_freed() for each, is_usable in found if not is_usable]
+        keys = {each.key for each in records}
+        recorded = [*present, *held, *(freed for each, _ in found if (freed := tables.find(each.as_freed())))]
+        self.deletes += [each for each in recorded if each.key not in keys]
+        self.puts += [each for each in records if tables.find(each) != each]
+
+    def _rebuild(self, first: int) -> tuple[SegmentRecord, bool]:
+        """Return a segment that the backup lacks, and whether a client can have learned of it."""
+        places = _locate(self._traces.found[first])
+        used = sorted(set(places.values()))
+        copysets = [places.get(position, used[position % len(used)])[1] for position in range(CHUNKS_PER_SEGMENT)]
+        after = bisect_right(self._ends, chunk_ids.serial_of(first))
+        segment = SegmentRecord(
+            volume=self._entry.id, index=chunk_ids.index_of(first), pool=used[0][0], first_chunk=first,
+            copysets=pack_ids(copysets), born=self._numbers[after] if after < len(self._numbers) else self._entry.sn,
+        )  # fmt: skip
+        if len(places) == CHUNKS_PER_SEGMENT:
+            return segment, True
+        if self._unreached is None or self._is_pending(segment):
+            return segment, self._is_pending(segment)
+        self.incomplete.append(segment)
+        return segment, True
+
+    def _is_pending(self, segment: SegmentRecord) -> bool:
+        return self._entry.pending_clone is not None and _serial(segment) >= self._entry.pending_clone.serial
+
+    def _is_current(self, segment: SegmentRecord) -> bool:
+        return _serial(segment) >= self._entry.first_serial
+
+    def _snapshots_with(self, segment: SegmentRecord) -> range:
+        """Return the positions of the snapshots whose range of serial numbers includes a segment."""
+        return range(bisect_right(self._ends, _serial(segment)), bisect_right(self._firsts, _serial(segment)))
+
+    def _has_data(self, segment: SegmentRecord) -> bool:
+        return self._traces.has_data.get(segment.first_chunk) or any(
+            (segment.pool, copyset) in (self._unreached or ()) for copyset in set(segment.copyset_ids())
+        )
+
+    def _assign(self, segments: list[SegmentRecord]) -> list[EtcdRecord]:
+        """Return the records for the segments of one index, which are given oldest first."""
+        records, used = list[EtcdRecord](), list[SegmentRecord]()
+        for segment in segments:
+            if self._is_pending(segment):
+                # The cleaner repeats the clone or rollback with the same chunk IDs, unless the volume was purged.
+                records += [segment.as_freed()] if self._entry.status == DELETING else []
+            elif self._is_current(segment) or self._snapshots_with(segment):
+                used.append(segment)
+            else:
+                records.append(HeldSegmentRecord(segment=segment, died=segment.born))
+        # Between two rollbacks, an index is allocated again only after a failure, which leaves a segment without data.
+        for (is_current, _), group in groupby(
+            used, lambda each: (self._is_current(each), self._snapshots_with(each).stop)
+        ):
+            rivals = list(group)
+            kept = [each for each in rivals if self._has_data(each)]
+            self.is_ambiguous |= is_current and len(rivals) > 1 and len(kept) != 1
+            kept = kept or rivals[-1:]
+            records += [each.as_freed() for each in rivals if each not in kept]
+            records += [self._record(each, successor) for each, successor in zip_longest(kept, kept[1:])]
+        return records
+
+    def _record(self, segment: SegmentRecord, successor: SegmentRecord | None) -> EtcdRecord:
+        if successor is None and self._is_current(segment):
+            return segment
+        snapshots = self._snapshots_with(segment)
+        held = HeldSegmentRecord(segment=segment, died=self._numbers[snapshots[-1]] + 1 if snapshots else segment.born)
+        # Only a skipped copyset can lead to a successor. No known rollback has replaced the data, so it is not retired.
+        return held if successor is None else replace(held, died=min(held.died, successor.born), retired=True)

@@ -1,0 +1,224 @@
+"""Keep a copy of each volume's records in the copysets, from which a restore of the metadata rebuilds them.
+
+A volume's *facts* are its entry, its path, its snapshots and its writer's session. Its segments are not among them,
+because the copysets know their own chunks. The facts go to two copysets, the volume's *homes*, and another one steps in
+if neither answers. A restore asks all copysets and takes the highest version.
+
+The facts are recorded after the change in etcd, but before anything relies on it: before a cut or a clone reaches a
+copyset, and before a client is told that it may write. The newest facts therefore always describe a state in which the
+MDS could have crashed, and a restore continues from there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import math
+import zlib
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+
+import msgspec
+from msgspec.structs import replace
+
+from curve_storage.aio.pacing import batches
+from curve_storage.aio.tasks import gather_all
+from curve_storage.errors import CurveError, Unavailable
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.state import records, restore_findings
+from curve_storage.mds.state.locks import KeyedLocks
+from curve_storage.mds.state.records import EntryRecord, HomeRecord, SessionRecord, SnapshotRecord
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.wire.inventory import FactsRequest
+from curve_storage.wire.messages import MessageType, group_id
+
+VERSION = "facts"
+"""The name of the counter of the facts' versions."""
+INTERVAL_SECONDS = 1.0
+COPIES = 2
+_MAX_HOMES = 8
+_CANDIDATES = 32
+"""How many available copysets are compared in order to find a home on other disks."""
+_TIMEOUT_SECONDS = 1.0
+_RETRY_SECONDS = 0.1
+_CONCURRENT_VOLUMES = 8
+_VOLUMES_PER_RUN = 400
+
+
+@dataclass(slots=True)
+class VolumeFacts:
+    """The records of one volume, except for its segments. `snapshots` has the oldest first."""
+
+    entry: EntryRecord
+    path: str
+    snapshots: list[SnapshotRecord]
+    writers: list[SessionRecord]
+
+    @classmethod
+    def of(cls, tables: Tables, entry: EntryRecord) -> VolumeFacts:
+        """Return the facts of a volume as the tables have them."""
+        writers = [each for _, each in sorted(tables.sessions.get(entry.id, {}).items()) if each.write]
+        return cls(entry, tables.path(entry), tables.snapshots_of(entry.id), writers)
+
+    def encode(self) -> bytes:
+        pairs = [(each.key, records.encode(each)) for each in (self.entry, *self.snapshots, *self.writers)]
+        return zlib.compress(msgspec.msgpack.encode((self.path, pairs)), 1)
+
+    @classmethod
+    def decode(cls, data: bytes) -> VolumeFacts:
+        """Decode the result of `encode`. Errors are as for `records.decode`."""
+        path, pairs = msgspec.msgpack.decode(zlib.decompress(data))
+        entry, *others = (records.decode(key, value) for key, value in pairs)
+        assert isinstance(entry, EntryRecord)
+        snapshots = [each for each in others if isinstance(each, SnapshotRecord)]
+        return cls(entry, path, snapshots, [each for each in others if isinstance(each, SessionRecord)])
+
+
+def digest_of(facts: bytes) -> bytes:
+    """Return the hash by which a change of a volume's encoded facts is recognized."""
+    return hashlib.blake2b(facts, digest_size=16).digest()
+
+
+class FactRecorder:
+    """Sends the facts of volumes to their homes. Callers may hold the volume's lock, but need not."""
+
+    def __init__(self, context: MdsContext, caller: CopysetCaller) -> None:
+        self._context = context
+        self._tables = context.tables
+        self._caller = caller
+        self._locks = KeyedLocks()
+        # The digest of what this term has recorded for each volume. It is empty while the outcome is unknown.
+        self._recorded: dict[int, bytes] = {}
+        self._deleted_pools = -1
+
+    async def record(self, volume: int, timeout: float) -> None:
+        """Return once a copyset has committed the volume's present facts, or raise Unavailable."""
+        clock, timeout = self._context.clock, min(timeout, self._context.config.fence_timeout)
+        deadline, silent = clock.monotonic() + timeout, set[CopysetKey]()
+        for _ in range(math.ceil(timeout / _RETRY_SECONDS)):
+            if await self._attempt(volume, max(_TIMEOUT_SECONDS, (deadline - clock.monotonic()) / 2), silent):
+                return
+            if clock.monotonic() >= deadline:
+                break
+            await asyncio.sleep(_RETRY_SECONDS)
+        raise Unavailable(
+            "cannot record the change of the volume on the chunkservers: no copyset of its poolset answers",
+            where=f"volume {volume}",
+            todo="Start the chunkservers that `curve status` reports as down, then retry the request",
+        )
+
+    async def try_to_record(self, volume: int) -> None:
+        """Record a change on which no data depends. If no copyset answers, `run_once` records it later."""
+        with suppress(CurveError):
+            await self._attempt(volume, _TIMEOUT_SECONDS, set())
+
+    async def run_once(self) -> None:
+        """Record the changes that no request has recorded, such as those of background work or of an earlier leader."""
+        tables, changed = self._tables, self._tables.changed_facts
+        # A directory is part of many paths, and a deleted pool takes homes with it.
+        directories = [each for each in changed if each in tables.entries and tables.entries[each].directory]
+        if directories or self._deleted_pools != len(tables.deleted_pools):
+            self._deleted_pools = len(tables.deleted_pools)
+            changed.update(tables.entries)
+            changed.difference_update(each.id for each in tables.entries.values() if each.directory)
+        # A random choice keeps the volumes of an unavailable poolset from holding up the others.
+        chosen = sorted(changed)
+        if len(chosen) > _VOLUMES_PER_RUN:
+            chosen = self._context.rng.sample(chosen, _VOLUMES_PER_RUN)
+        async for volumes in batches(chosen, _CONCURRENT_VOLUMES):
+            await gather_all([self._catch_up(volume) for volume in volumes])
+
+    async def _catch_up(self, volume: int) -> None:
+        self._tables.changed_facts.discard(volume)
+        is_done, silent = False, set[CopysetKey]()
+        try:
+            is_done = await self._attempt(volume, _TIMEOUT_SECONDS, silent, trust_etcd=True) or (
+                bool(silent) and await self._attempt(volume, _TIMEOUT_SECONDS, silent)
+            )
+        finally:
+            if not is_done:
+                self._tables.changed_facts.add(volume)
+
+    async def _attempt(self, volume: int, timeout: float, silent: set[CopysetKey], *, trust_etcd: bool = False) -> bool:
+        """Send the facts unless they are recorded, and return whether they are now. Add failed homes to `silent`.
+
+        The digest in etcd spares a new leader from sending the facts of all volumes. Only background work trusts it,
+        because the previous leader may have sent other facts just before it crashed.
+        """
+        context, tables = self._context, self._tables
+        async with self._locks.hold(volume):
+            entry = tables.entries.get(volume)
+            if entry is None or entry.directory or not context.pools_of(entry.poolset):
+                return True
+            facts, home = VolumeFacts.of(tables, entry).encode(), tables.homes.get(volume, HomeRecord(volume=volume))
+            digest, homes = digest_of(facts), tuple(key for key in home.copysets if key in tables.copysets)
+            if homes == home.copysets and digest == self._recorded.get(volume, home.digest if trust_etcd else b""):
+                return True
+            if not (targets := self._choose(entry, homes, silent)):
+                silent.clear()
+                return False
+            self._recorded[volume] = b""
+            # A home is stored before it is used, so that the removal of the volume finds it.
+            if (homes := tuple(dict.fromkeys((*homes, *targets)))) != home.copysets:
+                await context.state.commit(home := replace(home, copysets=homes, digest=b""))
+            version = await context.state.reserve(VERSION, floor=context.next_epoch(0) * 1_000_000)
+            answers = await gather_all([self._send(key, volume, version, facts, timeout) for key in targets])
+            silent.update(key for key, answered in zip(targets, answers, strict=True) if not answered)
+            if not any(answers):
+                return False
+            if digest != home.digest:
+                await context.state.commit(replace(home, version=version, digest=digest))
+            self._recorded[volume] = digest
+            return True
+
+    async def _send(self, key: CopysetKey, volume: int, version: int, facts: bytes, timeout: float) -> bool:
+        request = msgspec.msgpack.encode(FactsRequest(group_id(*key), volume, version, facts))
+        with suppress(CurveError):
+            await self._caller.request(key, MessageType.FACTS, request, timeout)
+            return True
+        return False
+
+    def _choose(
+        self, entry: EntryRecord, homes: tuple[CopysetKey, ...], silent: Collection[CopysetKey]
+    ) -> list[CopysetKey]:
+        """Return the copysets to send to: the homes that are available, or new ones that share the fewest disks."""
+        tables = self._tables
+        chosen = [key for key in homes if key not in silent and self._is_available(key)][:COPIES]
+        if (chosen and len(homes) >= COPIES) or len(homes) >= _MAX_HOMES:
+            return chosen
+        # New facts would supersede those in a skipped copyset, and the next cut would delete the snapshots in them.
+        if entry.id in tables.homes and restore_findings.has_skipped(tables):
+            return chosen
+        keys = [key for pool in self._context.pools_of(entry.poolset) for key in tables.pool_copysets.get(pool.id, ())]
+        candidates = []
+        for step in range(len(keys)):
+            if (key := keys[(entry.id + step) % len(keys)]) not in homes and self._is_available(key):
+                candidates.append(key)
+                if len(candidates) == _CANDIDATES:
+                    break
+        while candidates and len(chosen) < COPIES:
+            disks = {member for key in chosen for member in tables.copysets[key].members}
+            chosen.append(min(candidates, key=lambda key: len(disks.intersection(tables.copysets[key].members))))
+            candidates.remove(chosen[-1])
+        return chosen
+
+    def _is_available(self, key: CopysetKey) -> bool:
+        """Return whether a copyset can commit. Its members have then also confirmed that the metadata is current."""
+        record = self._tables.copysets.get(key)
+        return record is not None and self._context.monitor.is_available(record, self._context.clock.monotonic())
+
+    @asynccontextmanager
+    async def removal(self, volume: int, timeout: float) -> AsyncIterator[None]:
+        """Delete a volume's facts from its homes, and record no more while the caller deletes the volume's entry.
+
+        An unavailable home is left out, because it may be lost. The others remember that the volume was deleted.
+        """
+        async with self._locks.hold(volume):
+            if (home := self._tables.homes.get(volume)) is not None:
+                available = [key for key in home.copysets if self._is_available(key)]
+                await gather_all([self._caller.delete(volume, key, [], timeout) for key in available])
+                await self._context.state.commit(delete=[home])
+            yield
+            self._recorded.pop(volume, None)
