@@ -197,7 +197,7 @@ class SnapshotBench:
             client = BackupClient(self._client.mds, None)
             request = backups_pb2.CreateBackupRequest(volume=mds_pb2.VolumeRef(path=_VOLUME), name=name)
             await client.wait((await client.rpc.Create(request)).id)
-            files = Path(self._layout.state.backup_store).rglob("*")
+            files = Path(self._layout.state.backup_store).glob("volume-backups/*/*")
             return sum(path.stat().st_size for path in files if path.is_file())
 
         full = self._wait(back_up("full"))

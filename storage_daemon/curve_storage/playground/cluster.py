@@ -17,6 +17,7 @@ from pathlib import Path
 
 from grpc.aio import AioRpcError
 
+from curve_storage import keyring
 from curve_storage.client.backups import BackupClient
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.objectstore import location
@@ -74,6 +75,7 @@ class PlaygroundOptions:
         metaservers: The number of metaservers that `files` adds, and of their copysets.
         snapshotclone: Add the snapshotclone service. The commands always set it. Tests may run their own instances.
         backup_store: Run that service with this directory or s3:// location for backups. `down` never deletes it.
+        encryption_keys: The file with the keyring that encrypts the backups.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.
@@ -89,6 +91,7 @@ class PlaygroundOptions:
     metaservers: int = METASERVERS
     snapshotclone: bool = False
     backup_store: str | None = None
+    encryption_keys: Path | None = None
     places: Mapping[str, state.Place] | None = None
     file_cache: Mapping[str, bool | float | str] | None = None
     fs_worker: Mapping[str, int | float | str] | None = None
@@ -265,8 +268,13 @@ class Playground:
             known.file_cache = dict(options.file_cache)
         if options.fs_worker is not None:
             known.fs_worker = dict(options.fs_worker)
-        if options.backup_store and (store := _prepare_backup_store(options.backup_store)) != known.backup_store:
-            known.backup_store = store
+        store = _prepare_backup_store(options.backup_store) if options.backup_store else known.backup_store
+        keys = known.encryption_keys
+        if options.encryption_keys is not None:
+            keyring.load(options.encryption_keys)
+            keys = str(options.encryption_keys.absolute())
+        if (store, keys) != (known.backup_store, known.encryption_keys):
+            known.backup_store, known.encryption_keys = store, keys
             if service := known.identity("snapshotclone"):
                 terminate([service])
         known.snapshotclone |= options.snapshotclone or bool(known.backup_store)

@@ -301,6 +301,7 @@ class PlaygroundLayout:
             "mds": self.mds_addresses,
             "etcd": {"endpoints": [self.address("etcd.client")]},
             "store": {"location": self.state.backup_store} if self.state.backup_store else None,
+            "encryption_keys": self.state.encryption_keys or None,
             "rest": {"listen": self.address("snapshotclone.rest"), "users": str(self.rest_users)},
         }
 

@@ -117,6 +117,9 @@ def up(
             "The S3 endpoint and credentials come from the AWS variables of the environment.",
         ),
     ] = None,
+    encryption_keys: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Encrypt backups with this keyring; see `curve key generate`.")
+    ] = None,
     timeout: Annotated[float, typer.Option(help="Seconds to wait for the cluster to become healthy.")] = 90.0,
 ) -> None:
     """Start a local cluster (etcd, three MDSs, chunkservers and the other daemons) and wait until it is healthy.
@@ -132,6 +135,7 @@ def up(
         files=files,
         snapshotclone=True,
         backup_store=backups,
+        encryption_keys=encryption_keys,
     )
     playground, steps = _playground(directory)
     try:
