@@ -432,6 +432,23 @@ spec:
                 required:
                 - s3
                 type: object
+              encryption:
+                description: Keys for backups. Without it, they are not encrypted
+                properties:
+                  secretName:
+                    description: Existing Secret whose key keys.json holds the output of `curve key generate`. Keep
+                      a copy of it outside the cluster
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                  allowPlainBackups:
+                    default: false
+                    description: Accept backups that are not encrypted, which whoever can write to the bucket can
+                      forge
+                    type: boolean
+                required:
+                - secretName
+                type: object
               snapShotClone:
                 description: The service that makes backups and copies volumes. It always runs
                 properties:

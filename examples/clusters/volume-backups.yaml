@@ -14,6 +14,8 @@ spec:
       path: curve
       endpoint: https://s3.example.com
       secretRef: {name: backup-keys}  # Contains AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  encryption:
+    secretName: curve-keys  # See docs/how-to/encrypt-backups.md.
   metaserver: {}  # Needed only for shared file systems.
   storage:
     nodeSelector: {}  # Selects all nodes.

@@ -1,4 +1,4 @@
-"""The model of `spec.backup`, the target of all backups."""
+"""The models of `spec.backup`, the target of all backups, and of `spec.encryption`, their keys."""
 
 from __future__ import annotations
 
@@ -20,3 +20,18 @@ class Backup(ApiModel):
 
     s3: S3Bucket = Field(description="S3 bucket outside this cluster")
     metadata: MetadataBackups = MetadataBackups()
+
+
+class Encryption(ApiModel):
+    """The keyring that encrypts and authenticates all backups."""
+
+    secret_name: str = Field(
+        min_length=1,
+        max_length=253,
+        description="Existing Secret whose key keys.json holds the output of `curve key generate`. Keep a copy of it "
+        "outside the cluster",
+    )
+    allow_plain_backups: bool = Field(
+        default=False,
+        description="Accept backups that are not encrypted, which whoever can write to the bucket can forge",
+    )

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from curve_operator.api.backup import Backup
+from curve_operator.api.backup import Backup, Encryption
 from curve_operator.api.base import (
     ABSOLUTE_PATH,
     IMAGE,
@@ -533,6 +533,9 @@ class ClusterSpec(ApiModel):
     backup: Backup | None = Field(
         default=None,
         description="Target for the backups of volumes and shared files. The metadata is backed up to it automatically",
+    )
+    encryption: Encryption | None = Field(
+        default=None, description="Keys for backups. Without it, they are not encrypted"
     )
     snap_shot_clone: SnapShotClone | None = Field(
         default=None, description="The service that makes backups and copies volumes. It always runs"

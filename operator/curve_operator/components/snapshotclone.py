@@ -20,6 +20,7 @@ from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_rollout
+from curve_storage import keyring
 from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 NAME = "snapshotclone"
@@ -32,9 +33,9 @@ _FILE = f"{NAME}.yaml"
 
 
 def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
-    """Parse `spec.snapShotClone` and `spec.backup`."""
+    """Parse `spec.snapShotClone`, `spec.backup` and `spec.encryption`."""
     section = reader.spec.snap_shot_clone or SnapShotClone()
-    backup = reader.spec.backup
+    backup, encryption = reader.spec.backup, reader.spec.encryption
     s3 = backup.s3 if backup else None
     if section.port == section.http_port:
         reader.problems.append(f"snapShotClone.port and snapShotClone.httpPort are both {section.port}: give two ports")
@@ -48,6 +49,8 @@ def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
         store_options={key: value for key, value in options.items() if value},
         credentials_secret=s3.secret_ref.name if s3 and s3.secret_ref else "",
         metadata=backup.metadata if backup else MetadataBackups(),
+        keys_secret=encryption.secret_name if encryption else "",
+        allow_plain_backups=bool(encryption and encryption.allow_plain_backups),
         users_secret=section.rest_users_secret or "",
         account=section.service_account_name or "default",
         bytes_per_second=section.bytes_per_second or "",
@@ -92,7 +95,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         # Whoever adds a bucket waits for this condition, so pods without that bucket must not satisfy it.
         plan.conditions.append(ConditionUpdate(CONDITION, None, "Updating", "the pods have the previous settings"))
         return Progress(True, False)
-    secrets = " and ".join(filter(None, (desired.credentials_secret, desired.users_secret)))
+    secrets = " and ".join(filter(None, (desired.credentials_secret, desired.keys_secret, desired.users_secret)))
     hint = f"if the pods do not start, check that Secret {secrets} exists" if secrets and not ready else ""
     report_readiness(plan, observed, CONDITION, NAME, "snapshotclone pods", ready, desired.count, ready > 0, hint)
     return Progress(ready > 0, done)
@@ -146,6 +149,7 @@ def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
         secrets={
             "etcd-tls": mds.etcd_secret(settings),
             "s3": desired.credentials_secret,
+            "keys": desired.keys_secret,
             "users": desired.users_secret,
         },
     )
@@ -167,6 +171,9 @@ def _configuration(settings: ClusterSettings, desired: SnapshotCloneSettings, en
         config["metadata"] = {"interval": desired.metadata.interval_seconds, "keep": desired.metadata.keep}
         if desired.credentials_secret:
             config["store"]["credentials"] = "/etc/curve-s3"
+    if desired.keys_secret:
+        config["encryption_keys"] = f"/etc/curve-keys/{keyring.SECRET_KEY}"
+        config["allow_plain_backups"] = desired.allow_plain_backups
     if desired.users_secret:
         config["rest"] = {"listen": f"0.0.0.0:{desired.rest_port}", "users": "/etc/curve-users"}
     if desired.bytes_per_second:

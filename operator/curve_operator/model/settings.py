@@ -149,6 +149,8 @@ class SnapshotCloneSettings:
     store_options: dict[str, str]
     credentials_secret: str
     metadata: MetadataBackups
+    keys_secret: str
+    allow_plain_backups: bool
     users_secret: str
     account: str
     bytes_per_second: str

@@ -404,7 +404,7 @@ class ListBackupsRequest(_message.Message):
     """The last ID of the previous page."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Each must be a label of the backup or of its volume."""
+        """Each must be a label of the backup or of its volume. Unreadable backups match."""
 
     def __init__(
         self,
@@ -708,6 +708,61 @@ class BackupStatus(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupStatus: _TypeAlias = BackupStatus  # noqa: Y015
+
+@_typing.final
+class KeyUse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    ACTIVE_FIELD_NUMBER: _builtins.int
+    BACKUPS_FIELD_NUMBER: _builtins.int
+    METADATA_BACKUPS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """Empty for backups that are not encrypted."""
+    active: _builtins.bool
+    backups: _builtins.int
+    metadata_backups: _builtins.int
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        active: _builtins.bool = ...,
+        backups: _builtins.int = ...,
+        metadata_backups: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "backups", b"backups", "key", b"key", "metadata_backups", b"metadata_backups"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyUse: _TypeAlias = KeyUse  # noqa: Y015
+
+@_typing.final
+class ListKeysReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    UNREADABLE_FIELD_NUMBER: _builtins.int
+    unreadable: _builtins.int
+    """The backups of either kind that cannot be read, and so may need any key."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyUse]:
+        """All keys of the keyring."""
+
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[Global___KeyUse] | None = ...,
+        unreadable: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "unreadable", b"unreadable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListKeysReply: _TypeAlias = ListKeysReply  # noqa: Y015
 
 @_typing.final
 class LocateReply(_message.Message):

@@ -45,6 +45,11 @@ class BackupsStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_backups__pb2.BackupStatus.FromString,
                 _registered_method=True)
+        self.ListKeys = channel.unary_unary(
+                '/curve.backups.v1.Backups/ListKeys',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_backups__pb2.ListKeysReply.FromString,
+                _registered_method=True)
         self.Create = channel.unary_unary(
                 '/curve.backups.v1.Backups/Create',
                 request_serializer=curve__storage_dot_proto_dot_backups__pb2.CreateBackupRequest.SerializeToString,
@@ -114,6 +119,12 @@ class BackupsServicer:
     def BackUpMetadata(self, request, context):
         """Returns when the backup is complete.
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListKeys(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -198,6 +209,11 @@ def add_BackupsServicer_to_server(servicer, server):
                     servicer.BackUpMetadata,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
                     response_serializer=curve__storage_dot_proto_dot_backups__pb2.BackupStatus.SerializeToString,
+            ),
+            'ListKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListKeys,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_backups__pb2.ListKeysReply.SerializeToString,
             ),
             'Create': grpc.unary_unary_rpc_method_handler(
                     servicer.Create,
@@ -309,6 +325,33 @@ class Backups:
             '/curve.backups.v1.Backups/BackUpMetadata',
             curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
             curve__storage_dot_proto_dot_backups__pb2.BackupStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Backups/ListKeys',
+            curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_backups__pb2.ListKeysReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,6 +38,7 @@ class BackupsStub:
     GetStatus: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.BackupStatus]
     BackUpMetadata: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.BackupStatus]
     """Returns when the backup is complete."""
+    ListKeys: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.ListKeysReply]
     Create: _grpc.UnaryUnaryMultiCallable[_backups_pb2.CreateBackupRequest, _backups_pb2.Backup]
     Get: _grpc.UnaryUnaryMultiCallable[_backups_pb2.BackupRef, _backups_pb2.Backup]
     List: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsReply]
@@ -58,6 +59,7 @@ class BackupsAsyncStub(BackupsStub):
     GetStatus: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.BackupStatus]  # type: ignore[assignment]
     BackUpMetadata: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.BackupStatus]  # type: ignore[assignment]
     """Returns when the backup is complete."""
+    ListKeys: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.ListKeysReply]  # type: ignore[assignment]
     Create: _aio.UnaryUnaryMultiCallable[_backups_pb2.CreateBackupRequest, _backups_pb2.Backup]  # type: ignore[assignment]
     Get: _aio.UnaryUnaryMultiCallable[_backups_pb2.BackupRef, _backups_pb2.Backup]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsReply]  # type: ignore[assignment]
@@ -87,6 +89,13 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.BackupStatus, _abc.Awaitable[_backups_pb2.BackupStatus]]:
         """Returns when the backup is complete."""
+
+    @_abc_1.abstractmethod
+    def ListKeys(
+        self,
+        request: _mds_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.ListKeysReply, _abc.Awaitable[_backups_pb2.ListKeysReply]]: ...
 
     @_abc_1.abstractmethod
     def Create(

@@ -64,8 +64,6 @@ async def upload(source: Source, run: TaskRun) -> None:
             if await run.patiently(_find_unusable, run, index):
                 await uploader.write_checkpoint()
                 raise _lost_upload(run)
-            if bool(index.header.key) != bool(repository.sealer.active_key):
-                raise Aborted("encryption was turned on or off during the upload, which will be repeated")
             await run.save(has_index=True)  # A deposed instance stops here.
             await run.patiently(repository.write_index, index)
             if (index := await run.patiently(_read_own_index, run)) is None:

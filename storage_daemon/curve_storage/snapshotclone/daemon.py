@@ -78,7 +78,8 @@ class SnapshotCloneDaemon:
             self._store_options.clear()
             self._store_options.update(options)
         if self._repository is not None:
-            self._repository.sealer = config.read_sealer()
+            # Turning encryption on or off needs a restart, because an upload cannot change between the two.
+            self._repository.sealer = self._config.read_sealer()
 
     def ready(self) -> str | None:
         """Return why this instance could not run tasks, or None."""

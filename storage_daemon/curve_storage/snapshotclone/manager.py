@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import uuid
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -15,6 +16,7 @@ from curve_storage.client.backups import reserved_name, to_exception
 from curve_storage.errors import (
     AlreadyExists,
     Cancelled,
+    CurveError,
     FailedPrecondition,
     InUse,
     InvalidArgument,
@@ -63,6 +65,19 @@ class Manager:
             raise no_store_error()
         await self._metadata.back_up()
         return self.describe()
+
+    async def list_keys(self) -> pb.ListKeysReply:
+        """Count the backups of all clusters in the store by the key that they need."""
+        sealer, listed = self.context.repository.sealer, await self.catalog.list_backups()
+        backups = Counter(each.key for each in listed if each.state == pb.STATE_DONE)
+        manifests = [each async for _, each in self._metadata.store.read_manifests()] if self._metadata else []
+        metadata = Counter(each.key for each in manifests if not isinstance(each, CurveError))
+        unreadable = sum(not each.name for each in listed) + len(manifests) - metadata.total()
+        uses = [
+            pb.KeyUse(key=key, active=key == sealer.active_key, backups=backups[key], metadata_backups=metadata[key])
+            for key in sorted({*backups, *metadata, *(sealer.keyring.keys if sealer.keyring else ())})
+        ]
+        return pb.ListKeysReply(keys=uses, unreadable=unreadable)
 
     async def create_backup(self, request: pb.CreateBackupRequest) -> pb.Backup:
         """Start a backup, and return as soon as its snapshot exists."""

@@ -41,7 +41,7 @@ class MetadataSchedule(ScrapeCollector):
     def __init__(self, context: TermContext, store: MetadataStore) -> None:
         self._context = context
         self._config = context.config.metadata
-        self._store = store
+        self.store = store
         self._lock = asyncio.Lock()
         self._started = context.clock.wall()
         self.newest: Manifest | None = None
@@ -96,7 +96,7 @@ class MetadataSchedule(ScrapeCollector):
                     await metadata_backup.fetch(context.mds, file)
                     await asyncio.to_thread(_verify, file)
                     serial = newest.serial + 1 if newest else 1
-                    self.newest, self.error = await self._store.upload(file, cluster_id, serial, created_ms), None
+                    self.newest, self.error = await self.store.upload(file, cluster_id, serial, created_ms), None
             except OSError as error:
                 raise Unavailable(
                     f"cannot buffer the metadata backup: {error.strerror}",
@@ -104,13 +104,13 @@ class MetadataSchedule(ScrapeCollector):
                 ) from error
             log.info("backed up the metadata", backup=self.newest.name, size=self.newest.size)
             try:
-                await self._store.prune(cluster_id, self._config.keep)
+                await self.store.prune(cluster_id, self._config.keep)
             except CurveError as error:
                 log.warning("cannot delete old metadata backups; will retry after the next one", error=str(error))
 
     async def _find_newest(self, cluster_id: str) -> Manifest | None:
         known = [self.newest] if self.newest and self.newest.cluster_id == cluster_id else []
-        found = [*known, *await self._store.read_newest(cluster_id, 1)]
+        found = [*known, *await self.store.read_newest(cluster_id, 1)]
         self.newest = max(found, key=lambda each: each.serial, default=None)
         return self.newest
 

@@ -32,13 +32,19 @@ _DELETE_BATCH: Final = 500
 _OBJECT: Final = re.compile(r"(?P<cluster>[0-9a-f]{16})-(?P<serial>[0-9]{8,18})-[0-9a-f]{8}(?P<part>\.[0-9]+)?")
 
 
-class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """The description of a complete backup. `size` is that of the etcd snapshot, in bytes."""
+class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The description of a complete backup.
+
+    Attributes:
+        size: The size of the etcd snapshot, in bytes.
+        key: The name of the key that its objects need, which is taken from the manifest's envelope.
+    """
 
     name: str
     cluster_id: Annotated[str, msgspec.Meta(pattern=r"\A[ -~]{1,255}\Z")]
     created_ms: Annotated[int, msgspec.Meta(ge=0, lt=1 << 47)]
     size: Annotated[int, msgspec.Meta(gt=0, lt=1 << 40)]
+    key: str = ""
 
     @property
     def serial(self) -> int:
@@ -121,20 +127,20 @@ class MetadataStore:
         """Return a backup's manifest. Raise NotFound or one of UNREADABLE."""
         if not (match := _OBJECT.fullmatch(name)) or match["part"]:
             raise NotFound(f"{name[:80]!r} does not name a metadata backup", todo="See `curve metadata list`")
-        data = await self._read(name, _MANIFEST_BYTES)
+        data, key = await self._read(name, _MANIFEST_BYTES)
         try:
             manifest = msgspec.json.decode(data, type=Manifest)
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise self._unusable(Corruption, name, "it is not a valid manifest") from error
         if (manifest.name, _tag_of(manifest.cluster_id)) != (name, match["cluster"]):
             raise self._unusable(Corruption, name, "it describes another backup")
-        return manifest
+        return msgspec.structs.replace(manifest, key=key)
 
     async def download(self, manifest: Manifest, file: IO[bytes]) -> None:
         """Write a backup's etcd snapshot to `file`. Raise one of UNREADABLE, naming the object, or OSError."""
         for name in manifest.part_names():
             try:
-                file.write(await self._read(name, PART_BYTES))
+                file.write((await self._read(name, PART_BYTES))[0])
             except NotFound as error:
                 raise self._unusable(Corruption, name, "it is missing") from error
         file.flush()
@@ -144,16 +150,17 @@ class MetadataStore:
         name = f"{_tag_of(cluster_id)}-{serial:08d}-{secrets.token_hex(4)}"
         manifest = Manifest(name=name, cluster_id=cluster_id, created_ms=created_ms, size=file.seek(0, 2))
         file.seek(0)
-        sizes = {}
+        # All parts need the key that the manifest shows, even if it is rotated in the meantime.
+        sizes, sealer = {}, self._get_sealer()
         for part in manifest.part_names():
-            sizes[part] = await self._write(part, await asyncio.to_thread(file.read, PART_BYTES))
+            sizes[part] = await self._write(part, await asyncio.to_thread(file.read, PART_BYTES), sealer)
         if not sizes.items() <= (await self._list(cluster_id)).items():
             raise Unavailable(
                 "the store does not list a metadata backup that it has just accepted",
                 where=f"{self.where}/{name}",
                 todo="Check the store, its lifecycle rules, and who else can write to it",
             )
-        await self._write(name, msgspec.json.encode(manifest))
+        await self._write(name, msgspec.json.encode(manifest), sealer)
         return await self.read_manifest(name)
 
     async def prune(self, cluster_id: str, keep: int) -> None:
@@ -186,18 +193,20 @@ class MetadataStore:
             after = last
         return found
 
-    async def _write(self, name: str, message: bytes) -> int:
+    async def _write(self, name: str, message: bytes, sealer: Sealer) -> int:
         """Store a sealed message, and return the size of its object."""
-        seal = partial(self._get_sealer().seal, purpose=_purpose_of(name))
+        seal = partial(sealer.seal, purpose=_purpose_of(name))
         data = await asyncio.to_thread(lambda: seal(format.compress(message)))
         await within(self._timeout, self._store.put(name, data), self.where)
         return len(data)
 
-    async def _read(self, name: str, limit: int) -> bytes:
+    async def _read(self, name: str, limit: int) -> tuple[bytes, str]:
+        """Return a sealed message, and the name of its key."""
         unseal = partial(self._get_sealer().unseal, purpose=_purpose_of(name))
         try:
             data = bytes(await within(self._timeout, self._store.get(name, 0, 2 * limit), self.where))
-            return await asyncio.to_thread(lambda: format.decompress(unseal(data)[0], limit))
+            message, key = await asyncio.to_thread(unseal, data)
+            return await asyncio.to_thread(format.decompress, message, limit), key
         except UNREADABLE as error:
             raise self._unusable(type(error), name, error.what, error.todo) from error
 

@@ -43,6 +43,9 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
     async def BackUpMetadata(self, request: mds_pb2.Empty, context: Any) -> pb.BackupStatus:
         return await self._authorize(context).back_up_metadata()
 
+    async def ListKeys(self, request: mds_pb2.Empty, context: Any) -> pb.ListKeysReply:
+        return await self._authorize(context).list_keys()
+
     async def Create(self, request: pb.CreateBackupRequest, context: Any) -> pb.Backup:
         return await self._authorize(context).create_backup(request)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import sys
-from collections import Counter
 from pathlib import Path
 from typing import Annotated
 
@@ -12,16 +11,19 @@ import typer
 
 from curve_storage import keyring
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
-from curve_storage.cli.output import Column, Format, show_rows
+from curve_storage.cli.output import Column, Format, message_to_dict, show_rows
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.config import load_client_config
 from curve_storage.proto import backups_pb2 as pb
+from curve_storage.proto import mds_pb2
 
 app = typer.Typer(help="Create and rotate the keys that encrypt backups.", no_args_is_help=True)
 
 COLUMNS = (
     Column("KEY", lambda r: r["key"] or "(not encrypted)"),
+    Column("ACTIVE", lambda r: "yes" if r["active"] else ""),
     Column("BACKUPS", lambda r: str(r["backups"]), right=True),
+    Column("METADATA BACKUPS", lambda r: str(r["metadata_backups"]), right=True),
 )
 
 
@@ -42,15 +44,16 @@ def generate(
 
 @app.command("list")
 def list_keys(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """Show how many backups need each key. A key that is not active and not listed can be removed from the keyring."""
+    """Show how many backups need each key. An inactive key that none needs can be removed from the keyring."""
 
-    async def work() -> list[pb.Backup]:
+    async def work() -> pb.ListKeysReply:
         async with connect_mds(config) as mds:
-            return await BackupClient(mds, load_client_config(config).tls).list_backups()
+            reply: pb.ListKeysReply = await BackupClient(mds, load_client_config(config).tls).rpc.ListKeys(
+                mds_pb2.Empty()
+            )
+            return reply
 
-    backups = run(work())
-    counts = Counter(each.key for each in backups if each.state == pb.STATE_DONE)
-    rows = [{"key": key, "backups": count} for key, count in sorted(counts.items())]
-    show_rows(rows, COLUMNS, output, empty="There are no backups.")
-    if unreadable := sum(not each.name for each in backups):
-        print(f"warning: {unreadable} backup(s) cannot be read; see `curve backup list`", file=sys.stderr)
+    reply = run(work())
+    show_rows(list(map(message_to_dict, reply.keys)), COLUMNS, output, empty="There are no keys and no backups.")
+    if reply.unreadable:
+        print(f"warning: {reply.unreadable} backup(s) cannot be read, and may need any key", file=sys.stderr)

@@ -1,0 +1,65 @@
+"""Encrypt backups of data and metadata, rotate the key, and restore with nothing but the store and the keyring."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.playground import Playground, PlaygroundOptions
+from tests.integration.playground.backup_harness import Site, image, until
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600), pytest.mark.slow]
+OPTIONS = PlaygroundOptions(chunkservers=1, sparse=True, volumehost=False)
+
+
+async def test_rotation_and_a_new_cluster_with_the_wrong_and_the_right_keyring(
+    playground: Playground, curve: Any, tmp_path: Path
+) -> None:
+    store, keys = tmp_path / "store", tmp_path / "keys.json"
+
+    async def run(*arguments: str, **options: Any) -> Any:
+        return await asyncio.to_thread(curve, *arguments, **options)
+
+    async def uses() -> dict[str, tuple[bool, int, int]]:
+        rows = json.loads((await run("key", "list", "-o", "json")).stdout)
+        return {row["key"]: (row["active"], row["backups"], row["metadata_backups"]) for row in rows}
+
+    async def has_key(name: str) -> bool:
+        return name in await uses()
+
+    keys.write_text((await run("key", "generate")).stdout)
+    options = replace(OPTIONS, backup_store=str(store), encryption_keys=keys)
+    await playground.up(options, timeout=180)
+    site = Site(playground, store)
+    content = await site.create("/secret-name", image(0, 1))
+    await run("backup", "create", "/secret-name", "--name", "monday")
+    await run("metadata", "backup")
+    keys.write_text((await run("key", "generate", str(keys))).stdout)
+    await until(lambda: has_key("k2"))
+    tuesday = json.loads((await run("backup", "create", "/secret-name", "--name", "tuesday", "-o", "json")).stdout)
+    await run("metadata", "backup")
+    found = await uses()
+    assert (tuesday["key"], tuesday["uploaded_bytes"]) == ("k2", 0)
+    assert found["k2"] == (True, 1, 1) and found["k1"][:2] == (False, 1) and found["k1"][2] >= 1
+    stored = b"".join(file.read_bytes() for file in store.rglob("*") if file.is_file())
+    assert not any(text in stored for text in (b"secret-name", content[0][:32], b"\x28\xb5\x2f\xfd\x60"))
+    await site.cluster.close()
+
+    playground.kill_all()
+    await playground.down(delete=True)
+    both = json.loads(keys.read_text())["keys"]
+    keys.write_text(json.dumps({"active": "k2", "keys": {"k2": both["k2"]}}))
+    await playground.up(options, timeout=180)
+    site = Site(playground, store)
+    listing = (await run("backup", "list")).stdout
+    assert "the key 'k1', which is not in the keyring" in listing and "monday" not in listing
+    await run("backup", "restore", "/secret-name@tuesday", "/restored")
+    await site.check("/restored", content)
+    await site.cluster.close()
+    logs = b"".join(file.read_bytes() for file in site.layout.logs.iterdir())
+    assert not site.files("data-*/damaged-*") and not any(key.encode() in logs for key in both.values())
