@@ -50,7 +50,7 @@ def create_templates(templates: Path) -> None:
     shutil.chown(data, "postgres")
     initdb = [str(program("initdb")), "--no-sync", "--data-checksums", "--auth=trust", "--no-locale", str(data)]
     command([*AS_POSTGRES, *initdb], timeout=_TIMEOUT)
-    with _postgres(data) as client:
+    with postgres_server(data) as client:
         # With fewer branches than clients, the clients would mostly wait for each other's locks.
         client("pgbench", "--initialize", f"--scale={max(CLIENTS)}", "--quiet")
         client("psql", "--command=CREATE EXTENSION pg_prewarm")
@@ -86,7 +86,7 @@ def _run_round(job: Job, clients: int, seconds: int, places: dict[str, Path]) ->
 
 
 @contextmanager
-def _postgres(data: Path) -> Iterator[Callable[..., str]]:
+def postgres_server(data: Path) -> Iterator[Callable[..., str]]:
     """Run a server, and yield a function that runs a client program against it."""
 
     def run_client(name: str, *arguments: str) -> str:
@@ -110,7 +110,7 @@ def _pgbench(data: Path) -> Iterator[Job]:
         printed = client("pgbench", "--no-vacuum", "--protocol=prepared", f"--client={clients}", f"--time={seconds}")
         return float(re.findall(r"^tps = ([\d.]+)", printed, re.M)[0])
 
-    with _postgres(data) as client:
+    with postgres_server(data) as client:
         client("psql", "--command=SELECT pg_prewarm(oid) FROM pg_class WHERE relname LIKE 'pgbench%'")
         yield run
 

@@ -127,6 +127,12 @@ class SnapshotGone(FailedPrecondition):
     code = "snapshot_gone"
 
 
+class NotRestored(FailedPrecondition):
+    """A read needs blocks that an instant restore has not copied from the backup yet. The client asks for them."""
+
+    code = "not_restored"
+
+
 class Unauthenticated(CurveError):
     """The caller's certificate or token is missing, invalid or expired."""
 

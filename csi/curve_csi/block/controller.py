@@ -143,7 +143,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                 EPOCH: str(reply.epoch),
                 PATH: volume.path,
                 "readOnly": "true" if read_only else "false",
-                WRITTEN: "true" if reply.volume.allocated else "false",
+                WRITTEN: "true" if reply.volume.allocated or reply.volume.restore.task else "false",
                 **({SHARED: ownership} if ownership else {}),
             }
         )

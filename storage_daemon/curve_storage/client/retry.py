@@ -43,7 +43,7 @@ def classify_error(error: CurveError) -> RetryDecision:
             return RetryDecision.FENCED
         case errors.Unauthenticated():
             return RetryDecision.AUTHENTICATE
-        case errors.ChunkNotExist() | errors.InvalidArgument() | errors.PermissionDenied():
+        case errors.ChunkNotExist() | errors.InvalidArgument() | errors.PermissionDenied() | errors.NotRestored():
             return RetryDecision.FAIL
         case errors.Corruption() | errors.Unimplemented() | errors.Cancelled() | errors.SnapshotGone():
             return RetryDecision.FAIL

@@ -43,6 +43,12 @@ mds_unreachable:
   summary: No MDS leader answers, so volumes cannot be created or attached.
   remedy: Check that the MDS and a majority of the etcd members are running and reachable.
   runbook: CurveNoMdsLeader
+restore_waiting:
+  effect: may_block
+  link: volume
+  summary: The volume's restore cannot read its backup, so reads of data that is not restored yet wait or fail.
+  remedy: Remove the cause that `curve backup tasks` names. The restore then continues automatically.
+  runbook: how-to/back-up-volumes.md#use-a-volume-while-it-is-restored
 metadata_lost: &metadata
   effect: may_block
   link: metadata service

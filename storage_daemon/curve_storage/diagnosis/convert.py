@@ -107,6 +107,8 @@ def volume(item: pb.Volume, placement: pb.PlacementReply) -> model.Volume:
         bandwidth_limit=item.throttle.bytes_per_second,
         placement=placement.volumes.get(item.id, b""),
         store=item.labels.get(VOLUME_LABEL, ""),
+        restored_percent=item.restore.percent if item.restore.task else None,
+        restore_problem=item.restore.problem,
         created=item.created_ms / 1000,
         deleted=item.deleted_ms / 1000,
     )

@@ -119,6 +119,8 @@ class Volume(Struct, kw_only=True):
         healthy_replicas: The fewest healthy replicas of any of its data, or None if it has none or that is unknown.
         placement: A little-endian bitmap of the `ClusterState.replica_sets` on which it depends.
         store: If an object server keeps its objects in this volume, the name of that store.
+        restored_percent: The progress of its instant restore, or None if it has none or that has finished.
+        restore_problem: Why that restore is waiting.
     """
 
     path: str
@@ -141,6 +143,8 @@ class Volume(Struct, kw_only=True):
     healthy_replicas: int | None = None
     placement: bytes = b""
     store: str = ""
+    restored_percent: int | None = None
+    restore_problem: str = ""
     created: float = 0.0
     deleted: float = 0.0
 

@@ -22,6 +22,7 @@ from curve_storage.mds.api.backup_locator import BackupLocatorService
 from curve_storage.mds.api.backup_service import MetadataService
 from curve_storage.mds.api.cluster_service import add_services
 from curve_storage.mds.api.filesystem_service import FilesystemsService
+from curve_storage.mds.api.restore_service import RestoresService
 from curve_storage.mds.api.snapshot_service import SnapshotsService
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.copyset_transport import WireTransport
@@ -30,7 +31,7 @@ from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.state.etcd_store import EtcdStore
 from curve_storage.mds.state.standby import StandbyTables
 from curve_storage.mds.view.cluster_time import ClusterClock
-from curve_storage.proto.backups_pb2_grpc import add_BackupLocatorServicer_to_server
+from curve_storage.proto.backups_pb2_grpc import add_BackupLocatorServicer_to_server, add_RestoresServicer_to_server
 from curve_storage.proto.filesystems_pb2_grpc import add_FilesystemsServicer_to_server
 from curve_storage.proto.mds_pb2_grpc import add_RelayServicer_to_server
 from curve_storage.proto.metadata_pb2_grpc import add_MetadataServicer_to_server
@@ -161,6 +162,8 @@ class MdsDaemon:
         add_FilesystemsServicer_to_server(FilesystemsService(self), server)
         add_MetadataServicer_to_server(MetadataService(self, lambda: snapshot.take(self._etcd)), server)
         add_BackupLocatorServicer_to_server(BackupLocatorService(self._etcd), server)
+        restores = RestoresService(self, self._etcd, config.advertise, config.tls)
+        add_RestoresServicer_to_server(restores, server)
         relay = RelayService(lambda: self.leader()[1], config.advertise, config.tls)
         add_RelayServicer_to_server(relay, server)
         listen(server, config.listen, config.tls)
@@ -183,7 +186,12 @@ class MdsDaemon:
         finally:
             await self._shut_down(tasks)
             await asyncio.gather(
-                server.stop(0.2), endpoint.stop(), self._transport.close(), self._etcd.close(), relay.close()
+                server.stop(0.2),
+                endpoint.stop(),
+                self._transport.close(),
+                self._etcd.close(),
+                relay.close(),
+                restores.close(),
             )
             log.info("the MDS has stopped")
 

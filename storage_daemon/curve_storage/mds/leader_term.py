@@ -38,6 +38,7 @@ from curve_storage.mds.volumes.broken_volumes import BrokenVolumes
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.gc import FULL_DISK_INTERVAL, SEGMENT_LIMIT_INTERVAL, VolumeGarbageCollector
+from curve_storage.mds.volumes.instant_restores import InstantRestores
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.node_liveness import NodeLiveness
 from curve_storage.mds.volumes.segments import Segments
@@ -105,6 +106,7 @@ class LeaderTerm:
         self.segments = Segments(
             self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts, self.facts
         )
+        self.instant_restores = InstantRestores(self.context, self.segments)
         self.flushes = Flushes(self.context.rng)
         self.meter = usage.SpaceMeter(self.context, caller)
         self.snapshots = Snapshots(

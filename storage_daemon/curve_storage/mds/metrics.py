@@ -78,6 +78,9 @@ _VOLUME_SIZE = scraped.gauge("curve_volume_size_bytes", "Size of the volume", _V
 _VOLUME_ALLOCATED = scraped.gauge(
     "curve_volume_allocated_bytes", "Bytes per replica that are stored for the volume's current contents", _VOLUME
 )
+_VOLUME_RESTORED = scraped.gauge(
+    "curve_volume_restored_ratio", "The part of its backup that an unfinished instant restore has copied", _VOLUME
+)
 _VOLUME_HELD = scraped.gauge("curve_volume_held_bytes", "Bytes per replica that only its snapshots hold", _VOLUME)
 _VOLUME_HELD_LIMIT = scraped.gauge(
     "curve_volume_held_limit_bytes", "The held bytes from which no further snapshot is taken", _VOLUME
@@ -244,6 +247,8 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
             if entry.sn:
                 yield _VOLUME_HELD.sample(usage.held, *labels)
                 yield _VOLUME_HELD_LIMIT.sample(snapshot_space.limit_of(entry.size, entry.labels), *labels)
+        if entry.pending_restore is not None:
+            yield _VOLUME_RESTORED.sample(context.restore_progress.get(entry.id, (0, ""))[0] / 100, *labels)
         yield _VOLUME_SNAPSHOTS.sample(tables.count_snapshots(entry.id), *labels)
         if healthy_replicas and (copysets := tables.segments_of(entry.id).copysets()):
             yield _VOLUME_REPLICAS.sample(min(healthy_replicas.get(key, 0) for key in copysets), *labels)

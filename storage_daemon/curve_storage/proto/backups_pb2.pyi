@@ -449,7 +449,7 @@ Global___ListBackupsReply: _TypeAlias = ListBackupsReply  # noqa: Y015
 
 @_typing.final
 class Target(_message.Message):
-    """A new volume. It appears at `path` only when it is complete.
+    """A new volume. Unless the restore is instant, it appears at `path` only when it is complete.
 
     The backup of a quota directory is restored as a new quota directory instead. Then `path` is FILESYSTEM/DIRECTORY in
     an existing file system, `size` and `max_files` are its limits, and the other fields must be empty.
@@ -527,10 +527,13 @@ class RestoreRequest(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     PARTIAL_FIELD_NUMBER: _builtins.int
+    INSTANT_FIELD_NUMBER: _builtins.int
     backup: _builtins.str
     """As in BackupRef."""
     partial: _builtins.bool
     """Restore zeros where data is lost, and list those places, instead of failing."""
+    instant: _builtins.bool
+    """Create a block volume that is usable when the call returns. The task then copies its data in the background."""
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -539,10 +542,11 @@ class RestoreRequest(_message.Message):
         backup: _builtins.str = ...,
         target: Global___Target | None = ...,
         partial: _builtins.bool = ...,
+        instant: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "partial", b"partial", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "instant", b"instant", "partial", b"partial", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -765,6 +769,61 @@ class ListKeysReply(_message.Message):
 Global___ListKeysReply: _TypeAlias = ListKeysReply  # noqa: Y015
 
 @_typing.final
+class FetchRequest(_message.Message):
+    """Asks for a range of a chunk of a volume that is being restored."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    CHUNK_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    chunk: _builtins.int
+    """From a client, the chunk's ID. From the MDS, its position in the volume."""
+    offset: _builtins.int
+    length: _builtins.int
+    task: _builtins.str
+    """Set by the MDS."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        chunk: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        length: _builtins.int = ...,
+        task: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "length", b"length", "offset", b"offset", "task", b"task", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchRequest: _TypeAlias = FetchRequest  # noqa: Y015
+
+@_typing.final
+class FetchReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WAITING_FOR_FIELD_NUMBER: _builtins.int
+    waiting_for: _builtins.str
+    """If it is not empty, the blocks are not there yet, and the call must be repeated."""
+    def __init__(
+        self,
+        *,
+        waiting_for: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["waiting_for", b"waiting_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchReply: _TypeAlias = FetchReply  # noqa: Y015
+
+@_typing.final
 class LocateReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -785,3 +844,131 @@ class LocateReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LocateReply: _TypeAlias = LocateReply  # noqa: Y015
+
+@_typing.final
+class BeginRestoreRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    SEGMENTS_FIELD_NUMBER: _builtins.int
+    task: _builtins.str
+    backup: _builtins.str
+    segments: _builtins.bytes
+    """A little-endian bitmap of the segments in which the backup has data."""
+    @_builtins.property
+    def volume(self) -> _mds_pb2.CreateVolumeRequest: ...
+    def __init__(
+        self,
+        *,
+        volume: _mds_pb2.CreateVolumeRequest | None = ...,
+        task: _builtins.str = ...,
+        backup: _builtins.str = ...,
+        segments: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "segments", b"segments", "task", b"task", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BeginRestoreRequest: _TypeAlias = BeginRestoreRequest  # noqa: Y015
+
+@_typing.final
+class OpenRestoreRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    offset: _builtins.int
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenRestoreRequest: _TypeAlias = OpenRestoreRequest  # noqa: Y015
+
+@_typing.final
+class OpenRestoreReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEGMENT_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    token: _builtins.bytes
+    """Allows filling the volume's unrestored blocks."""
+    @_builtins.property
+    def segment(self) -> _mds_pb2.Segment: ...
+    def __init__(
+        self,
+        *,
+        segment: _mds_pb2.Segment | None = ...,
+        token: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenRestoreReply: _TypeAlias = OpenRestoreReply  # noqa: Y015
+
+@_typing.final
+class RestoreReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    PERCENT_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    FINISHED_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    percent: _builtins.int
+    problem: _builtins.str
+    finished: _builtins.bool
+    """No block is unrestored."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        percent: _builtins.int = ...,
+        problem: _builtins.str = ...,
+        finished: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "percent", b"percent", "problem", b"problem", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreReport: _TypeAlias = RestoreReport  # noqa: Y015
+
+@_typing.final
+class RestoreReportReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINISHED_FIELD_NUMBER: _builtins.int
+    SEGMENTS_FIELD_NUMBER: _builtins.int
+    finished: _builtins.bool
+    segments: _builtins.bytes
+    """As in BeginRestoreRequest."""
+    def __init__(
+        self,
+        *,
+        finished: _builtins.bool = ...,
+        segments: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "segments", b"segments"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreReportReply: _TypeAlias = RestoreReportReply  # noqa: Y015

@@ -105,6 +105,11 @@ class BackupsStub:
                 request_serializer=curve__storage_dot_proto_dot_backups__pb2.RestRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_backups__pb2.RestReply.FromString,
                 _registered_method=True)
+        self.Fetch = channel.unary_unary(
+                '/curve.backups.v1.Backups/Fetch',
+                request_serializer=curve__storage_dot_proto_dot_backups__pb2.FetchRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_backups__pb2.FetchReply.FromString,
+                _registered_method=True)
 
 
 class BackupsServicer:
@@ -197,6 +202,13 @@ class BackupsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Fetch(self, request, context):
+        """Fails with the error `corruption` if part of the range is lost.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BackupsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -269,6 +281,11 @@ def add_BackupsServicer_to_server(servicer, server):
                     servicer.Rest,
                     request_deserializer=curve__storage_dot_proto_dot_backups__pb2.RestRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_backups__pb2.RestReply.SerializeToString,
+            ),
+            'Fetch': grpc.unary_unary_rpc_method_handler(
+                    servicer.Fetch,
+                    request_deserializer=curve__storage_dot_proto_dot_backups__pb2.FetchRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_backups__pb2.FetchReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -659,6 +676,33 @@ class Backups:
             metadata,
             _registered_method=True)
 
+    @staticmethod
+    def Fetch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Backups/Fetch',
+            curve__storage_dot_proto_dot_backups__pb2.FetchRequest.SerializeToString,
+            curve__storage_dot_proto_dot_backups__pb2.FetchReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
 
 class BackupLocatorStub:
     """Served by every MDS, so that clients need no configuration to find the snapshotclone service.
@@ -724,6 +768,255 @@ class BackupLocator:
             '/curve.backups.v1.BackupLocator/Locate',
             curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
             curve__storage_dot_proto_dot_backups__pb2.LocateReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class RestoresStub:
+    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Begin = channel.unary_unary(
+                '/curve.backups.v1.Restores/Begin',
+                request_serializer=curve__storage_dot_proto_dot_backups__pb2.BeginRestoreRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.VolumeReply.FromString,
+                _registered_method=True)
+        self.List = channel.unary_unary(
+                '/curve.backups.v1.Restores/List',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.ListDirectoryReply.FromString,
+                _registered_method=True)
+        self.Open = channel.unary_unary(
+                '/curve.backups.v1.Restores/Open',
+                request_serializer=curve__storage_dot_proto_dot_backups__pb2.OpenRestoreRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_backups__pb2.OpenRestoreReply.FromString,
+                _registered_method=True)
+        self.Report = channel.unary_unary(
+                '/curve.backups.v1.Restores/Report',
+                request_serializer=curve__storage_dot_proto_dot_backups__pb2.RestoreReport.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_backups__pb2.RestoreReportReply.FromString,
+                _registered_method=True)
+        self.Fetch = channel.unary_unary(
+                '/curve.backups.v1.Restores/Fetch',
+                request_serializer=curve__storage_dot_proto_dot_backups__pb2.FetchRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_backups__pb2.FetchReply.FromString,
+                _registered_method=True)
+
+
+class RestoresServicer:
+    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged.
+    """
+
+    def Begin(self, request, context):
+        """Creates the volume.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def List(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Open(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Report(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Fetch(self, request, context):
+        """For the volume's nodes. It is passed on to `Backups.Fetch`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_RestoresServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Begin': grpc.unary_unary_rpc_method_handler(
+                    servicer.Begin,
+                    request_deserializer=curve__storage_dot_proto_dot_backups__pb2.BeginRestoreRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.VolumeReply.SerializeToString,
+            ),
+            'List': grpc.unary_unary_rpc_method_handler(
+                    servicer.List,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.ListDirectoryReply.SerializeToString,
+            ),
+            'Open': grpc.unary_unary_rpc_method_handler(
+                    servicer.Open,
+                    request_deserializer=curve__storage_dot_proto_dot_backups__pb2.OpenRestoreRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_backups__pb2.OpenRestoreReply.SerializeToString,
+            ),
+            'Report': grpc.unary_unary_rpc_method_handler(
+                    servicer.Report,
+                    request_deserializer=curve__storage_dot_proto_dot_backups__pb2.RestoreReport.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_backups__pb2.RestoreReportReply.SerializeToString,
+            ),
+            'Fetch': grpc.unary_unary_rpc_method_handler(
+                    servicer.Fetch,
+                    request_deserializer=curve__storage_dot_proto_dot_backups__pb2.FetchRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_backups__pb2.FetchReply.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'curve.backups.v1.Restores', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('curve.backups.v1.Restores', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Restores:
+    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged.
+    """
+
+    @staticmethod
+    def Begin(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Restores/Begin',
+            curve__storage_dot_proto_dot_backups__pb2.BeginRestoreRequest.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.VolumeReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def List(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Restores/List',
+            curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.ListDirectoryReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Open(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Restores/Open',
+            curve__storage_dot_proto_dot_backups__pb2.OpenRestoreRequest.SerializeToString,
+            curve__storage_dot_proto_dot_backups__pb2.OpenRestoreReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Report(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Restores/Report',
+            curve__storage_dot_proto_dot_backups__pb2.RestoreReport.SerializeToString,
+            curve__storage_dot_proto_dot_backups__pb2.RestoreReportReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Fetch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Restores/Fetch',
+            curve__storage_dot_proto_dot_backups__pb2.FetchRequest.SerializeToString,
+            curve__storage_dot_proto_dot_backups__pb2.FetchReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -52,6 +52,8 @@ class BackupsStub:
     CancelTask: _grpc.UnaryUnaryMultiCallable[_backups_pb2.TaskRef, _backups_pb2.Task]
     ListTasks: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.ListTasksReply]
     Rest: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestRequest, _backups_pb2.RestReply]
+    Fetch: _grpc.UnaryUnaryMultiCallable[_backups_pb2.FetchRequest, _backups_pb2.FetchReply]
+    """Fails with the error `corruption` if part of the range is lost."""
 
 @_typing.type_check_only
 class BackupsAsyncStub(BackupsStub):
@@ -73,6 +75,8 @@ class BackupsAsyncStub(BackupsStub):
     CancelTask: _aio.UnaryUnaryMultiCallable[_backups_pb2.TaskRef, _backups_pb2.Task]  # type: ignore[assignment]
     ListTasks: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _backups_pb2.ListTasksReply]  # type: ignore[assignment]
     Rest: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestRequest, _backups_pb2.RestReply]  # type: ignore[assignment]
+    Fetch: _aio.UnaryUnaryMultiCallable[_backups_pb2.FetchRequest, _backups_pb2.FetchReply]  # type: ignore[assignment]
+    """Fails with the error `corruption` if part of the range is lost."""
 
 class BackupsServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -176,6 +180,14 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.RestReply, _abc.Awaitable[_backups_pb2.RestReply]]: ...
 
+    @_abc_1.abstractmethod
+    def Fetch(
+        self,
+        request: _backups_pb2.FetchRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.FetchReply, _abc.Awaitable[_backups_pb2.FetchReply]]:
+        """Fails with the error `corruption` if part of the range is lost."""
+
 def add_BackupsServicer_to_server(servicer: BackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class BackupLocatorStub:
@@ -205,3 +217,73 @@ class BackupLocatorServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_backups_pb2.LocateReply, _abc.Awaitable[_backups_pb2.LocateReply]]: ...
 
 def add_BackupLocatorServicer_to_server(servicer: BackupLocatorServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class RestoresStub:
+    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> RestoresAsyncStub: ...
+    Begin: _grpc.UnaryUnaryMultiCallable[_backups_pb2.BeginRestoreRequest, _mds_pb2.VolumeReply]
+    """Creates the volume."""
+    List: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListDirectoryReply]
+    Open: _grpc.UnaryUnaryMultiCallable[_backups_pb2.OpenRestoreRequest, _backups_pb2.OpenRestoreReply]
+    Report: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreReport, _backups_pb2.RestoreReportReply]
+    Fetch: _grpc.UnaryUnaryMultiCallable[_backups_pb2.FetchRequest, _backups_pb2.FetchReply]
+    """For the volume's nodes. It is passed on to `Backups.Fetch`."""
+
+@_typing.type_check_only
+class RestoresAsyncStub(RestoresStub):
+    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Begin: _aio.UnaryUnaryMultiCallable[_backups_pb2.BeginRestoreRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
+    """Creates the volume."""
+    List: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListDirectoryReply]  # type: ignore[assignment]
+    Open: _aio.UnaryUnaryMultiCallable[_backups_pb2.OpenRestoreRequest, _backups_pb2.OpenRestoreReply]  # type: ignore[assignment]
+    Report: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreReport, _backups_pb2.RestoreReportReply]  # type: ignore[assignment]
+    Fetch: _aio.UnaryUnaryMultiCallable[_backups_pb2.FetchRequest, _backups_pb2.FetchReply]  # type: ignore[assignment]
+    """For the volume's nodes. It is passed on to `Backups.Fetch`."""
+
+class RestoresServicer(metaclass=_abc_1.ABCMeta):
+    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged."""
+
+    @_abc_1.abstractmethod
+    def Begin(
+        self,
+        request: _backups_pb2.BeginRestoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.VolumeReply, _abc.Awaitable[_mds_pb2.VolumeReply]]:
+        """Creates the volume."""
+
+    @_abc_1.abstractmethod
+    def List(
+        self,
+        request: _mds_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.ListDirectoryReply, _abc.Awaitable[_mds_pb2.ListDirectoryReply]]: ...
+
+    @_abc_1.abstractmethod
+    def Open(
+        self,
+        request: _backups_pb2.OpenRestoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.OpenRestoreReply, _abc.Awaitable[_backups_pb2.OpenRestoreReply]]: ...
+
+    @_abc_1.abstractmethod
+    def Report(
+        self,
+        request: _backups_pb2.RestoreReport,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.RestoreReportReply, _abc.Awaitable[_backups_pb2.RestoreReportReply]]: ...
+
+    @_abc_1.abstractmethod
+    def Fetch(
+        self,
+        request: _backups_pb2.FetchRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.FetchReply, _abc.Awaitable[_backups_pb2.FetchReply]]:
+        """For the volume's nodes. It is passed on to `Backups.Fetch`."""
+
+def add_RestoresServicer_to_server(servicer: RestoresServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -78,6 +78,7 @@ class MdsClient:
         self.filesystems = filesystems_pb2_grpc.FilesystemsStub(channel)
         self.metadata = metadata_pb2_grpc.MetadataStub(channel)
         self.backup_locator = backups_pb2_grpc.BackupLocatorStub(channel)
+        self.restores = backups_pb2_grpc.RestoresStub(channel)
         self.snapshots = snapshots_pb2_grpc.SnapshotsStub(channel)
 
     @property

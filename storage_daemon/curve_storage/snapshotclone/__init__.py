@@ -6,5 +6,5 @@ store (`repository`), so any cluster can restore them. Every backup is a list of
 `directory_format` maps a directory tree to such a list. `uploader` writes backups, `backup_reader` reads them, and
 `collector` deletes unused data and verifies the rest. `metadata_schedule` backs up the cluster's metadata, which
 `metadata_store` keeps in the same store. `slots` shares the bandwidth between the tasks, and `supervisor` stops those
-that are stuck or in the way of production.
+that are stuck or in the way of production. `instant_restore` fills a volume that is already in use.
 """

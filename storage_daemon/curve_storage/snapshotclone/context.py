@@ -35,6 +35,8 @@ CHECKPOINT_SECONDS = 1.0
 MAX_UPLOADS = 4
 """The number of backups that collect packs in memory at a time. They take turns."""
 MAX_LISTED_PROBLEMS = 500
+MAX_FETCHES = 32
+"""The number of downloads for waiting reads at a time. They are exempt from the limit on the rate."""
 
 _transferred = metrics.counter(
     "curve_snapshotclone_transferred_bytes_total", "Data that tasks have transferred, uncompressed", ("kind",)
@@ -64,6 +66,8 @@ class TermContext:
         self.transfers = TransferSlots(config.parallel_chunks)
         self.uploads = Slots(MAX_UPLOADS, spare=2, retry=1)
         self.rate_limit = TokenBucket(config.bytes_per_second, self.clock.monotonic())
+        self.fetches = asyncio.Semaphore(MAX_FETCHES)
+        self.fetched_at = float("-inf")
         self._repository = repository
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -115,6 +119,8 @@ class TaskRun:
         self.context = context
         self.task = task
         self.waiting: TaskError | None = None
+        self.fetch: Callable[[int, int], Awaitable[str]] | None = None
+        """Serves reads while an instant restore is copying. See `Restorer.fetch`."""
         self.lost_uploads = 0
         self.transfer_state = TransferState(is_urgent=task.kind in ("restore", "copy", "clone"))
         self._leave_turn: Callable[[], bool] = lambda: True

@@ -40,6 +40,7 @@ _PROBE_SECONDS = 30.0
 _CHECKS_PER_WRITE = 120
 """A bucket with versioning or object lock keeps every probe, so a working store is written to only once an hour."""
 _METRICS_SECONDS = 2.0
+_RESUME_SECONDS = 60.0
 
 _leader = metrics.gauge("curve_snapshotclone_leader", "1 while this instance runs the tasks")
 _store_up = metrics.gauge("curve_snapshotclone_store_up", "0 while a configured backup store fails its check")
@@ -133,6 +134,7 @@ class SnapshotCloneDaemon:
                 if self._repository is not None:
                     background.spawn(BackupCollector(manager.catalog, context).run())
                     background.spawn(Collector(context).run())
+                    background.spawn(self._resume_restores(manager))
                 if schedule is not None:
                     background.spawn(schedule.run())
                 await self._election.wait_lost()
@@ -151,6 +153,14 @@ class SnapshotCloneDaemon:
                 await manager.runner.expire(self._config.task_retention)
             except CurveError as error:
                 log.warning("failed to remove old tasks; will retry", error=str(error))
+
+    async def _resume_restores(self, manager: Manager) -> None:
+        while True:
+            try:
+                await manager.resume_restores()
+            except CurveError as error:
+                log.warning("failed to look for unfinished instant restores; will retry", error=str(error))
+            await asyncio.sleep(_RESUME_SECONDS)
 
     async def _probe_store(self) -> None:
         """Check that the store answers, and now and then that it keeps what is written to it.

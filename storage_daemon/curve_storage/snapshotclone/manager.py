@@ -127,13 +127,15 @@ class Manager:
 
     async def delete_backup(self, reference: str) -> Task:
         backup = await self.catalog.find(reference)
+        await self.resume_restores()
         async with self.context.lock(f"use of {backup.id}"):
             for task in self.runner.list_tasks():
                 if task.source.id == backup.id and task.id != backup.id and not task.ended:
                     raise InUse(
                         f"cannot delete the backup: a {task.kind} task is reading it",
                         where=reference,
-                        todo=f"Wait for the task, or run: curve backup cancel {task.id}",
+                        todo="Wait for the task"
+                        + (" to finish" if task.instant else f", or run: curve backup cancel {task.id}"),
                     )
             if backup.id not in self.context.table.tasks:
                 return await self.runner.submit(Task(id=backup.id, kind="delete", source=_header_of(backup)))
@@ -153,11 +155,38 @@ class Manager:
                     return task
             return await self._submit(Task(id=str(uuid.uuid4()), kind="verify", source=source))
 
-    async def restore(self, reference: str, target: TargetVolume, *, user: str = "", allow_loss: bool = False) -> Task:
-        """Start a restore. With `allow_loss`, data that is lost reads as zeros, and the task lists it."""
+    async def restore(
+        self, reference: str, target: TargetVolume, *, user: str = "", allow_loss: bool = False, instant: bool = False
+    ) -> Task:
+        """Start a restore. With `allow_loss`, data that is lost reads as zeros, and the task lists it.
+
+        With `instant`, the volume is usable when this returns. A later request with `allow_loss` applies to its task.
+        """
         source = _finished_header(await self.catalog.find(reference))
-        task = Task(id="", kind="restore", source=source, target=target, user=user, partial=allow_loss)
+        if instant and source.filesystem:
+            raise InvalidArgument("only a block volume can be restored instantly", where=reference, todo="Leave it out")
+        for other in self.runner.list_tasks() if allow_loss else ():
+            is_match = other.instant and not (other.ended or other.partial) and other.source.id == source.id
+            if is_match and other.volume_id and other.volume_id == await self._find_volume_id(target.path):
+                return await self.runner.redirect(other.id, partial=True)
+        task = Task(id="", kind="restore", source=source, target=target, user=user, partial=allow_loss, instant=instant)
         return await (self._create_directory(task) if source.filesystem else self._create_volume(task))
+
+    async def fetch(self, task_id: str, offset: int, length: int) -> str:
+        """Restore a range for a waiting read. See `instant_restore.Restorer.fetch`."""
+        if (run := self.runner.get_run(task_id)) is None:
+            await self.resume_restores()
+        return await run.fetch(offset, length) if run and run.fetch else "the restore task is starting"
+
+    async def resume_restores(self) -> None:
+        """Start a task for each volume that is being restored and has none, as after a restore of the metadata."""
+        async with self.context.lock("instant restores"):
+            running = {task.id for task in self.runner.list_tasks() if not task.ended}
+            for volume in (await self.context.mds.restores.List(mds_pb2.Empty())).entries:
+                if (task_id := volume.restore.task) not in running and self.runner.get_run(task_id) is None:
+                    source, target = BackupHeader(id=volume.restore.backup), TargetVolume(path=volume.path)
+                    task = Task(id=task_id, kind="restore", source=source, target=target, instant=True)
+                    await self.runner.submit(replace(task, step="fill", volume_id=volume.id))
 
     async def copy(self, volume: mds_pb2.VolumeRef, sn: int, target: TargetVolume, *, user: str = "") -> Task:
         source, _ = await self._describe_source(volume, sn)
@@ -256,6 +285,9 @@ class Manager:
         present = await find_id(path)
         occupied = present != task.target.replaces
         for other in earlier:
+            if other.instant and other.volume_id not in (0, present):
+                # Its volume was renamed or deleted, which frees the path.
+                continue
             if not other.ended or (occupied and other.volume_id == present):
                 if _request_of(other) == _request_of(task):
                     return other
@@ -296,7 +328,7 @@ def _request_of(task: Task) -> tuple[object, ...]:
     source, target = task.source, task.target
     sn = 0 if task.temporary_snapshot else source.sn
     settings = target.size, target.max_files, target.poolset, target.owner
-    return task.kind, source.id, source.volume_id, sn, settings, task.user, task.partial
+    return task.kind, source.id, source.volume_id, sn, settings, task.user, task.partial, task.instant
 
 
 def _finished_header(backup: pb.Backup) -> BackupHeader:

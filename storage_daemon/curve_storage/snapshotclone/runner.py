@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from curve_storage.aio.backoff import Backoff
 from curve_storage.errors import CurveError, Internal, NotFound, NotLeader, Overloaded, Unauthenticated
 from curve_storage.proto import snapshots_pb2
-from curve_storage.snapshotclone import backup_steps, directory_steps, volume_steps
+from curve_storage.snapshotclone import backup_steps, directory_steps, instant_restore, volume_steps
 from curve_storage.snapshotclone.context import TaskRun, TermContext
 from curve_storage.snapshotclone.tasks import CLEAN_UP, DELETE_SNAPSHOT, ENDED, Kind, Task, TaskError
 from curve_storage.telemetry import logs, metrics
@@ -60,6 +60,7 @@ DIRECTORY_STEPS: Mapping[Kind, Steps] = {
     "restore": {"fill": directory_steps.fill},
 }
 """The same for the tasks that concern a quota directory."""
+INSTANT_STEPS: Steps = {"create": instant_restore.create, "fill": instant_restore.fill}
 
 _unfinished = metrics.gauge(
     "curve_snapshotclone_tasks", "Unfinished tasks that are running, or waiting after an error", ("kind", "state")
@@ -71,6 +72,8 @@ log = logs.get("snapshotclone")
 
 
 def _steps_of(task: Task) -> Steps:
+    if task.instant:
+        return INSTANT_STEPS
     return (DIRECTORY_STEPS if task.source.filesystem else STEPS)[task.kind]
 
 
@@ -123,6 +126,10 @@ class TaskRunner:
             raise NotFound("there is no such task", where=task_id[:80], todo="List the tasks: curve backup tasks")
         return self._table.tasks[task_id]
 
+    def get_run(self, task_id: str) -> TaskRun | None:
+        """Return the execution of an unfinished task, or None."""
+        return self._running[task_id][0] if task_id in self._running else None
+
     def list_tasks(self) -> list[Task]:
         return sorted(map(self.get, self._table.tasks), key=lambda task: task.created_ms)
 
@@ -139,7 +146,7 @@ class TaskRunner:
         if len(self._table.tasks) >= MAX_TASKS:
             raise Overloaded(f"the snapshotclone service has {MAX_TASKS} tasks", todo="Retry when some have expired")
         created_ms = int(self._context.clock.wall() * 1000)
-        await self._table.put(replace(task, step=next(iter(_steps_of(task))), created_ms=created_ms))
+        await self._table.put(replace(task, step=task.step or next(iter(_steps_of(task))), created_ms=created_ms))
         self._spawn(task.id)
         return self.get(task.id)
 

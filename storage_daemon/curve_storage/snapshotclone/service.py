@@ -14,7 +14,7 @@ from curve_storage.snapshotclone import rest_actions
 from curve_storage.snapshotclone.catalog import error_message, task_state
 from curve_storage.snapshotclone.manager import Manager
 from curve_storage.snapshotclone.tasks import TargetVolume, Task
-from curve_storage.units import MiB
+from curve_storage.units import CHUNK_SIZE, MiB
 
 PAGE_BYTES = MiB
 
@@ -76,8 +76,14 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
 
     async def Restore(self, request: pb.RestoreRequest, context: Any) -> pb.Task:
         manager = self._authorize(context)
-        task = await manager.restore(request.backup, _target(request.target), allow_loss=request.partial)
+        task = await manager.restore(
+            request.backup, _target(request.target), allow_loss=request.partial, instant=request.instant
+        )
         return _describe(manager, task)
+
+    async def Fetch(self, request: pb.FetchRequest, context: Any) -> pb.FetchReply:
+        offset = request.chunk * CHUNK_SIZE + request.offset
+        return pb.FetchReply(waiting_for=await self._authorize(context).fetch(request.task, offset, request.length))
 
     async def Copy(self, request: pb.CopyRequest, context: Any) -> pb.Task:
         manager = self._authorize(context)

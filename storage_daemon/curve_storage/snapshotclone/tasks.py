@@ -69,6 +69,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         snapshot: The name of the existing file system snapshot that the task backs up, or of its reserved snapshot.
         has_index: Whether the backup may have written its index.
         partial: Whether the restore writes zeros for lost data instead of failing.
+        instant: Whether the restore creates a usable volume first, and copies the data afterwards.
         volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
         restored_ms: When the cluster's metadata had last been restored as the task began.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.
@@ -88,6 +89,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     full: bool = False
     has_index: bool = False
     partial: bool = False
+    instant: bool = False
     flatten: bool = False
     volume_id: int = 0
     restored_ms: int = 0
@@ -103,7 +105,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_cancellable(self) -> bool:
         """Whether the task can still fail without leaving a volume that may be in use."""
-        return not (self.error or self.kind == "clone" or self.step in ("publish", CLEAN_UP, ENDED))
+        is_usable = self.kind == "clone" or (self.instant and self.volume_id)
+        return not (self.error or is_usable or self.step in ("publish", CLEAN_UP, ENDED))
 
     @property
     def percent(self) -> int:

@@ -43,6 +43,9 @@ class MessageType(IntEnum):
     CHUNK_WRITEV = 23
     # Like CHUNK_WRITEV, for reads. The reply's payload is the data in order, with zeros for unwritten ranges.
     CHUNK_READV = 24
+    # See `wire.restores`; both need the token of the volume's restore.
+    CHUNK_FILL = 25
+    UNRESTORED = 26
     # msgpack {group, volume, epoch}; needs a cluster token. Replicated; older epochs are rejected afterwards.
     FENCE = 32
     # msgpack {group, volume, chunks: [id]}; needs a cluster token.
@@ -56,7 +59,7 @@ class MessageType(IntEnum):
 
     # See `wire.inventory`; needs a cluster token. The inventory is the reply's payload.
     INVENTORY = 37
-    # msgpack {group, chunks: [[chunk, volume]], complete}; needs a cluster token. Replicated.
+    # msgpack {group, chunks: [[chunk, volume]], unrestored}; needs a cluster token. Replicated.
     ALLOCATE = 38
     # See `wire.snapshots`. CHANGED_BLOCKS needs the snapshot's token, and the others need a cluster token.
     CUT = 39
@@ -94,6 +97,8 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.CHUNK_FETCH: 4 * MiB,
     MessageType.CHUNK_WRITEV: 4 * MiB,
     MessageType.CHUNK_READV: 4 * MiB,
+    MessageType.CHUNK_FILL: MiB,
+    MessageType.UNRESTORED: MiB,
     MessageType.RAFT_BATCH: 64 * MiB,
     MessageType.SNAPSHOT_PIECE: 4 * MiB,
     MessageType.INVENTORY: 64 * MiB,

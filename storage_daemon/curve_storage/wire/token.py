@@ -28,6 +28,8 @@ CLUSTER_SCOPE = "cluster"
 """The scope of the daemons' tokens, which grants everything. All other scopes have the form `<kind>:<id>`."""
 VOLUME = "volume"
 SNAPSHOT = "snapshot"
+RESTORE = "restore"
+"""The kind of scope that allows only filling the unrestored blocks of a volume."""
 _MAC_SIZE = 32
 _MAX_TOKEN = 1024
 _REREAD_INTERVAL = 1.0

@@ -118,9 +118,9 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         "viewer": "GetStatus GetLeader GetPlacement Locate List ListDirectory ListTrash ListPools ListServers "
         "ListChunkServers ListCopysets",
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets Admin/GetLeader "
-        "AcquireVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes",
+        "AcquireVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes Fetch",
         "chunkserver": "RegisterChunkServer Report Admin/GetLeader GetCopysets ListPools ExtendVolume "
-        "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment",
+        "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment Fetch",
     }
     for method in RULES.keys() - {RELAY}:
         assert await refusal(clients["shared"].call_instance(leader, method, b"", 10)) is Unauthenticated, method

@@ -31,7 +31,7 @@ async def test_killed_upload_resumes_and_a_new_cluster_restores_it_from_the_buck
     playground: Playground, curve: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = [each.words[1:] for block in blocks(ROOT / GUIDE) if block.language == "sh" for each in commands(block)]
-    create, verify, find, restore, show, delete, restore_partial = steps
+    create, verify, find, restore, show, restore_instantly, show_instant, delete, restore_partial = steps
     with s3_server(tmp_path) as endpoint:
         for name, value in {**KEYS, "AWS_ENDPOINT_URL": endpoint}.items():
             monkeypatch.setenv(name, value)
@@ -68,6 +68,10 @@ async def test_killed_upload_resumes_and_a_new_cluster_restores_it_from_the_buck
         assert latest["labels"] == {"team": "shop"}
         print(listing, curve(*restore).stdout, curve(*show).stdout)
         await site.check("/restored/db", content)
+        task = json.loads(curve(*restore_instantly, "-o", "json").stdout)
+        print(curve(*show_instant).stdout)
+        await site.check("/instant/db", content)
+        await site.client.wait(task["id"])
         volume = await BlockVolume.open(site.cluster, path="/restored/db", timeout=60)
         assert await volume.read(63 * CHUNK_SIZE, CHUNK_SIZE) == whole
         await volume.close()

@@ -9,17 +9,20 @@ from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.encryption import Sealer
 from curve_storage.keyring import Keyring
 from curve_storage.proto import backups_pb2, mds_pb2
+from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server
 from curve_storage.snapshotclone import rest_actions
 from curve_storage.snapshotclone.collector import Collector
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.manager import Manager
 from curve_storage.snapshotclone.repository import Repository
+from curve_storage.snapshotclone.service import BackupsService
 from curve_storage.snapshotclone.tasks import TargetVolume, Task, TaskTable
 from tests.simulation.cluster.administrator import Administrator
 from tests.simulation.cluster.world import MDS
 from tests.simulation.fs.store import Store
 from tests.simulation.runtime.etcd import ADDRESS as ETCD
+from tests.simulation.runtime.rpc import SimGrpcServer
 
 KEYRING = Keyring("k1", {"k1": bytes(range(32))})
 
@@ -38,7 +41,11 @@ class BackupService:
     async def start(cls, admin: Administrator, store: Store | None = None, ttl: float = 60) -> BackupService:
         """Win the election with a lease of `ttl` seconds, and resume the tasks of any earlier instance."""
         config = SnapshotCloneConfig(
-            name="one", advertise="one:5556", mds=list(MDS), etcd=EtcdConfig(endpoints=[ETCD]), parallel_chunks=1
+            name="one",
+            advertise=f"{admin.process.name}:5556",
+            mds=list(MDS),
+            etcd=EtcdConfig(endpoints=[ETCD]),
+            parallel_chunks=1,
         )
         etcd, store = EtcdClient(config.etcd), store or Store(admin.world)
         election = EtcdElection(etcd, SNAPSHOTCLONE_ELECTION, config.name, config.advertise, ttl, admin.process)
@@ -47,6 +54,9 @@ class BackupService:
         context = TermContext(config, admin.connection, table, Repository(store, 60, Sealer(KEYRING)), election.term)
         service = cls(admin, Manager(context), store)
         await service.runner.resume()
+        server = SimGrpcServer()
+        add_BackupsServicer_to_server(BackupsService(lambda: service.manager, tls=False), server)
+        server.listen(config.advertise)
         return service
 
     async def finish(self, task_id: str, *, check: bool = True) -> Task:

@@ -26,6 +26,7 @@ FULL = "loss of power on a full file system"
 HOSTILE = "hostile client"
 SHARED_VOLUMES = "shared volumes"
 SNAPSHOT_OPERATIONS = "snapshot operations"
+INSTANT_RESTORE = "instant restore"
 FILES = "simulated file systems"
 OBJECTS = "simulated object servers"
 
@@ -80,6 +81,7 @@ def all_mutations() -> list[Mutation]:
         clusters,
         coherence,
         consensus,
+        instant_restore,
         layers,
         maintenance,
         object_servers,
@@ -89,6 +91,6 @@ def all_mutations() -> list[Mutation]:
     )
     from tests.simulation.mutations import files as mutations_of_files
 
-    assert clusters and coherence and consensus and mutations_of_files and storage
+    assert clusters and coherence and consensus and mutations_of_files and storage and instant_restore
     assert layers and maintenance and object_servers and shared_volumes and snapshot_operations
     return MUTATIONS

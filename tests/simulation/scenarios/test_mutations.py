@@ -16,6 +16,7 @@ from tests.simulation.mutations.registry import (
     FULL,
     GROUPS,
     HOSTILE,
+    INSTANT_RESTORE,
     LASTING,
     LAYERS,
     LOG,
@@ -30,6 +31,7 @@ from tests.simulation.raft import cluster
 from tests.simulation.scenarios import (
     test_full_file_system,
     test_hostile_client,
+    test_instant_restore,
     test_log_crash_sweep,
     test_object_servers,
     test_persistent_faults,
@@ -86,6 +88,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_shared_volumes.CHECKS[focus]()
     elif kind == SNAPSHOT_OPERATIONS:
         test_snapshot_operations.CHECKS[focus]()
+    elif kind == INSTANT_RESTORE:
+        test_instant_restore.CHECKS[focus]()
     elif kind == FULL:
         test_full_file_system.test_wal_retains_entries_while_a_full_file_system_prevents_checkpoints()
     else:

@@ -148,6 +148,15 @@ def test_finding_has_only_the_text_of_the_links_in_its_remedy() -> None:
     assert make_finding("disk_slow", "", "").remedy.endswith("If it stays slow, replace it.")
 
 
+def test_instant_restore_shows_its_progress_and_explains_a_stall() -> None:
+    state = cluster(extra=STALLED)
+    (volume,) = (each for each in state.volumes if each.name == "shop/data")
+    volume.restored_percent, volume.restore_problem = 40, "the bucket does not answer"
+    assert [cause.code for cause in explain(state, "shop/data").causes] == ["restore_waiting", "volume_stalled"]
+    volume.restore_problem = ""
+    assert any("40% restored" in link.detail for link in explain(state, "shop/data").chain)
+
+
 def test_every_runbook_exists() -> None:
     for code in entries():
         page, _, anchor = make_finding(code, "", "").runbook.partition("#")

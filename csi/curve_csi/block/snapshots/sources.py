@@ -1,8 +1,8 @@
 """Create a volume from a snapshot, a backup or another volume.
 
 Within a poolset, the new volume is a clone that is usable at once, provided that its source's disks can hold it.
-Otherwise the snapshotclone service copies the data, and CreateVolume reports the progress in a retryable error until
-the copy is complete.
+So is a volume from a backup, whose data follows in the background. Otherwise the snapshotclone service copies the data,
+and CreateVolume reports the progress in a retryable error until the copy is complete.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from curve_csi.snapshots import handles, sources
 from curve_csi.snapshots.jobs import Jobs
 from curve_csi.spec import other_driver
 from curve_csi.spec.labels import SOURCE_LABEL
-from curve_storage.errors import FullCopyRequired, NotFound, Unavailable
+from curve_storage.errors import Corruption, FailedPrecondition, FullCopyRequired, NotFound, Unavailable
 from curve_storage.proto import backups_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as mds
 
@@ -76,6 +76,8 @@ class VolumeSources:
                     task = await self._copy_instead(source, target, refusal)
             else:
                 task = await self._start_copy(source, target)
+            if source.backup:
+                return await self._backend.get_by_path(target.path)
             self._copies.start(target.path, partial(sources.follow_copy, self._backend.backups, task.id))
         await self._copies.wait(target.path)
         return await self._backend.get_by_path(target.path)
@@ -117,6 +119,12 @@ class VolumeSources:
         )
         rpc = self._backend.backups.rpc
         if source.backup:
-            return await rpc.Restore(backups_pb2.RestoreRequest(backup=source.backup, target=target))
+            try:
+                return await rpc.Restore(backups_pb2.RestoreRequest(backup=source.backup, target=target, instant=True))
+            # This status code tells the provisioner that no volume was created.
+            except Corruption as error:
+                raise FailedPrecondition(
+                    f"cannot restore the backup: {error.what}", where=error.where, todo=error.todo
+                ) from error
         request = backups_pb2.CopyRequest(volume=mds.VolumeRef(id=source.volume), sn=source.sn, target=target)
         return await rpc.Copy(request)

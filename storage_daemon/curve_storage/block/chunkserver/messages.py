@@ -43,11 +43,12 @@ class DeleteVolumeMeta(msgspec.Struct):
 class AllocateMeta(msgspec.Struct):
     """The header of the MDS's request that tells a copyset which chunks it has allocated to which volumes.
 
-    `chunks` holds (chunk, volume) pairs.
+    `chunks` holds (chunk, volume) pairs. With `unrestored`, their contents are in a backup (see `wire.restores`).
     """
 
     group: int
     chunks: list[tuple[int, int]]
+    unrestored: bool = False
 
 
 def decode(kind: type[StructT], meta: Buffer) -> StructT:

@@ -27,7 +27,7 @@ from curve_storage.block.chunkserver.copyset.volume_cuts import (
     unannounced_sequence_error,
 )
 from curve_storage.block.chunkserver.copyset.writer_table import MAX_WINDOW
-from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of, to_bitmap
 from curve_storage.block.chunkserver.disk.chunk_file import read_buffer
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
@@ -81,8 +81,9 @@ from curve_storage.wire.messages import (
     unpack_chunk,
     unpack_vector,
 )
+from curve_storage.wire.restores import FillRequest, UnrestoredRequest
 from curve_storage.wire.server import Request, Server
-from curve_storage.wire.token import VOLUME
+from curve_storage.wire.token import RESTORE, VOLUME
 
 _MAX_READ_LENGTH: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
 _MASK: Final = BLOCK_SIZE - 1
@@ -131,6 +132,8 @@ class ChunkService:
         server.handle(kind.CHUNK_READV, self.read_vector, scope="any")
         server.handle(kind.CHUNK_DISCARD, self.discard, scope="volume")
         server.handle(kind.CHUNK_DELETE, self.delete, scope="volume")
+        server.handle(kind.CHUNK_FILL, self.fill, scope=RESTORE)
+        server.handle(kind.UNRESTORED, self.unrestored, scope=RESTORE)
         server.handle(kind.CHUNK_INFO, self.info, scope="any")
         server.handle(kind.CHUNK_CHECKSUMS, self.checksums, scope="any")
         server.handle(kind.CHUNK_FETCH, self.fetch, scope="cluster")
@@ -321,8 +324,47 @@ class ChunkService:
         """Handle the MDS's request to record which volume each of a copyset's chunks is allocated to."""
         meta = decode(AllocateMeta, request.meta)
         self._group(meta.group)
-        header, payload = commands.allocate(meta.chunks)
+        header, payload = commands.allocate(meta.chunks, meta.unrestored)
         self._host.submit(meta.group, header, payload, partial(self._reply_to_mutation, request))
+
+    def fill(self, request: Request) -> None:
+        """Propose data from a backup for the unrestored blocks in a range. It needs space like any other write."""
+        meta = decode(FillRequest, request.meta)
+        if request.identity is not None:
+            request.identity.check(RESTORE, meta.volume, write=True)
+        _check_span(meta.offset, meta.length, CHUNK_SIZE)
+        length = len(request.payload)
+        if length and length != meta.length:
+            raise InvalidArgument(f"the payload has {length} bytes, but the request header specifies {meta.length}")
+        copyset = self.leading_copyset(meta.group)
+        if self._disk.read_only:
+            raise self._disk.store_read_only()
+        header = commands.fill(meta.volume, meta.chunk, meta.offset, meta.length)
+        on_done = partial(self._reply_to_mutation, request)
+        file = meta.chunk
+        if meta.volume in copyset.layers.volumes:
+            file = copyset.layers.destination(meta.chunk, meta.volume, meta.offset, meta.length)
+        if length and (self._notices or self._with_deferred_writes):
+            self.space.check(copyset, (file,))
+        if not length or copyset.chunks.exists(file):
+            self._host.submit(meta.group, header, request.payload, on_done)
+        else:
+            self._submit_new({file}, copyset, header, request.payload, on_done)
+
+    def unrestored(self, request: Request) -> None:
+        """Report which blocks of some chunks are unrestored. This is a linearizable read."""
+        self.spawn(request, self._unrestored(request, decode(UnrestoredRequest, request.meta)))
+
+    async def _unrestored(self, request: Request, meta: UnrestoredRequest) -> None:
+        if request.identity is not None:
+            request.identity.check(RESTORE, meta.volume, write=False)
+        copyset = self.leading_copyset(meta.group)
+        await self._host.read_barrier(meta.group)
+        allocations = copyset.allocations
+        for chunk in meta.chunks:
+            if not allocations.permits(chunk, meta.volume):
+                raise not_allocated_error(chunk, meta.volume)
+        request.reply(b"", _encode([to_bitmap(allocations.unrestored.get(chunk, 0)) for chunk in meta.chunks]))
 
     def delete_volume(self, request: Request) -> None:
         self.spawn(request, self._delete_volume(request, decode(DeleteVolumeMeta, request.meta)))
@@ -383,6 +425,8 @@ class ChunkService:
         volume = meta.volume
         await copyset.chunks.prefetch(chunk, copyset.context.io)
         self.check_chunk(copyset, chunk, volume)
+        if copyset.allocations.unrestored:
+            copyset.allocations.check_restored(chunk, offset, length)
         data: Buffer
         if meta.sn or volume in copyset.layers.volumes:
             blocks = mask_of(offset, length)
@@ -412,6 +456,8 @@ class ChunkService:
         known = self.check_chunk(copyset, meta.chunk, meta.volume, False)
         leased = self._host.lease_valid(meta.group)
         if leased and known:
+            if copyset.allocations.unrestored:
+                copyset.allocations.check_restored(meta.chunk, meta.offset, meta.length)
             data: Buffer | None
             try:
                 if meta.sn or meta.volume in copyset.layers.volumes:
@@ -473,6 +519,8 @@ class ChunkService:
         self._statistics.record_read(total, perf_counter() - started, len(extents))
 
     def _read_into(self, copyset: Copyset, meta: VectorMeta, chunk: int, offset: int, target: memoryview) -> bool:
+        if copyset.allocations.unrestored:
+            copyset.allocations.check_restored(chunk, offset, len(target))
         try:
             if meta.sn or meta.volume in copyset.layers.volumes:
                 return read_view_into(copyset, chunk, meta.volume, _view(meta), offset, target)

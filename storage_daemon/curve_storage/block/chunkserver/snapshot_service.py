@@ -20,6 +20,7 @@ from curve_storage.block.chunkserver.service import ChunkService
 from curve_storage.block.chunkserver.space import usage
 from curve_storage.consensus.api import ConsensusHost
 from curve_storage.errors import InvalidArgument
+from curve_storage.units import CHUNK_SIZE
 from curve_storage.wire.inventory import FactsRequest
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
@@ -139,6 +140,7 @@ class SnapshotService:
         for chunk in meta.chunks:
             await prefetch_bases(copyset, locate(copyset, chunk, meta.volume, meta.snapshot, ALL_BLOCKS))
             self._chunks.check_chunk(copyset, chunk, meta.volume)
+            copyset.allocations.check_restored(chunk, 0, CHUNK_SIZE)
             changes.append(chunk_changes(copyset, chunk, meta.volume, meta.base, meta.snapshot))
         # A repair may have changed the files to what a peer has after the deletion of one of the snapshots.
         await self._host.read_barrier(meta.group)

@@ -9,5 +9,6 @@ even if it was retried.
 - `segment_map`, `split`: the mapping from byte ranges to chunks.
 - `range_lock`: ordering for writes of partial blocks.
 - `throttle`: IOPS and bandwidth limits.
+- `restore_waiter`, `restore_writer`: the reading and the filling of a volume that is being restored.
 - `data_path`, `batching`: chunk requests, sent individually or in batches.
 """

@@ -21,7 +21,7 @@ from curve_storage.block.client.session import VolumeSession
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import Buffer, FailedAttempt, PendingRequest
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import ChunkNotExist, CurveError
+from curve_storage.errors import ChunkNotExist, CurveError, NotRestored
 from curve_storage.units import KiB, MiB
 from curve_storage.wire.channel import Reply
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
@@ -209,18 +209,15 @@ class BatchingDataPath(DataPath):
         data: Buffer = b""
         problem: BaseException | None = None
         try:
-            reply = await self.request(
-                batch.kind,
-                group,
-                request.chunk,
-                request.offset,
-                request.length,
-                request.payload,
-                sequence,
-                request.seq,
-                failure,
-            )
-            data = reply.payload
+            chunk, offset, length = request.chunk, request.offset, request.length
+            if writes:
+                await self.request(
+                    _WRITE, group, chunk, offset, length, request.payload, sequence, request.seq, failure
+                )
+            else:
+                # The unrestored blocks may be those of another read in the batch.
+                is_own = failure is None or not isinstance(failure[2], NotRestored)
+                data = await self.read(group, chunk, offset, length, failure if is_own else None)
         except ChunkNotExist as error:
             data, problem = (b"", error) if writes else (bytes(request.length), None)
         except BaseException as error:

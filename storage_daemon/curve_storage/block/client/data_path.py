@@ -11,12 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from curve_storage.block.client.restore_waiter import RestoreWaiter
 from curve_storage.block.client.session import VolumeSession
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient, FailedAttempt
 from curve_storage.client.sequence import RetryNumbering, SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import Cancelled, CurveError, Fenced, OldSequence
+from curve_storage.errors import Cancelled, CurveError, Fenced, NotRestored, OldSequence
 from curve_storage.telemetry import logs
 from curve_storage.wire.channel import Reply
 from curve_storage.wire.messages import CHUNK, MessageType
@@ -44,20 +45,29 @@ class DataPath:
             cluster, session, stall, timeout=timeout, operation_names=_OPERATION_NAMES, server_kind="chunkserver"
         )
         self.calls.on_fenced = self._handle_fenced
+        self._restore = RestoreWaiter(cluster.mds, session, self.calls, stall)
         self.on_fenced: Callable[[Fenced], None] = lambda _error: None
 
     @property
     def inflight(self) -> int:
         return self.calls.inflight
 
-    async def read(self, group: int, chunk: int, offset: int, length: int) -> memoryview:
-        """Read a block-aligned range of a chunk.
+    async def read(
+        self, group: int, chunk: int, offset: int, length: int, failure: FailedAttempt | None = None
+    ) -> memoryview:
+        """Read a block-aligned range of a chunk. Blocks that are still in a backup are restored first.
 
         Raises:
             ChunkNotExist: The chunk was never written, so the range consists of zeros.
             CurveError: Corruption, or another error that `classify_error` does not retry.
         """
-        return (await self.request(_READ, group, chunk, offset, length, b"", None, 0)).payload
+        damage: CurveError | None = None
+        while True:
+            try:
+                return (await self.request(_READ, group, chunk, offset, length, b"", None, 0, failure)).payload
+            except NotRestored:
+                failure = None
+            damage = await self._restore.wait(chunk, offset, length, damage)
 
     async def mutate(
         self, kind: MessageType, group: int, chunk: int, offset: int, length: int, payload: Buffer

@@ -254,12 +254,15 @@ def restore(
             help="If the backup is damaged, restore zeros for what is lost, list it, and exit with the status 8.",
         ),
     ] = False,
+    instant: Annotated[
+        bool, typer.Option("--instant", help="Return a usable block volume at once, and copy its data afterwards.")
+    ] = False,
     label: LabelOption = None,
     wait: WaitOption = True,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Restore a backup as a new volume or quota directory, which appears only when it is complete and verified."""
+    """Restore a backup as a new volume or quota directory. Without --instant, it appears only when it is complete."""
     target = pb.Target(
         path=path, size=parse_size(new_size or 0), max_files=files, poolset=poolset, labels=parse_labels(label or [])
     )
@@ -270,9 +273,14 @@ def restore(
             target.owner = found.owner
             recent = await client.rpc.ListTasks(mds_pb2.Empty())
             finished = {each.id for each in recent.tasks if each.state == pb.STATE_DONE}
-            task = await client.rpc.Restore(pb.RestoreRequest(backup=found.id, target=target, partial=partial))
+            task = await client.rpc.Restore(
+                pb.RestoreRequest(backup=found.id, target=target, partial=partial, instant=instant)
+            )
             if task.id in finished:
                 raise AlreadyExists("the backup was already restored here", where=path, todo="Choose another path")
+            if instant:
+                text = f"Volume {path} is ready for use. Its data is being restored: curve volume show {path}"
+                return show(message_to_dict(task), output, lambda out: out.print(Text(text)))
             if wait:
                 task = await _follow(client, task.id, f"Restoring {backup}")
         if not task.problems:

@@ -53,7 +53,7 @@ def attached_nodes(data: dict[str, Any]) -> list[str]:
 
 
 def show_volume(data: dict[str, Any], output: Format) -> None:
-    limits = data["throttle"]
+    limits, restore = data["throttle"], data["restore"]
     limit_words = [f"{limits['iops']} IOPS"] if limits["iops"] else []
     if limits["bytes_per_second"]:
         limit_words.append(f"{format_size(limits['bytes_per_second'])}/s")
@@ -71,6 +71,8 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("snapshots", str(data["snapshots"] or "")),
             ("cloned from", data["origin"]["name"]),
             ("shares data", "yes, with a snapshot" if data["dependent"] else ""),
+            ("restored", f"{restore['percent']} % of backup {restore['backup']}" if restore["task"] else ""),
+            ("restore waits", restore["problem"]),
             ("flattening", f"{data['flatten_percent']} %" if data["flattening"] else ""),
             ("owner", data["owner"]),
             ("poolset", data["poolset"]),

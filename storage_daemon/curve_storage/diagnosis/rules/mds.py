@@ -31,6 +31,8 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
         yield finding
     latest = {backup.path: backup for backup in sorted(state.backups, key=lambda backup: backup.created)}
     for volume in state.volumes:
+        if volume.restore_problem:
+            yield make_finding("restore_waiting", f"volume/{volume.id}", volume.restore_problem, [volume.name])
         if (backup := latest.get(volume.path)) and backup.state == "failed":
             yield make_finding("backup_failed", f"backup/{backup.id}", f"{backup.name}: {backup.error}", [volume.name])
 

@@ -62,6 +62,8 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "SetStoreOptions Administer Publish"),
     **_rules("filesystems.v1.Filesystems", _VIEWERS, "List"),
     **_rules("backups.v1.BackupLocator", _VIEWERS, "Locate"),
+    **_rules("backups.v1.Restores", _DAEMONS, "Fetch"),
+    **_rules("backups.v1.Restores", _ADMIN_ONLY, "Begin List Open Report"),
     **_rules("snapshots.v1.Snapshots", _VIEWERS, "List"),
     **_rules("snapshots.v1.Snapshots", _NODES, "PollFlushes FinishFlush"),
     **_rules("snapshots.v1.Snapshots", _ADMIN_ONLY, "Create CreateTogether Get Delete Open Clone Flatten Rollback"),

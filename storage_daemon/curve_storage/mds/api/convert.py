@@ -63,6 +63,7 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
         dependent=bool(entry.sources),
         flattening=entry.flattening,
         flatten_percent=100 * flattened // total,
+        restore=_volume_restore(context, entry),
         shared=[
             pb.SharedAttachment(
                 node=node,
@@ -75,6 +76,13 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
             for node, each in sorted(entry.shared.items())
         ],
     )
+
+
+def _volume_restore(context: MdsContext, entry: EntryRecord) -> pb.VolumeRestore | None:
+    if (restore := entry.pending_restore) is None:
+        return None
+    percent, problem = context.restore_progress.get(entry.id, (0, ""))
+    return pb.VolumeRestore(task=restore.task, backup=restore.backup, percent=percent, problem=problem)
 
 
 def _volume_space(context: MdsContext, entry: EntryRecord) -> pb.VolumeSpace | None:

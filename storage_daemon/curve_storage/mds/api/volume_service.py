@@ -248,7 +248,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         term = await self._term_for_client(context)
         _restrict_server(term, "", request.volume_id)
         found = term.segments.get(request.volume_id, request.offset, calling_node())
-        if found is None and request.allocate:
+        if found is None and term.instant_restores.covers(request.volume_id, request.offset):
+            found = await term.run(term.instant_restores.segment(request.volume_id, request.offset, time_left(context)))
+        elif found is None and request.allocate:
             found = await term.run(
                 term.segments.allocate(
                     request.volume_id,

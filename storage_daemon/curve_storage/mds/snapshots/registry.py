@@ -197,6 +197,12 @@ class Snapshots:
         """Return the volume, or raise the reason why no snapshot of it can be taken."""
         entry = self._namespace.find_complete_volume(volume)
         where = self._tables.path(entry)
+        if entry.pending_restore is not None:
+            raise FailedPrecondition(
+                "cannot take a snapshot, a clone or a backup: the volume is still being restored from a backup",
+                where=where,
+                todo=f"Retry when the restore has finished. To see its progress: curve volume show {where}",
+            )
         if len(self.select([volume])) >= MAX_SNAPSHOTS_PER_VOLUME:
             raise FailedPrecondition(
                 f"cannot take a snapshot: the volume has the maximum of {MAX_SNAPSHOTS_PER_VOLUME} snapshots",

@@ -72,6 +72,18 @@ class PendingClone(msgspec.Struct, frozen=True):
     serial: int
 
 
+class PendingRestore(msgspec.Struct, frozen=True):
+    """An unfinished instant restore. `segments` is a little-endian bitmap of the segments with data in the backup."""
+
+    task: str
+    backup: str
+    segments: bytes
+
+    def covers(self, index: int) -> bool:
+        """Return whether the backup has data in the segment with this index."""
+        return index // 8 < len(self.segments) and bool(self.segments[index // 8] >> index % 8 & 1)
+
+
 class SharedAttachment(msgspec.Struct, frozen=True):
     """The attachment of a shared volume to one of its nodes. See `volumes.sharing`.
 
@@ -111,6 +123,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         first_serial: The serial number of its last completed clone or rollback. None of its segments has a lower one.
         retired: The volume was purged, and the copysets have discarded the data that none of its snapshots includes.
         rollback_id: The ID of the last rollback request, which is used to recognize a retry.
+        pending_restore: The instant restore that is filling the volume; see `volumes.instant_restores`.
     """
 
     id: int
@@ -146,6 +159,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     flattening: bool = False
     retired: bool = False
     rollback_id: str = ""
+    pending_restore: PendingRestore | None = None
 
     @property
     def nodes(self) -> list[str]:

@@ -30,20 +30,26 @@ class ChunkAllocations:
         self._caller = caller
         self._turnstile = Turnstile()
 
-    async def announce(self, volume: int, segments: Iterable[SegmentRecord], timeout: float) -> None:
+    async def announce(
+        self, volume: int, segments: Iterable[SegmentRecord], timeout: float, *, unrestored: bool = False
+    ) -> None:
         """Announce the chunks of a volume's new segments to their copysets. Call this before storing them in etcd.
+
+        With `unrestored`, they cannot be read until they are written or filled from a backup.
 
         Raises:
             Unavailable: A copyset cannot be reached within `timeout` seconds.
         """
         by_copyset = await chunks_by_copyset(segments)
-        await gather_all([self._send(key, volume, chunks, timeout) for key, chunks in sorted(by_copyset.items())])
+        await gather_all(
+            [self._send(key, volume, chunks, timeout, unrestored) for key, chunks in sorted(by_copyset.items())]
+        )
 
-    async def _send(self, key: CopysetKey, volume: int, chunks: array[int], timeout: float) -> None:
+    async def _send(self, key: CopysetKey, volume: int, chunks: array[int], timeout: float, unrestored: bool) -> None:
         for start in range(0, len(chunks), _MAX_CHUNKS_PER_REQUEST):
             await self._turnstile.wait()
             pairs = [(chunk, volume) for chunk in chunks[start : start + _MAX_CHUNKS_PER_REQUEST]]
-            meta = msgspec.msgpack.encode({"group": group_id(*key), "chunks": pairs})
+            meta = msgspec.msgpack.encode({"group": group_id(*key), "chunks": pairs, "unrestored": unrestored})
             await self._caller.request(key, MessageType.ALLOCATE, meta, timeout)
 
 

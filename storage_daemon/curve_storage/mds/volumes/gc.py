@@ -131,6 +131,7 @@ class VolumeGarbageCollector:
                 sessions = list(self._context.tables.sessions.get(entry.id, {}).values())[: MAX_CHANGES - 1]
                 await self._context.state.commit(delete=[present, *sessions])
         self._context.flatten_progress.pop(entry.id, None)
+        self._context.restore_progress.pop(entry.id, None)
         self.removed = [*self.removed[-MAX_RECENTLY_REMOVED:], entry.id]
         self._context.on_event("volume_removed", {"volume": entry.id, "path": entry.original_path})
 

@@ -19,7 +19,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
-from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID, EntryRecord
+from curve_storage.mds.state.records import CLONING, DELETING, ROOT_ID, TRASH_ID, EntryRecord, PendingRestore
 from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
@@ -131,6 +131,7 @@ class Namespace:
         iops: int = 0,
         bytes_per_second: int = 0,
         create_parents: bool = False,
+        restore: PendingRestore | None = None,
     ) -> EntryRecord:
         names = paths.split_new(path)
         poolset = poolset or DEFAULT_POOLSET
@@ -141,6 +142,8 @@ class Namespace:
             self._check_directory_unchanged(parent, path)
             existing = self._child(parent, names[-1])
             if existing is not None:
+                if existing.pending_restore != restore:
+                    raise AlreadyExists("a volume with another source has this path", where=path, todo="Choose another")
                 return self._check_matches(existing, path, size=size, owner=owner, poolset=poolset)
             with self._context.reserve_space(poolset, size, tenant_of(owner, labels or {})):
                 entry = EntryRecord(
@@ -154,6 +157,7 @@ class Namespace:
                     labels=labels or {},
                     iops=iops,
                     bytes_per_second=bytes_per_second,
+                    pending_restore=restore,
                 )
                 await self._context.state.commit(entry)
                 return entry

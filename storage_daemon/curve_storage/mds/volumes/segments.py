@@ -59,8 +59,12 @@ class Segments:
         entry = self._namespace.find_volume("", volume)
         check_node(entry, node)
         self._check_offset(entry, offset)
+        return self.find(entry, offset)
+
+    def find(self, entry: EntryRecord, offset: int) -> SegmentRecord | None:
+        """Do what `get` does, for a volume that may be in the trash, and without checking the caller."""
         tables = self._context.tables
-        segment = tables.segments_of(volume).get(offset // SEGMENT_SIZE)
+        segment = tables.segments_of(entry.id).get(offset // SEGMENT_SIZE)
         if segment is None and restore_findings.has_skipped(tables):
             raise Unavailable(
                 f"cannot tell whether offset {offset} has data, because a restore of the metadata has skipped copysets",
@@ -82,25 +86,29 @@ class Segments:
             present = self._context.tables.segments_of(volume).get(index)
             if present is not None:
                 return present
-            entry = await self._attachments.fence(entry, timeout)
-            pool, copysets = self.choose(entry)
-            with self._context.allocating_in(pool.id):
-                await self._fence_new(entry, sorted(set(copysets)), timeout)
-                if entry.sn:
-                    limit = min(timeout, self._context.config.fence_timeout)
-                    await self._facts.record(volume, limit)
-                    await self._cuts.send(self._cuts.current(entry), sorted(set(copysets)), limit)
-                segment = SegmentRecord(
-                    volume=volume,
-                    index=index,
-                    pool=pool.id,
-                    first_chunk=chunk_ids.first_chunk(await chunk_ids.reserve(self._context), index),
-                    copysets=pack_ids([copyset for _, copyset in copysets]),
-                    born=entry.sn,
-                )
-                await self._allocations.announce(volume, [segment], min(timeout, self._context.config.fence_timeout))
-                await self._context.state.commit(segment)
-            return segment
+            return await self.add(entry, index, timeout)
+
+    async def add(self, entry: EntryRecord, index: int, timeout: float, *, unrestored: bool = False) -> SegmentRecord:
+        """Allocate a segment that the volume lacks. The caller must hold the volume's lock."""
+        volume, limit = entry.id, min(timeout, self._context.config.fence_timeout)
+        entry = await self._attachments.fence(entry, timeout)
+        pool, copysets = self.choose(entry)
+        with self._context.allocating_in(pool.id):
+            await self._fence_new(entry, sorted(set(copysets)), timeout)
+            if entry.sn:
+                await self._facts.record(volume, limit)
+                await self._cuts.send(self._cuts.current(entry), sorted(set(copysets)), limit)
+            segment = SegmentRecord(
+                volume=volume,
+                index=index,
+                pool=pool.id,
+                first_chunk=chunk_ids.first_chunk(await chunk_ids.reserve(self._context), index),
+                copysets=pack_ids([copyset for _, copyset in copysets]),
+                born=entry.sn,
+            )
+            await self._allocations.announce(volume, [segment], limit, unrestored=unrestored)
+            await self._context.state.commit(segment)
+        return segment
 
     def _check_offset(self, entry: EntryRecord, offset: int) -> None:
         if offset >= entry.size:

@@ -10,18 +10,23 @@ from array import array
 from collections.abc import Iterable
 from typing import Any
 
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of, to_bitmap, to_mask
+from curve_storage.errors import NotRestored
+
 
 class AllocationTable:
     """Records to which volume the MDS has allocated each chunk of a copyset, so that other volumes cannot use it.
 
     Attributes:
         volumes: The volume ID of each allocated chunk ID, whether or not the chunk is written.
+        unrestored: The mask of the blocks that are still only in a backup, for each chunk that has any.
     """
 
-    __slots__ = ("volumes",)
+    __slots__ = ("unrestored", "volumes")
 
     def __init__(self) -> None:
         self.volumes: dict[int, int] = {}
+        self.unrestored: dict[int, int] = {}
 
     def permits(self, chunk: int, volume: int) -> bool:
         """Return whether the volume may change the chunk."""
@@ -31,18 +36,45 @@ class AllocationTable:
         """Return whether the chunk is allocated to another volume. True is reliable even on a lagging replica."""
         return self.volumes.get(chunk, volume) != volume
 
-    def add(self, allocations: Iterable[tuple[int, int]]) -> None:
+    def add(self, allocations: Iterable[tuple[int, int]], unrestored: bool = False) -> None:
         """Record the (chunk ID, volume ID) allocations that the MDS has sent. An allocated chunk keeps its volume."""
         for chunk, volume in allocations:
+            # A repeated request must not mark blocks that have been written since.
+            if unrestored and chunk not in self.volumes:
+                self.unrestored[chunk] = ALL_BLOCKS
             self.volumes.setdefault(chunk, volume)
+
+    def check_restored(self, chunk: int, offset: int, length: int) -> None:
+        """Raise NotRestored if a range of a chunk has unrestored blocks."""
+        if self.unrestored.get(chunk, 0) & mask_of(offset, length):
+            raise NotRestored("the data has not been restored from the backup yet", where=f"chunk {chunk}")
+
+    def mark_restored(self, chunk: int, offset: int, length: int) -> int:
+        """Record that a range of a chunk has its contents now. Return the mask of its blocks that had none."""
+        before = self.unrestored.get(chunk, 0)
+        blocks = before & mask_of(offset, length)
+        if blocks != before:
+            self.unrestored[chunk] = before ^ blocks
+        elif before:
+            del self.unrestored[chunk]
+        return blocks
 
     def remove_volume(self, volume: int) -> None:
         self.volumes = {chunk: owner for chunk, owner in self.volumes.items() if owner != volume}
+        self.unrestored = {chunk: blocks for chunk, blocks in self.unrestored.items() if chunk in self.volumes}
 
     def dump(self) -> dict[str, Any]:
         """Return the chunk allocations as a dictionary for a checkpoint."""
-        return {"chunks": array("Q", self.volumes).tobytes(), "volumes": array("Q", self.volumes.values()).tobytes()}
+        state: dict[str, Any] = {
+            "chunks": array("Q", self.volumes).tobytes(),
+            "volumes": array("Q", self.volumes.values()).tobytes(),
+        }
+        if self.unrestored:
+            # The inverse is empty for most chunks.
+            state["restored"] = {chunk: to_bitmap(blocks ^ ALL_BLOCKS) for chunk, blocks in self.unrestored.items()}
+        return state
 
     def restore(self, state: dict[str, Any]) -> None:
         """Replace all chunk allocations with those in `state`, which `dump` produced for a checkpoint."""
         self.volumes = dict(zip(array("Q", state["chunks"]), array("Q", state["volumes"]), strict=True))
+        self.unrestored = {chunk: to_mask(bitmap) ^ ALL_BLOCKS for chunk, bitmap in state.get("restored", {}).items()}

@@ -8,7 +8,8 @@ followed by:
 - WRITEV: the batch's `VectorMeta` and extents, unchanged.
 - FENCE: the volume and the epoch.
 - DELETE_VOLUME: the volume, and the deleted volumes whose tombstones expire. The payload lists the chunk IDs.
-- ALLOCATE: nothing. The payload holds (chunk, volume) pairs.
+- ALLOCATE, ALLOCATE_UNRESTORED: nothing. The payload holds (chunk, volume) pairs.
+- FILL: the volume, the chunk, the offset and the length. The payload is the data, or empty for zeros.
 
 `layer_commands` describes the commands for snapshots, clones and the facts of volumes.
 """
@@ -41,11 +42,14 @@ FLATTEN: Final = 12
 RETIRE: Final = 13
 MOVE: Final = 14
 FACTS: Final = 15
+ALLOCATE_UNRESTORED: Final = 16
+FILL: Final = 17
 
 PREFIX: Final = Struct("<BB")
 _FENCE: Final = Struct("<QQ")
 _VOLUME: Final = Struct("<Q")
 _ALLOCATION: Final = Struct("<QQ")
+_FILL: Final = Struct("<QQQQ")
 
 WRITE_PREFIX: Final = PREFIX.pack(WRITE, VERSION)
 WRITEV_PREFIX: Final = PREFIX.pack(WRITEV, VERSION)
@@ -95,14 +99,26 @@ def parse_delete_volume(header: bytes, payload: Buffer) -> tuple[int, Sequence[i
     return volume, chunks, expired
 
 
-def allocate(allocations: Iterable[tuple[int, int]]) -> tuple[bytes, bytes]:
+def allocate(allocations: Iterable[tuple[int, int]], unrestored: bool = False) -> tuple[bytes, bytes]:
     """Encode the Raft command that allocates chunks, given as (chunk, volume) pairs, as a header and a payload."""
-    return PREFIX.pack(ALLOCATE, VERSION), b"".join([_ALLOCATION.pack(chunk, volume) for chunk, volume in allocations])
+    header = PREFIX.pack(ALLOCATE_UNRESTORED if unrestored else ALLOCATE, VERSION)
+    return header, b"".join([_ALLOCATION.pack(chunk, volume) for chunk, volume in allocations])
 
 
 def parse_allocate(payload: Buffer) -> list[tuple[int, int]]:
     """Decode the payload of an ALLOCATE command into its (chunk, volume) pairs."""
     return [(chunk, volume) for chunk, volume in _ALLOCATION.iter_unpack(payload)]
+
+
+def fill(volume: int, chunk: int, offset: int, length: int) -> bytes:
+    """Build the header of a FILL command."""
+    return PREFIX.pack(FILL, VERSION) + _FILL.pack(volume, chunk, offset, length)
+
+
+def parse_fill(header: bytes) -> tuple[int, int, int, int]:
+    """Decode the header of a FILL command into the volume, the chunk, the offset and the length."""
+    volume, chunk, offset, length = _FILL.unpack_from(header, PREFIX.size)
+    return volume, chunk, offset, length
 
 
 def operation(header: bytes) -> int:

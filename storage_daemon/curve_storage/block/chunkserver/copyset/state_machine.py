@@ -28,6 +28,7 @@ from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
 from curve_storage.block.chunkserver.copyset.volume_cuts import old_sequence_error, unannounced_sequence_error
 from curve_storage.block.chunkserver.copyset.writer_table import DELETED, WriteAdmission, WriterTable
+from curve_storage.block.chunkserver.disk.block_bitmap import extents as extents_of
 from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, FileHandle
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
@@ -366,10 +367,14 @@ class Copyset:
             self.allocations.remove_volume(volume)
             self.facts.pop(volume, None)
             return None
-        if op == commands.ALLOCATE:
+        if op == commands.FILL:
+            volume, chunk, offset, length = commands.parse_fill(header)
+            return self._fill(volume, chunk, offset, length, payload)
+        if op == commands.ALLOCATE or op == commands.ALLOCATE_UNRESTORED:
             pairs = commands.parse_allocate(payload)
             # A request that was delayed past the deletion of its volume must not leave entries behind.
-            self.allocations.add([pair for pair in pairs if self.writers.epoch(pair[1]) != DELETED])
+            live = [pair for pair in pairs if self.writers.epoch(pair[1]) != DELETED]
+            self.allocations.add(live, op == commands.ALLOCATE_UNRESTORED)
             return None
         error = commands.unknown_command_error(header)
         log.error(
@@ -412,6 +417,9 @@ class Copyset:
         admission = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
         if admission is not WriteAdmission.APPLY:
             return self._rejection_error(admission, meta.volume)
+        if self.allocations.unrestored:
+            # The service has set the range of a DELETE to the whole chunk.
+            self.allocations.mark_restored(meta.chunk, meta.offset, meta.length)
         if op == commands.WRITE:
             if layered:
                 self.layers.write(self, meta.chunk, meta.volume, meta.offset, payload)
@@ -435,6 +443,7 @@ class Copyset:
         volume, epoch, generation, sn, low = meta.volume, meta.epoch, meta.generation, meta.sn, meta.low
         admit, unwritten = self.writers.admit, self._unwritten
         refusal: CurveError | None = None
+        is_restoring = len(self.allocations.unrestored) > 0
         layered = sn != 0 or volume in self.layers.volumes
         if layered:
             # A writer must not be able to leave an entry in a copyset in which its volume has no chunks.
@@ -449,12 +458,28 @@ class Copyset:
                 refusal = refusal or self._not_allocated(chunk_id, volume, epoch, generation)
             elif (admission := admit(volume, epoch, generation, seq, low)) is not WriteAdmission.APPLY:
                 refusal = refusal or self._rejection_error(admission, volume)
-            elif layered:
-                self.layers.write(self, chunk_id, volume, offset, payload[start:end])
             else:
-                unwritten.append((chunk_id, volume, sn, offset, payload[start:end]))
+                if is_restoring:
+                    self.allocations.mark_restored(chunk_id, offset, length)
+                if layered:
+                    self.layers.write(self, chunk_id, volume, offset, payload[start:end])
+                else:
+                    unwritten.append((chunk_id, volume, sn, offset, payload[start:end]))
             start = end
         return refusal
+
+    def _fill(self, volume: int, chunk: int, offset: int, length: int, payload: memoryview) -> CurveError | None:
+        """Apply a FILL command. Unrestored blocks were never written, so zeros need no change to a file."""
+        if not self.allocations.permits(chunk, volume):
+            return not_allocated_error(chunk, volume)
+        blocks = self.allocations.mark_restored(chunk, offset, length)
+        for start, size in extents_of(blocks if len(payload) else 0):
+            data = payload[start - offset : start - offset + size]
+            if volume in self.layers.volumes:
+                self.layers.write(self, chunk, volume, start, data)
+            else:
+                self.write_file(chunk, volume, 0, start, data)
+        return None
 
     def write_file(self, file: int, volume: int, sn: int, offset: int, data: Buffer) -> None:
         """Queue a write to a chunk file or layer file for `flush_applied`."""

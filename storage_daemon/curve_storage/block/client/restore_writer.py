@@ -1,0 +1,90 @@
+"""Fill the unrestored blocks of a volume, which may be in use (see `wire.restores`)."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+import msgspec
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client import segment_map
+from curve_storage.block.client.split import split_range
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.errors import Cancelled
+from curve_storage.proto import backups_pb2
+from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
+from curve_storage.wire.messages import MessageType
+from curve_storage.wire.restores import FillRequest, UnrestoredRequest
+
+_CACHED_SEGMENTS = 64
+_OPERATION_NAMES: dict[int, str] = {MessageType.CHUNK_FILL: "restore", MessageType.UNRESTORED: "query"}
+
+
+class RestoreWriter:
+    """Sends the requests of one instant restore to the chunkservers. It is its own `AccessSession`.
+
+    Offsets are those in the volume. Methods raise DeadlineExceeded if the cluster is unavailable for `timeout` seconds.
+    """
+
+    def __init__(self, cluster: Cluster, volume_id: int, timeout: float) -> None:
+        self.where = f"volume {volume_id}"
+        self.token = b""
+        self.generation = 0
+        self._mds = cluster.mds
+        self._volume_id = volume_id
+        self._segments: OrderedDict[int, segment_map.Chunks] = OrderedDict()
+        stall = StallMonitor(cluster.clock, self.where)
+        self._calls = CopysetClient(
+            cluster, self, stall, timeout=timeout, operation_names=_OPERATION_NAMES, server_kind="chunkserver"
+        )
+        self._calls.start()
+
+    async def close(self) -> None:
+        await self._calls.close(Cancelled("the restore has stopped", where=self.where))
+
+    async def renew_or_reopen(self, generation: int) -> None:
+        """Replace a token that the chunkservers no longer accept."""
+        await self._open(next(iter(self._segments)))
+
+    async def list_unrestored(self, segment: int) -> list[int]:
+        """Return the mask of the unrestored blocks of each chunk in a segment."""
+        chunks, masks = await self._open(segment), dict[int, int]()
+        for group in sorted({group for group, _ in chunks}):
+            ids = [chunk for owner, chunk in chunks if owner == group]
+            reply = await self._call(MessageType.UNRESTORED, UnrestoredRequest(group, self._volume_id, ids), b"")
+            for chunk, bitmap in zip(ids, msgspec.msgpack.decode(reply, type=list[bytes]), strict=True):
+                masks[chunk] = int.from_bytes(bitmap, "little")
+        return [masks[chunk] for _, chunk in chunks]
+
+    async def fill(self, offset: int, data: memoryview) -> None:
+        """Give the unrestored blocks in a block-aligned range this data."""
+        await gather_or_cancel(
+            self._fill(start, length, data[start - offset : start - offset + length])
+            for start, length in split_range(offset, len(data))
+        )
+
+    async def fill_zeros(self, offset: int, length: int) -> None:
+        """Make the unrestored blocks in a block-aligned range of one chunk read as zeros. This takes no space."""
+        await self._fill(offset, length, b"")
+
+    async def _fill(self, offset: int, length: int, data: Buffer) -> None:
+        segment = offset // SEGMENT_SIZE
+        group, chunk = (self._segments.get(segment) or await self._open(segment))[offset % SEGMENT_SIZE // CHUNK_SIZE]
+        request = FillRequest(group, self._volume_id, chunk, offset % CHUNK_SIZE, length)
+        await self._call(MessageType.CHUNK_FILL, request, data)
+
+    async def _open(self, segment: int) -> segment_map.Chunks:
+        request = backups_pb2.OpenRestoreRequest(volume_id=self._volume_id, offset=segment * SEGMENT_SIZE)
+        reply = await self._mds.restores.Open(request)
+        self.token = reply.token
+        chunks = self._segments[segment] = segment_map.chunks_of(reply.segment)
+        if len(self._segments) > _CACHED_SEGMENTS:
+            self._segments.popitem(last=False)
+        return chunks
+
+    async def _call(self, kind: int, request: FillRequest | UnrestoredRequest, data: Buffer) -> memoryview:
+        meta = msgspec.msgpack.encode(request)
+        reply = await self._calls.call(kind, request.group, lambda _generation, _error: meta, data, length=ANY_LENGTH)
+        return reply.payload

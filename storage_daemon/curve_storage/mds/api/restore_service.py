@@ -1,0 +1,104 @@
+"""The gRPC service for instant restores. It translates requests to `mds.volumes.instant_restores`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from curve_storage.config import TlsFiles
+from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, read_candidates
+from curve_storage.coordination.etcd import EtcdClient
+from curve_storage.errors import Corruption, CurveError, OutOfRange
+from curve_storage.mds.api import convert
+from curve_storage.mds.api.authorization import check_server
+from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, record_facts, time_left
+from curve_storage.mds.state.records import PendingRestore
+from curve_storage.mds.volumes import chunk_ids
+from curve_storage.mds.volumes.attachment import check_node
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.proto import backups_pb2_grpc, mds_pb2
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, MiB
+from curve_storage.wire.token import RESTORE, scope
+
+_FETCH = "/curve.backups.v1.Backups/Fetch"
+_FETCH_TIMEOUT = 5.0
+_MAX_FETCH_BYTES = 4 * MiB
+
+
+class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
+    """Implements `Restores` of backups.proto."""
+
+    def __init__(self, leadership: Leadership, etcd: EtcdClient, own_address: str, tls: TlsFiles | None) -> None:
+        super().__init__(leadership)
+        self._etcd = etcd
+        # Only `call_instance` is used, which keeps a connection to any address and follows renewed certificates.
+        self._client = MdsClient([own_address], tls=tls)
+        self._active = ""
+
+    async def close(self) -> None:
+        await self._client.close()
+
+    async def Begin(self, request: pb.BeginRestoreRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
+        term, volume = await self._confirmed_term(context), request.volume
+        entry = await term.run(
+            term.namespace.create_volume(
+                volume.path,
+                volume.size,
+                owner=volume.owner,
+                poolset=volume.poolset,
+                labels=dict(volume.labels),
+                iops=volume.throttle.iops,
+                bytes_per_second=volume.throttle.bytes_per_second,
+                create_parents=True,
+                restore=PendingRestore(request.task, request.backup, request.segments),
+            )
+        )
+        await record_facts(term, [entry.id], context)
+        return mds_pb2.VolumeReply(volume=convert.volume(term.context, term.sessions, entry))
+
+    async def List(self, request: mds_pb2.Empty, context: Context[Any, Any]) -> mds_pb2.ListDirectoryReply:
+        term = await self._confirmed_term(context)
+        return await convert.listing(term.context, term.sessions, term.instant_restores.select())
+
+    async def Open(self, request: pb.OpenRestoreRequest, context: Context[Any, Any]) -> pb.OpenRestoreReply:
+        term = await self._term_for_client(context)
+        segment = await term.run(term.instant_restores.segment(request.volume_id, request.offset, time_left(context)))
+        expires = term.context.clock.wall() + term.context.config.token_ttl
+        token = term.context.signer.sign(scope(RESTORE, request.volume_id), epoch=0, rights="rw", expires=expires)
+        return pb.OpenRestoreReply(segment=convert.segment(segment), token=token)
+
+    async def Report(self, request: pb.RestoreReport, context: Context[Any, Any]) -> pb.RestoreReportReply:
+        term = await self._term_for_client(context)
+        entry = await term.run(
+            term.instant_restores.report(request.volume_id, request.percent, request.problem, finished=request.finished)
+        )
+        restore = entry.pending_restore
+        return pb.RestoreReportReply(finished=restore is None, segments=restore.segments if restore else b"")
+
+    async def Fetch(self, request: pb.FetchRequest, context: Context[Any, Any]) -> pb.FetchReply:
+        term = await self._term_for_client(context)
+        entry, index = term.namespace.find_volume("", request.volume_id), chunk_ids.index_of(request.chunk)
+        check_node(entry, calling_node())
+        check_server(entry)
+        if entry.pending_restore is None or not entry.pending_restore.covers(index):
+            return pb.FetchReply()
+        if not 0 < request.length <= min(_MAX_FETCH_BYTES, CHUNK_SIZE - request.offset):
+            raise OutOfRange(f"cannot fetch {request.length} bytes at offset {request.offset} of a chunk")
+        request.chunk = index * CHUNKS_PER_SEGMENT + request.chunk % CHUNKS_PER_SEGMENT
+        request.task = entry.pending_restore.task
+        try:
+            return await self._forward(request, min(_FETCH_TIMEOUT, time_left(context)))
+        except Corruption:
+            raise
+        # Passed on as an error, NotLeader or Unavailable would make the client look for another MDS.
+        except CurveError as error:
+            self._active = ""
+            return pb.FetchReply(waiting_for=f"the snapshotclone service does not answer: {error.what}")
+
+    async def _forward(self, request: pb.FetchRequest, timeout: float) -> pb.FetchReply:
+        if not self._active:
+            if not (candidates := await read_candidates(self._etcd, SNAPSHOTCLONE_ELECTION)):
+                return pb.FetchReply(waiting_for="the snapshotclone service is not running")
+            self._active = candidates[0].value
+        reply = await self._client.call_instance(self._active, _FETCH, request.SerializeToString(), timeout)
+        return pb.FetchReply.FromString(reply)

@@ -1,0 +1,308 @@
+"""The steps of an instant restore, which creates a usable volume first and copies its data afterwards.
+
+The copysets know which blocks are unrestored (see `wire.restores`), so the task keeps no record of them, and whatever
+it repeats or sends late is harmless. The volume may be in use, so the copy never gives up: it waits out every error,
+and ends only when it is complete or the volume is purged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import deque
+from collections.abc import Sequence
+
+from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
+from curve_storage.block.client.restore_writer import RestoreWriter
+from curve_storage.errors import Cancelled, Corruption, CurveError, NotFound, PoolsetFull, ResourceExhausted
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.proto import mds_pb2
+from curve_storage.snapshotclone.backup_reader import BackupReader
+from curve_storage.snapshotclone.context import IO_TIMEOUT_SECONDS, TaskRun
+from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page
+from curve_storage.snapshotclone.tasks import TaskError
+from curve_storage.snapshotclone.volume_steps import nonzero_ranges
+from curve_storage.telemetry import logs, metrics
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
+
+FETCH_WAIT_SECONDS = 2.0
+"""How long a request for blocks is kept waiting. The download continues, and the client repeats the request."""
+REPORT_SECONDS = 5.0
+DAMAGE_RETRY_SECONDS = 300.0
+"""How often lost pieces are tried again, because their objects may have been repaired."""
+_QUIET_SECONDS = 1.0
+"""For this long after any read had to wait, each background copy makes one download at a time."""
+_PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
+_PIECES_PER_PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES
+_PIECES_PER_DOWNLOAD = 4 * MiB // PIECE_BYTES
+_READ_AHEAD_PIECES = 2 * MiB // PIECE_BYTES
+_BLOCKS_PER_PIECE = PIECE_BYTES // BLOCK_SIZE
+_PIECE_MASK = (1 << _BLOCKS_PER_PIECE) - 1
+
+Losses = dict[int, Corruption]
+"""The error for each piece that is lost, by its number."""
+
+_fetched = metrics.counter("curve_snapshotclone_fetched_bytes_total", "Data restored early because a read needed it")
+log = logs.get("snapshotclone")
+
+
+async def create(run: TaskRun) -> None:
+    """Create the volume at its final path, unless the backup is known to be damaged."""
+    task, target = run.task, run.task.target
+    reader = await BackupReader.open(run.context.repository, task.source.id)
+    if not task.partial:
+        await reader.check_known_damage()
+    segments = sum(
+        1 << index for index in {page.key * VOLUME_PAGE_BYTES // SEGMENT_SIZE for page in reader.index.pages}
+    )
+    volume = mds_pb2.CreateVolumeRequest(
+        path=target.path,
+        size=max(target.size, task.source.size),
+        owner=target.owner,
+        poolset=target.poolset,
+        labels=target.labels,
+        throttle=mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second),
+    )
+    bitmap = segments.to_bytes(-(-segments.bit_length() // 8), "little")
+    try:
+        request = pb.BeginRestoreRequest(volume=volume, task=task.id, backup=task.source.id, segments=bitmap)
+        reply = await run.context.mds.restores.Begin(request)
+    # Waiting would hide the error from the caller.
+    except PoolsetFull as error:
+        raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
+    await run.save(volume_id=reply.volume.id, total_bytes=sum(page.size for page in reader.index.pages))
+
+
+async def fill(run: TaskRun) -> None:
+    """Serve the volume's reads and copy the rest, until the MDS has recorded that the restore is complete."""
+    restorer, tasks = Restorer(run), TaskSet()
+    run.fetch, copying = restorer.fetch, None
+    try:
+        while True:
+            is_copied = copying is not None and copying.done() and copying.result() is None
+            if (reply := await _report(run, finished=is_copied)) is not None:
+                if reply.finished:
+                    return
+                copying = copying or tasks.spawn(restorer.copy_all(int.from_bytes(reply.segments, "little")))
+            if copying is None or is_copied:
+                await asyncio.sleep(1.0)
+            else:
+                await asyncio.wait([copying], timeout=REPORT_SECONDS)
+    finally:
+        run.fetch = None
+        await tasks.cancel_and_wait()
+        await restorer.close()
+
+
+async def _report(run: TaskRun, *, finished: bool) -> pb.RestoreReportReply | None:
+    """Tell the MDS the progress, or return None if it does not answer. Raise Cancelled if the volume is purged."""
+    problem = f"{run.waiting.what}. {run.waiting.todo}".strip() if run.waiting else ""
+    report = pb.RestoreReport(
+        volume_id=run.task.volume_id, percent=run.task.percent, problem=problem, finished=finished
+    )
+    try:
+        reply: pb.RestoreReportReply = await run.context.mds.restores.Report(report)
+    except NotFound as error:
+        raise Cancelled(error.what, where=run.task.target.path) from error
+    except CurveError as error:
+        log.warning("cannot report the progress of a restore; will retry", task=run.task.id, error=str(error))
+        return None
+    return reply
+
+
+class Restorer:
+    """Copies pieces of a backup into the unrestored blocks of a volume."""
+
+    def __init__(self, run: TaskRun) -> None:
+        self._run = run
+        self._context = run.context
+        self._writer = RestoreWriter(run.context.cluster, run.task.volume_id, IO_TIMEOUT_SECONDS)
+        self._opened: tuple[BackupReader, dict[int, Page]] | None = None
+        self._opening = asyncio.Lock()
+        self._downloads = TaskSet(ignore_exception)
+        self._download_of: dict[int, asyncio.Task[Losses]] = {}
+        # The pieces with which recent reads would continue if they are sequential.
+        self._expected: deque[int] = deque(maxlen=16)
+        # A page's key, and the size of all pages before it.
+        self._counted = 0, 0
+
+    async def close(self) -> None:
+        await self._downloads.cancel_and_wait()
+        await self._writer.close()
+
+    # ---- Reads that wait
+
+    async def fetch(self, offset: int, length: int) -> str:
+        """Restore a range of one chunk at once. Return "" if that is done, and otherwise what it waits for.
+
+        Raises:
+            Corruption: Part of the range is lost.
+        """
+        self._context.fetched_at = self._context.clock.monotonic()
+        numbers = range(offset // PIECE_BYTES, -(-(offset + length) // PIECE_BYTES))
+        self._start_download(numbers)
+        downloads = list(dict.fromkeys(self._download_of[number] for number in numbers))
+        end = numbers.stop
+        if numbers.start in self._expected:
+            end = min(end + _READ_AHEAD_PIECES, -(-end // _PIECES_PER_CHUNK) * _PIECES_PER_CHUNK)
+            self._start_download(range(numbers.stop, end))
+        self._expected.append(end)
+        if (await asyncio.wait(downloads, timeout=FETCH_WAIT_SECONDS))[1]:
+            return f"the download from {self._context.repository.where} has not finished"
+        losses: Losses = {}
+        for download in downloads:
+            if download.cancelled():
+                return "the restore is being restarted"
+            if isinstance(error := download.exception(), CurveError) and not isinstance(error, Corruption):
+                return str(error)
+            losses |= download.result()
+        for number in numbers:
+            if number in losses:
+                raise self._loss_error(losses[number])
+        return ""
+
+    def _start_download(self, numbers: range) -> None:
+        async def download() -> Losses:
+            try:
+                async with self._context.fetches:
+                    losses = await self._restore(missing)
+            finally:
+                for number in missing:
+                    del self._download_of[number]
+            _fetched.inc(len(missing) * PIECE_BYTES)
+            return losses
+
+        if missing := [number for number in numbers if number not in self._download_of]:
+            self._download_of |= dict.fromkeys(missing, self._downloads.spawn(download()))
+
+    # ---- The background copy
+
+    async def copy_all(self, segments: int) -> None:
+        """Copy until a pass over the segments in the mask finds no unrestored block."""
+        run, backoff = self._run, Backoff(0.2, 30.0)
+        indexes = [index for index, bit in enumerate(reversed(f"{segments:b}")) if bit == "1"]
+        while True:
+            try:
+                if not await self._copy_pass(indexes):
+                    return
+            except CurveError as error:
+                if run.waiting is None:
+                    backoff = Backoff(0.2, 30.0)
+                run.waiting = TaskError.of(error)
+                log.warning("an instant restore is waiting; will retry", task=run.task.id, error=str(error))
+                if isinstance(error, Corruption):
+                    await asyncio.sleep(DAMAGE_RETRY_SECONDS)
+                    # A new reader also finds copies in backups that were made since.
+                    self._opened = None
+                else:
+                    await asyncio.sleep(backoff.next())
+
+    async def _copy_pass(self, segments: Sequence[int]) -> bool:
+        """Copy all unrestored pieces, and return whether there were any. At the end, raise Corruption for lost ones."""
+        has_copied, loss = False, None
+        for segment in segments:
+            masks = await self._writer.list_unrestored(segment)
+            has_copied |= any(masks)
+            batches = deque(await self._plan(segment, masks))
+            while batches:
+                is_quiet = self._context.clock.monotonic() - self._context.fetched_at > _QUIET_SECONDS
+                width = min(len(batches), self._context.config.parallel_chunks if is_quiet else 1)
+                turn = [batches.popleft() for _ in range(width)]
+                for losses in await gather_or_cancel(self._restore(each, is_background=True) for each in turn):
+                    loss = loss or next(iter(losses.values()), None)
+                await self._advance_to((turn[-1][-1] + 1) * PIECE_BYTES)
+        if loss is not None:
+            raise self._loss_error(loss)
+        return has_copied
+
+    async def _plan(self, segment: int, masks: Sequence[int]) -> list[list[int]]:
+        """Return the numbers of a segment's unrestored pieces, in batches that each lie in one chunk."""
+        batches = []
+        for position, mask in enumerate(masks):
+            first = (segment * SEGMENT_SIZE + position * CHUNK_SIZE) // PIECE_BYTES
+            steps = range(_PIECES_PER_CHUNK if mask else 0)
+            if numbers := [first + step for step in steps if mask >> step * _BLOCKS_PER_PIECE & _PIECE_MASK]:
+                has_data = first // _PIECES_PER_PAGE in (await self._open())[1]
+                size = _PIECES_PER_DOWNLOAD if has_data else _PIECES_PER_CHUNK
+                batches += [numbers[start : start + size] for start in range(0, len(numbers), size)]
+        return batches
+
+    async def _advance_to(self, offset: int) -> None:
+        """Count the backup's data before `offset` as done."""
+        run, pages = self._run, (await self._open())[1]
+        if not run.task.total_bytes:
+            await run.save(total_bytes=sum(page.size for page in pages.values()))
+        key, part = divmod(offset, VOLUME_PAGE_BYTES)
+        if key != self._counted[0]:
+            self._counted = key, sum(page.size for page in pages.values() if page.key < key)
+        done = self._counted[1] + (pages[key].size * part // VOLUME_PAGE_BYTES if key in pages else 0)
+        if done > run.task.done_bytes:
+            await run.advance(done - run.task.done_bytes)
+
+    # ---- Pieces
+
+    async def _open(self) -> tuple[BackupReader, dict[int, Page]]:
+        """Return the backup and its pages by key."""
+        async with self._opening:
+            if self._opened is None:
+                reader = await BackupReader.open(self._context.repository, self._run.task.source.id)
+                self._opened = reader, {page.key: page for page in reader.index.pages}
+            return self._opened
+
+    async def _restore(self, numbers: list[int], *, is_background: bool = False) -> Losses:
+        """Restore pieces of one chunk, given in ascending order. In a partial restore, lost ones become zeros."""
+        reader, pages = await self._open()
+        if (page := pages.get(numbers[0] // _PIECES_PER_PAGE)) is None:
+            return await self._store(numbers, {})
+        try:
+            pieces = [each for each in await reader.list_pieces(page) if each.blobs and each.number in numbers]
+        except Corruption as error:
+            return await self._store(numbers, dict.fromkeys(numbers, error))
+
+        async def download() -> Losses:
+            contents = await reader.read_pieces(page, pieces)
+            return await self._store(numbers, dict(zip((each.number for each in pieces), contents, strict=True)))
+
+        if not (is_background and pieces):
+            return await download()
+        async with self._run.within_limits(sum(each.size for each in pieces)):
+            return await download()
+
+    async def _store(self, numbers: list[int], contents: dict[int, bytes | Corruption]) -> Losses:
+        """Fill the pieces with their contents, or with zeros if they have none. Return those that stay unrestored."""
+        losses = {number: each for number, each in contents.items() if isinstance(each, Corruption)}
+        if self._run.task.partial:
+            for error in dict.fromkeys(each.where for each in losses.values()):
+                for run in _runs([number for number, each in losses.items() if each.where == error]):
+                    self._run.report_problem(f"bytes {run[0] * PIECE_BYTES} to {run.stop * PIECE_BYTES - 1}: {error}")
+            if losses:
+                # The zeros cannot be told from data afterwards.
+                await self._run.save()
+            losses = {}
+        for run in _runs([number for number in numbers if number not in losses]):
+            parts = [each if isinstance(each := contents.get(number), bytes) else b"" for number in run]
+            data = b"".join(each.ljust(PIECE_BYTES, b"\0") for each in parts) if any(parts) else b""
+            offset, length, ranges = run.start * PIECE_BYTES, len(run) * PIECE_BYTES, list(nonzero_ranges(data))
+            await gather_or_cancel(
+                self._writer.fill(offset + start, memoryview(data)[start:end]) for start, end in ranges
+            )
+            # A fill leaves restored blocks alone, so one request covers all the gaps between the data.
+            if ranges != [(0, length)]:
+                await self._writer.fill_zeros(offset, length)
+        return losses
+
+    def _loss_error(self, cause: Corruption) -> Corruption:
+        task = self._run.task
+        return Corruption(
+            f"part of the volume cannot be read, because its backup is damaged: {cause.where}: {cause.what}",
+            where=task.target.path,
+            todo="Repair that object, or accept zeros for what is lost: "
+            f"curve backup restore {task.source.id} {task.target.path} --partial",
+        )
+
+
+def _runs(numbers: Sequence[int]) -> list[range]:
+    """Return the runs of consecutive values in an ascending list."""
+    groups = (list(group) for _, group in itertools.groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
+    return [range(group[0][1], group[-1][1] + 1) for group in groups]

@@ -1,0 +1,32 @@
+"""The data-plane messages of an instant restore. Requests and replies are MessagePack.
+
+The chunks of such a volume are allocated with all blocks *unrestored*. Reading an unrestored block fails with
+NotRestored. A write, a discard or a fill ends that state for good, and a fill changes no other block. Requests can
+therefore be repeated and delayed, and need no fencing.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from curve_storage.units import CHUNKS_PER_SEGMENT
+
+
+class FillRequest(msgspec.Struct):
+    """Gives the unrestored blocks in a range of a chunk the data in the payload, or zeros if there is no payload."""
+
+    group: int
+    volume: int
+    chunk: int
+    offset: int
+    length: int
+
+
+class UnrestoredRequest(msgspec.Struct):
+    """Asks for the unrestored blocks of chunks. The reply's payload lists one bitmap for each, as in `ChunkChanges`."""
+
+    group: int
+    volume: int
+    chunks: Annotated[list[int], msgspec.Meta(max_length=CHUNKS_PER_SEGMENT)]

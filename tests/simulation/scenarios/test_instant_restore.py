@@ -1,0 +1,348 @@
+"""Test volumes that are used while they are being restored, with the real MDS, chunkservers, client and service."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from curve_csi.block.backend import BlockBackend
+from curve_csi.block.snapshots.sources import VolumeSources
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.snapshots.handles import BACKUP_BY_UUID
+from curve_storage.block.client.restore_writer import RestoreWriter
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import Cancelled, Corruption, CurveError, FailedPrecondition, InUse, PermissionDenied
+from curve_storage.proto import mds_pb2
+from curve_storage.snapshotclone import instant_restore
+from curve_storage.snapshotclone.format import PIECE_BYTES
+from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.tasks import TargetVolume, Task
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_scenario
+from tests.simulation.cluster.snapshotclone import BackupService
+from tests.simulation.cluster.world import ClientMachine
+from tests.simulation.fs.store import Store
+from tests.simulation.scenarios.test_snapshot_operations import simulated
+
+pytestmark = pytest.mark.timeout(600)
+NEW = mds_pb2.VolumeRef(path="/new")
+
+
+class ServiceMachine(ClientMachine):
+    """The snapshotclone service in a process of its own, which can crash."""
+
+    def __init__(self, admin: Administrator) -> None:
+        super().__init__(admin.world, "snapshotclone")
+        self.store = Store(admin.world)
+        self.service: BackupService | None = None
+        self.orders: list[Callable[[BackupService], Awaitable[object]]] = []
+        self.results: list[object] = []
+        admin.nodes.append(self)
+
+    async def work(self, cluster: Cluster) -> None:
+        self.connection, self.service = cluster, None
+        self.service = await BackupService.start(self, self.store, ttl=10)
+        while True:
+            while self.orders:
+                self.results.append(await self.orders.pop(0)(self.service))
+            await asyncio.sleep(0.1)
+
+    async def until(self, what: str, condition: Callable[[], object]) -> None:
+        while not condition():
+            await asyncio.sleep(0.2)
+
+
+async def begin(service: BackupService, backup: str, path: str = "/new", *, allow_loss: bool = False) -> Task:
+    return await service.manager.restore(backup, TargetVolume(path=path), allow_loss=allow_loss, instant=True)
+
+
+async def paused_restore(admin: Administrator, contents: str = "abcd") -> tuple[BackupService, str, Task]:
+    """Start to restore a new backup as /new, and make the store unreachable before any data is copied."""
+    service = await BackupService.start(admin)
+    await admin.create("/v", contents)
+    backup = await service.back_up("/v")
+    begin_at_mds = admin.mds.restores.Begin
+
+    async def begin_and_cut_off(request: object) -> object:
+        service.store.away = True
+        return await begin_at_mds(request)
+
+    admin.mds.restores.Begin = begin_and_cut_off
+    task = await begin(service, backup)
+    admin.mds.restores.Begin = begin_at_mds
+    return service, backup, task
+
+
+async def describe(admin: Administrator) -> mds_pb2.Volume:
+    return (await admin.call(admin.mds.namespace.GetVolume, mds_pb2.GetVolumeRequest(volume=NEW))).volume
+
+
+def read_in_batch(volume: BlockVolume, offset: int) -> asyncio.Future[object]:
+    result = asyncio.get_running_loop().create_future()
+    assert volume.start_read(offset, BLOCK_SIZE, lambda data, error: result.set_result(error or bytes(data)))
+    return result
+
+
+@simulated
+async def test_only_reads_of_unrestored_data_wait_for_the_store(admin: Administrator) -> None:
+    service, backup, task = await paused_restore(admin)
+    volume = await admin.open("/new")
+    await volume.write(0, b"w" * BLOCK_SIZE)
+    await volume.discard(GiB, BLOCK_SIZE)
+    written, unrestored = read_in_batch(volume, 0), read_in_batch(volume, BLOCK_SIZE)
+    volume.submit()
+    assert await written == b"w" * BLOCK_SIZE
+    await asyncio.sleep(12)
+    assert not unrestored.done() and "the store does not serve" in volume.stall_reason()
+    assert "the store does not serve" in (await describe(admin)).restore.problem
+    assert (await begin_again(service, task)).id == task.id
+
+    with pytest.raises(FailedPrecondition, match="still being restored"):
+        await admin.snapshot("/new@early")
+    with pytest.raises(FailedPrecondition, match="still being restored"):
+        await admin.clone("/new", "/clone-of-new")
+    with pytest.raises(FailedPrecondition, match="no longer be cancelled"):
+        await service.manager.cancel(task.id)
+    await admin.call(admin.mds.namespace.ExtendVolume, mds_pb2.ExtendVolumeRequest(volume=NEW, size=3 * GiB))
+    await volume.refresh()
+    assert bytes(await volume.read(2 * GiB, BLOCK_SIZE)) == bytes(BLOCK_SIZE)
+
+    service.store.away = False
+    with pytest.raises(InUse):
+        await service.manager.delete_backup(backup)
+    assert await unrestored == b"b" * BLOCK_SIZE
+    await volume.close()
+    await service.finish(task.id)
+    assert not (await describe(admin)).HasField("restore")
+    await service.delete(backup)
+    await service.restore(await service.back_up("/new"), "/again")
+    await admin.expect({"/new": "wbc.", "/again": "wbc."})
+    await admin.check_nothing_leaks()
+
+
+async def begin_again(service: BackupService, task: Task) -> Task:
+    service.store.away = False
+    try:
+        return await begin(service, task.source.id)
+    finally:
+        service.store.away = True
+
+
+@simulated
+async def test_reads_are_served_before_the_background_copy(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "abcd")
+    backup = await service.back_up("/v")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        await begin(service, backup)
+        await admin.expect({"/new": "abcd"})
+        volume = await admin.open("/new")
+        await volume.write(CHUNK_SIZE + PIECE_BYTES - 1, b"xy")
+        expected = b"c" * BLOCK_SIZE + bytes(PIECE_BYTES - BLOCK_SIZE - 1) + b"xy" + bytes(3 * PIECE_BYTES - 1)
+        assert bytes(await volume.read(CHUNK_SIZE, 4 * PIECE_BYTES)) == expected
+
+
+@simulated
+async def test_csi_driver_returns_a_volume_before_its_data_is_copied(admin: Administrator) -> None:
+    service, backend = await BackupService.start(admin), BlockBackend(admin.mds, "driver")
+    api = BackupsService(lambda: service.manager, tls=False)
+    backend.backups.rpc = SimpleNamespace(
+        Get=partial(api.Get, context=None), Restore=partial(api.Restore, context=None)
+    )
+    await admin.create("/v", "abcd")
+    content = csi.VolumeContentSource(snapshot={"snapshot_id": BACKUP_BY_UUID + await service.back_up("/v")})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        first, repeated = [
+            await VolumeSources(backend).create(content, mds_pb2.CreateVolumeRequest(path="/new"), csi.CapacityRange())
+            for _ in range(2)
+        ]
+        assert first.restore.task and (first.id, first.size) == (repeated.id, 2 * GiB)
+        await admin.expect({"/new": "abcd"})
+
+
+@simulated
+async def test_damage_fails_only_its_own_range_until_the_loss_is_accepted(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "ab.d")
+    await service.back_up("/v", "first")
+    before = service.names("pack")
+    await admin.write("/v", "..c.")
+    backup = await service.back_up("/v")
+    (victim,) = set(service.names("pack")) - set(before)
+    service.store.objects[victim] = bytes(len(service.store.objects[victim]))
+    task = await begin(service, backup)
+    volume = await admin.open("/new")
+    with pytest.raises(Corruption, match=victim):
+        await volume.read(CHUNK_SIZE, BLOCK_SIZE)
+    assert bytes(await volume.read(GiB, BLOCK_SIZE)) == b"d" * BLOCK_SIZE
+    await volume.write(CHUNK_SIZE + PIECE_BYTES - BLOCK_SIZE, b"w" * BLOCK_SIZE)
+    across = await volume.read(CHUNK_SIZE + PIECE_BYTES - BLOCK_SIZE, 2 * BLOCK_SIZE)
+    assert bytes(across) == b"w" * BLOCK_SIZE + bytes(BLOCK_SIZE)
+    await admin.until("the task waits", lambda: service.runner.get_error(service.runner.get(task.id)))
+    assert "--partial" in service.runner.get_error(service.runner.get(task.id)).todo
+    with pytest.raises(Corruption, match=victim):
+        await volume.read(CHUNK_SIZE, BLOCK_SIZE)
+    with pytest.raises(Corruption, match=victim):
+        await begin(service, backup, "/refused")
+
+    assert (await begin(service, backup, allow_loss=True)).id == task.id
+    lost = f"bytes {CHUNK_SIZE} to {CHUNK_SIZE + PIECE_BYTES - 1}: /store/{victim}"
+    assert (await service.finish(task.id)).problems == (lost,)
+    assert bytes(await volume.read(CHUNK_SIZE + PIECE_BYTES - BLOCK_SIZE, BLOCK_SIZE)) == b"w" * BLOCK_SIZE
+    await admin.expect({"/new": "ab.d"})
+
+
+@simulated
+async def test_restore_continues_in_the_trash_and_ends_with_a_purge(admin: Administrator) -> None:
+    service, backup, task = await paused_restore(admin)
+    await admin.call(admin.mds.namespace.DeleteVolume, mds_pb2.DeleteVolumeRequest(volume=NEW))
+    service.store.away = False
+    await service.finish(task.id)
+    request = mds_pb2.RecoverVolumeRequest(volume=mds_pb2.VolumeRef(id=task.volume_id))
+    await admin.call(admin.mds.namespace.RecoverVolume, request)
+    await admin.expect({"/new": "abcd"})
+
+    await admin.delete("/new")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        purged = await begin(service, backup)
+        await admin.write("/new", "w..w")
+        await admin.delete("/new")
+        assert (await begin(service, backup)).id != purged.id
+        assert (await service.finish(purged.id, check=False)).error.code == Cancelled.code
+        await admin.check_nothing_leaks()
+    replicas = [copyset for each in admin.world.chunkservers for copyset in each.server.copysets.by_group.values()]
+    assert not any(each.allocations.unrestored for each in replicas)
+
+
+@simulated
+async def test_restore_continues_after_the_metadata_and_its_task_are_lost(admin: Administrator) -> None:
+    metadata = admin.back_up_metadata()
+    service, _, task = await paused_restore(admin)
+    await admin.write("/new", "w...")
+    await service.runner.redirect(task.id, step="ended")
+    await service.manager.context.table.remove(task.id)
+    await admin.restore_metadata(metadata)
+    service.store.away = False
+    await admin.expect({"/new": "wbcd"})
+    await service.finish(task.id)
+    await admin.snapshot("/new@done")
+    await admin.expect({"/new@done": "wbcd"})
+
+
+async def crash_all_chunkservers(admin: Administrator) -> None:
+    """Cut the power after a checkpoint, so that the replay of the log does not rebuild the copysets' tables."""
+    for each in admin.world.chunkservers:
+        for copyset in each.server.copysets.by_group.values():
+            each.process.loop.call_soon(each.process.loop.create_task, copyset.checkpoint())
+    await asyncio.sleep(1)
+    for each in admin.world.chunkservers:
+        admin.crash(each.process)
+
+
+async def restart_from_checkpoints(admin: Administrator) -> None:
+    service, _, task = await paused_restore(admin)
+    await admin.write("/new", "w..w")
+    await crash_all_chunkservers(admin)
+    service.store.away = False
+    await admin.expect({"/new": "wbcw"})
+    await service.finish(task.id)
+    await admin.expect({"/new": "wbcw"})
+
+
+def test_checkpoints_keep_the_unrestored_blocks() -> None:
+    run_scenario(restart_from_checkpoints)
+
+
+@simulated
+async def test_token_of_a_node_cannot_fill_blocks(admin: Administrator) -> None:
+    _, _, task = await paused_restore(admin)
+    volume, writer = await admin.open("/new"), RestoreWriter(admin.connection, task.volume_id, 10)
+    assert all(await writer.list_unrestored(0))
+    writer.token = volume._session.token
+    with pytest.raises(PermissionDenied):
+        await writer.fill_zeros(0, BLOCK_SIZE)
+
+
+async def use_during_crashes(seed: int, admin: Administrator) -> None:
+    """Write, discard and read at random while machines crash, the volume moves and the store fails."""
+    rng, world, machine = random.Random(seed), admin.world, ServiceMachine(admin)
+    machine.process.start()
+    places = [start + step * BLOCK_SIZE for start in (*OFFSETS[2:], 0, 40 * CHUNK_SIZE) for step in (0, 1, 64, 65, 200)]
+    model = {place: bytes([1 + number]) * BLOCK_SIZE for number, place in enumerate(places)}
+    await admin.create("/v", "....")
+    volume = await admin.open("/v")
+    for place, data in model.items():
+        await volume.write(place, data)
+    await volume.close()
+
+    async def back_up_and_restore(service: BackupService) -> None:
+        await begin(service, await service.back_up("/v"))
+        machine.store.flaky, machine.store.away = 0.3, True
+
+    machine.orders.append(back_up_and_restore)
+    await admin.until("the volume exists", lambda: machine.results)
+
+    async def move_to(node: int) -> BlockVolume:
+        request = mds_pb2.AttachVolumeRequest(volume=NEW, node=f"node{node}", force=True)
+        epoch = (await admin.call(admin.mds.namespace.AttachVolume, request)).epoch
+        return await BlockVolume.open(admin.connection, path="/new", epoch=epoch)
+
+    async def check(place: int) -> None:
+        assert bytes(await volume.read(place, BLOCK_SIZE)) == model[place], f"offset {place} has the wrong data"
+
+    volume = await move_to(0)
+    victims = ["mds", "cs1", "cs2", "cs3", "service", "node"]
+    rng.shuffle(victims)
+    for number, victim in enumerate(victims, 1):
+        await admin.until("all daemons run", lambda: all(each.alive for each in [*world.daemons(), machine.process]))
+        # The store is mostly unreachable, so that the restore lasts through all rounds.
+        machine.store.away = number % 2 == 1
+        if victim == "service":
+            admin.crash(machine.process)
+        elif victim == "node":
+            old, volume = volume, await move_to(number)
+            with suppress(CurveError):
+                await old.close(grace=0)
+        else:
+            await admin.crash_during_request(victim)
+        first, second, third, fourth = rng.sample(places, 4)
+        model |= {first: rng.randbytes(BLOCK_SIZE), second: rng.randbytes(BLOCK_SIZE), third: bytes(BLOCK_SIZE)}
+        await volume.write(first, model[first])
+        batched = asyncio.get_running_loop().create_future()
+        if volume.start_write(second, model[second], lambda _, error, done=batched: done.set_result(error)):
+            volume.submit()
+            assert await batched is None
+        else:
+            await volume.write(second, model[second])
+        await volume.discard(third, BLOCK_SIZE)
+        if not machine.store.away:
+            await check(fourth)
+    machine.store.flaky = 0.0
+    await admin.until("the restore ends", lambda: not any(e.pending_restore for e in admin.tables.entries.values()))
+    # Every replica must have the result on its disk.
+    machine.store.away = True
+    await crash_all_chunkservers(admin)
+    for place in places:
+        await check(place)
+
+
+@pytest.mark.slow
+def test_no_crash_loses_a_write_or_a_discard() -> None:
+    for seed in range(3):
+        run_scenario(partial(use_during_crashes, seed))
+
+
+CHECKS = {
+    "crashes": test_no_crash_loses_a_write_or_a_discard,
+    "checkpoints": test_checkpoints_keep_the_unrestored_blocks,
+}
