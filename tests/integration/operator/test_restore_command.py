@@ -34,7 +34,11 @@ def test_interrupted_restore_continues_and_leaves_only_the_claims(
         node = {"metadata": {"name": "one", "labels": {"topology.block/reachable": "true"}}}
         ready = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
         plane.apply(
-            *rendered("curve", "curve", None, "--show-only=templates/snapshot-api.yaml"),
+            *(
+                each
+                for each in rendered("curve", "curve")
+                if each["metadata"]["name"].endswith(".snapshot.storage.k8s.io")
+            ),
             {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "late"}, **late},
             {"apiVersion": "v1", "kind": "Node", **node},
         )
