@@ -107,7 +107,7 @@ def plan_schedule(resource: Mapping[str, Any], observed: Observed, now: datetime
     newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
     busy = {each.volume for each in newest if not each.ready and not each.error}
 
-    run, create = status.last_schedule_time, []
+    run, create = status.last_schedule_time, list[dict[str, Any]]()
     previous = run or metadata["creationTimestamp"]
     request = (metadata.get("annotations") or {}).get(names.ANNOTATION_RUN_NOW)
     if timestamp(due) > previous or ages.is_future(previous):
