@@ -11,6 +11,7 @@ import random
 from collections import Counter
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -20,6 +21,7 @@ from curve_storage.errors import CurveError
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone import backup_steps, format, uploader
 from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.units import MiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.cluster.world import StorageMachine, World
@@ -77,9 +79,10 @@ class Run:
         for backup in await self._complete():
             await self._check(backup)
         # Whatever was damaged, new backups find it and can be restored again.
-        for _ in range(2):
-            last = await self.back_up()
-        assert last and await self._check(await self.service.manager.catalog.find(last))
+        with patch.object(backup_steps, "SAMPLE_BYTES", MiB):
+            for _ in range(2):
+                backup_id = await self.back_up()
+                assert backup_id and await self._check(await self.service.manager.catalog.find(backup_id))
 
     async def _complete(self) -> list[pb.Backup]:
         with suppress(CurveError):
@@ -210,7 +213,7 @@ def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each piece its own pack, and let damage last."""
     monkeypatch.setattr(uploader, "PACK_BYTES", 1)
     monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0.1)
-    monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 1000)
+    monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 1)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -222,7 +225,7 @@ def test_no_backup_restores_wrong_data(seed: int) -> None:
 
 def test_backup_after_a_rollback_of_all_machines_has_the_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
     actions = ["back_up", "save_machines", "write", "back_up", "roll_back_machines", "write", "back_up"]
-    assert Run(1, list(actions)).run()["restored exactly"] == 4
+    assert Run(1, list(actions)).run()["restored exactly"] == 5
     monkeypatch.setattr(VolumeCuts, "stamp_of", lambda self, version: b"the same in both histories")
     with pytest.raises(AssertionError, match="instead of"):
         Run(1, list(actions)).run()
