@@ -79,7 +79,12 @@ async def _measure(playground: Playground, directory: Path, size: int, say: LogF
     finally:
         await cluster.close()
     return [
-        ratio(f"Percent uploaded after {_WRITES} writes of 8 KiB", increment, encrypted / 100, "MiB", at_most=3),
+        Figure(
+            f"Percent uploaded after {_WRITES} writes of 8 KiB",
+            100 * increment / encrypted,
+            at_most=3,
+            detail=f"{increment:,.1f} / {encrypted:,.1f} MiB",
+        ),
         ratio("Size of an encrypted backup / that of a plain one", encrypted, plain, "MiB", at_most=1.01),
     ]
 

@@ -8,7 +8,7 @@ from typing import Literal
 from pydantic import Field, model_validator
 
 from curve_storage.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
-from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS, SEGMENT_SIZE, GiB
+from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS, SEGMENT_SIZE, GiB, MiB
 
 
 class HeartbeatConfig(ConfigModel):
@@ -97,7 +97,8 @@ class MdsConfig(ConfigModel):
     over_provisioning: float = Field(default=1.0, ge=1.0)
     min_volume_size: Size = Field(default=GiB, gt=0)
     max_volume_size: Size = Field(default=64 * 1024 * GiB, gt=0, le=MAX_SEGMENTS * SEGMENT_SIZE)
-    volume_granularity: Size = Field(default=GiB, gt=0)
+    # Backups divide a volume into whole pieces of 256 KiB.
+    volume_granularity: Size = Field(default=GiB, ge=MiB)
     copysets_per_chunkserver: int = Field(
         default=24,
         ge=1,
