@@ -37,6 +37,8 @@ _KEY = "benchmark"
 _ROWS_PER_STATEMENT = 100_000
 _ROWS_PER_GIB = 700_000
 """Eight rows fit into a page, so these fill two thirds of the volume."""
+_ROWS_PER_CHANGE = 2800
+"""Recovery must replay the update of one row in this many, which makes 1,000 scattered pages for 4 GiB."""
 _INSERT = """INSERT INTO item SELECT n, 0, (SELECT string_agg(sha512(int8send(n * 16::bigint + i)), '')
 FROM generate_series(1, 14) i) FROM generate_series({}, {}) n"""
 _FIRST_QUERY = "SELECT changes, md5(payload) FROM item WHERE id = {}"
@@ -126,8 +128,10 @@ def back_up_database(cluster: BenchmarkCluster, directory: Path, gib: int, rows:
         statements = ["CREATE TABLE item (id int PRIMARY KEY, changes int, payload bytea)"]
         for first in range(0, rows, _ROWS_PER_STATEMENT):
             statements.append(_INSERT.format(first, min(rows, first + _ROWS_PER_STATEMENT) - 1))
-        # Recovery must read the scattered pages of this update from the log.
-        statements += ["CHECKPOINT", f"UPDATE item SET changes = 1 WHERE id % {max(1, rows // 1000)} = 0"]
+        # Without the vacuum, the first scan would write the whole table to the log.
+        statements += ["VACUUM (FREEZE, ANALYZE) item", "CHECKPOINT"]
+        changed = f"ARRAY(SELECT generate_series(0, {rows}, {_ROWS_PER_CHANGE}))"
+        statements.append(f"UPDATE item SET changes = 1 WHERE id = ANY({changed})")
         for statement in statements:
             client("psql", "-c", statement)
         expected = [client("psql", "-Atc", each) for each in (_FIRST_QUERY.format(rows // 2), _CHECKSUM)]

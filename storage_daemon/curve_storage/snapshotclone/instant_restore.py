@@ -32,7 +32,9 @@ REPORT_SECONDS = 5.0
 DAMAGE_RETRY_SECONDS = 300.0
 """How often lost pieces are tried again, because their objects may have been repaired."""
 _QUIET_SECONDS = 1.0
-"""For this long after any read had to wait, each background copy makes one download at a time."""
+"""For this long after any read had to wait, each background copy makes one download at a time, and pauses."""
+_PAUSE_FACTOR = 3
+"""Such a pause is this many times as long as the download before it, but at most `_QUIET_SECONDS`."""
 _PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
 _PIECES_PER_PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES
 _PIECES_PER_DOWNLOAD = 4 * MiB // PIECE_BYTES
@@ -200,18 +202,21 @@ class Restorer:
 
     async def _copy_pass(self, segments: Sequence[int]) -> bool:
         """Copy all unrestored pieces, and return whether there were any. At the end, raise Corruption for lost ones."""
-        has_copied, loss = False, None
+        has_copied, loss, clock = False, None, self._context.clock
         for segment in segments:
             masks = await self._writer.list_unrestored(segment)
             has_copied |= any(masks)
             batches = deque(await self._plan(segment, masks))
             while batches:
-                is_quiet = self._context.clock.monotonic() - self._context.fetched_at > _QUIET_SECONDS
+                started = clock.monotonic()
+                is_quiet = started - self._context.fetched_at > _QUIET_SECONDS
                 width = min(len(batches), self._context.config.parallel_chunks if is_quiet else 1)
                 turn = [batches.popleft() for _ in range(width)]
                 for losses in await gather_or_cancel(self._restore(each, is_background=True) for each in turn):
                     loss = loss or next(iter(losses.values()), None)
                 await self._advance_to((turn[-1][-1] + 1) * PIECE_BYTES)
+                if not is_quiet:
+                    await asyncio.sleep(min(_QUIET_SECONDS, _PAUSE_FACTOR * (clock.monotonic() - started)))
         if loss is not None:
             raise self._loss_error(loss)
         return has_copied
