@@ -43,6 +43,9 @@ MAX_CLAIMS = 2
 STEPS = 240
 ACTIONS = Counter(write=8, snapshot=5, replace=2, job=2, small=1, discard=1, truncate=1, remove=1, forget=1)
 MAX_WAIT_SECONDS = 5.0
+LARGE_SIZE = 52 * MiB
+"""A PVC of this size fills the store if it overwrites all of its data after a snapshot."""
+PART_SIZE = 256 * KiB
 
 
 class Namespace:
@@ -52,6 +55,7 @@ class Namespace:
         self.mount = mount
         self.claims: list[str] = []
         self.trashed: list[str] = []
+        self.deletions = 0
         self._files, self._filesystem, self._name = files, filesystem, name
         self._numbers = itertools.count()
 
@@ -65,10 +69,12 @@ class Namespace:
 
         return self._files.on_cluster(run)
 
-    def create(self, fill: Callable[[MaintenanceSession, restore.Target], Awaitable[Any]] | None = None) -> Path:
+    def create(
+        self, fill: Callable[[MaintenanceSession, restore.Target], Awaitable[Any]] | None = None, size: int = CLAIM_SIZE
+    ) -> Path:
         name = self.new_name()
         if fill is None:
-            self._files.on_cluster(lambda cluster: quotas.create(cluster, self._filesystem, name, max_bytes=CLAIM_SIZE))
+            self._files.on_cluster(lambda cluster: quotas.create(cluster, self._filesystem, name, max_bytes=size))
 
         async def finish(session: MaintenanceSession) -> None:
             if fill is not None:
@@ -83,6 +89,7 @@ class Namespace:
     def delete(self, name: str, *, to_trash: bool = True) -> None:
         self._files.on_cluster(lambda cluster: quotas.delete(cluster, self._filesystem, name, to_trash=to_trash))
         self.claims.remove(name)
+        self.deletions += 1
         self.trashed += [name] if to_trash else []
 
     def make_room(self, keep: str) -> None:
@@ -98,6 +105,18 @@ def write(path: Path, data: bytes, offset: int = 0) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def try_write(path: Path, data: bytes, offset: int) -> bool:
+    """Return whether write(2) accepts the data. If it does, fsync must succeed."""
+    with path.open("r+b", buffering=0) as file:
+        try:
+            os.pwrite(file.fileno(), data, offset)
+        except OSError as error:
+            assert error.errno == errno.ENOSPC
+            return False
+        os.fsync(file.fileno())
+    return True
 
 
 def take_step(tenant: Namespace, snapshots: list[str], rng: random.Random) -> None:
@@ -131,6 +150,38 @@ def take_step(tenant: Namespace, snapshots: list[str], rng: random.Random) -> No
             if snapshots:
                 sources.append(lambda session, target: restore.restore(session, rng.choice(snapshots), target))
             tenant.create(rng.choice(sources))
+
+
+def overwrite_after_snapshot(
+    tenant: Namespace, neighbour: Namespace, rng: random.Random, show_usage: Callable[[], str]
+) -> None:
+    """Fill a large PVC, take a snapshot, keep overwriting the data while the neighbour works, and delete both."""
+    claim = tenant.create(size=LARGE_SIZE)
+    contents = {claim / str(number): bytearray(rng.randbytes(MiB)) for number in range(LARGE_SIZE // MiB)}
+    for path, data in contents.items():
+        write(path, bytes(data))
+    tenant.in_session(lambda session: capture.create(session, "large", claim.name))
+    # Each part is one request, which is accepted or refused as a whole.
+    parts = [(path, offset) for path in contents for offset in range(0, MiB, PART_SIZE)]
+    rng.shuffle(parts)
+
+    def overwrite_until_refused() -> bool:
+        while True:
+            assert parts, "the PVC must not be able to overwrite all of its data"
+            path, offset = parts[-1]
+            if not try_write(path, data := rng.randbytes(PART_SIZE), offset):
+                return True
+            contents[path][offset : offset + PART_SIZE] = data
+            parts.pop()
+
+    until_data(lambda: overwrite_until_refused() and "Delete some of those snapshots" in show_usage())
+    # Between two deletions, the neighbour creates and fills a PVC.
+    deletions = neighbour.deletions
+    until_data(lambda: overwrite_until_refused() and neighbour.deletions >= deletions + 2, 120)
+    assert all(path.read_bytes() == data for path, data in contents.items())
+    tenant.in_session(lambda session: catalog.delete(session.metadata, "large"))
+    until_data(lambda: try_write(claim / "0", bytes(PART_SIZE), 0))
+    tenant.delete(claim.name, to_trash=False)
 
 
 def work_within_quota(neighbour: Namespace, stop: threading.Event) -> float:
@@ -207,6 +258,7 @@ def run_tenants(files: FsPlayground, mounted: MountedFilesystem) -> None:
     with ThreadPoolExecutor(1) as pool:
         longest_wait = pool.submit(work_within_quota, neighbour, stop)
         try:
+            overwrite_after_snapshot(tenant, neighbour, rng, lambda: files.curve("fs", "usage", mounted.name).stdout)
             for step in range(STEPS):
                 try:
                     take_step(tenant, snapshots, rng)

@@ -483,7 +483,7 @@ _TREE_COLUMNS = (
     Column("HIDDEN", lambda r: size(r["hidden_bytes"])),
     Column("PENDING", lambda r: size(r["pending_bytes"])),
     Column("TRASH", lambda r: size(r["trash_bytes"])),
-    Column("THROTTLED", lambda r: "yes" if r["throttled"] else "no"),
+    Column("THROTTLED", lambda r: "refused" if r["refused"] else "yes" if r["throttled"] else "no"),
 )
 _DELETED_TREE_COLUMNS = (
     Column("DELETED TREE", lambda r: Text(r["name"])),
@@ -511,7 +511,8 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
     for tree, used in trees.items():
         found = report.directories.get(tree)
         stored = _space_fields(found.usage if found else SpaceUsage(), used.files)
-        rows.append({"name": tree, **_usage_fields(used), **stored, "throttled": bool(found and found.throttled)})
+        writes = {"throttled": bool(found and found.throttled), "refused": bool(found and found.refused)}
+        rows.append({"name": tree, **_usage_fields(used), **stored, **writes})
     deleted = [
         {
             "name": os.fsdecode(each.name),
@@ -543,6 +544,11 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
         print(f"\n{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
     if rows and output is Format.TABLE:
         console().print("", table(rows, _TREE_COLUMNS))
+        if any(each["refused"] for each in rows):
+            print(
+                "\nThe store is nearly full, so writes are refused where a directory and its snapshots take more than "
+                "its size.\nDelete some of those snapshots, or enlarge the store."
+            )
     if deleted and output is Format.TABLE:
         console().print("", table(deleted, _DELETED_TREE_COLUMNS))
 

@@ -21,6 +21,8 @@ from curve_storage.units import KiB, MiB
 MAX_WAIT_SECONDS: Final = 120.0
 """A write fails with ENOSPC if nothing is freed in its quota directory for this many seconds."""
 _POLL_SECONDS: Final = 0.1
+_REFUSAL_SECONDS: Final = 0.5
+"""How long a refusal is reused, so that an application that keeps retrying does not load the metaserver."""
 _MAX_BYTES_PER_QUERY: Final = 16 * MiB
 _MAX_INLINE_BYTES_PER_COMMAND: Final = 64 * KiB
 
@@ -34,9 +36,11 @@ class _Budget:
         granted: The `WriteBudgetReply.bytes` of the last query.
         bytes, inline_bytes: What may be written before the next query.
         small_files: The `WriteBudgetReply.small_files` of the last query.
+        refused_until: The monotonic time until which writes are refused without another query.
     """
 
     def __init__(self) -> None:
+        self.refused_until = float("-inf")
         self.granted = self.bytes = self.inline_bytes = 0
         self.small_files = True
 
@@ -55,18 +59,24 @@ class WriteBudgets:
     async def take(self, inode: Inode, length: int, *, may_refuse: bool) -> None:
         """Wait until `length` bytes may be written to a file.
 
-        After MAX_WAIT_SECONDS without progress, or at once if a metaserver's disk is full, this raises ENOSPC if
+        After MAX_WAIT_SECONDS without progress, or at once if `GetWriteBudget` fails, this raises ENOSPC if
         `may_refuse` is set, and otherwise returns.
         """
         budget, now = self._budgets[inode.quota_dir], self._metadata.clock.monotonic
         reclaimable, deadline = MAX_INT64, 0.0
         while budget.bytes <= 0:
-            expected = () if may_refuse else (errno.ENOSPC,)
-            reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir), expected=expected)
+            if now() < budget.refused_until:
+                if may_refuse:
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                break
+            reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir), expected=(errno.ENOSPC,))
             budget.granted, budget.inline_bytes = reply.bytes, reply.inline_bytes
             budget.small_files = reply.small_files
             budget.bytes = min(reply.bytes, _MAX_BYTES_PER_QUERY)
-            if reply.bytes or reply.errno:
+            if reply.errno:
+                budget.refused_until = now() + _REFUSAL_SECONDS
+                continue
+            if reply.bytes:
                 break
             if reply.reclaimable < reclaimable:
                 deadline = now() + MAX_WAIT_SECONDS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -30,6 +31,8 @@ from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.fs.worker.store_tasks import StoreTasks
 from curve_storage.telemetry import logs
+from curve_storage.telemetry.claims import CLAIM_LABEL
+from curve_storage.telemetry.scraped import printable
 
 _POLL_INTERVAL: Final = 1.0
 _IDLE_AFTER: Final = 30.0
@@ -86,6 +89,7 @@ class Maintainer:
         self._reported_totals: dict[int, PartitionTotals] | None = None
         self._unused_names: set[bytes] = set()
         self._directories: list[QuotaDirectory] = []
+        self._refused: set[int] = set()
         self._cluster = cluster
         self._session = session
         self._name = session.filesystem.name
@@ -196,6 +200,18 @@ class Maintainer:
         current = await quotas.list_partition(self._session.metadata, self._partition_ino)
         await metrics.record_directories(self._name, self._directories, current, self._space)
         self._directories = current
+        refused = {each.quota_dir for each in self._space.directories if each.refused}
+        for each in current:
+            if each.ino in refused and each.ino not in self._refused:
+                _log.warning(
+                    "writes to a quota directory fail, because the object store is nearly full and the directory takes "
+                    "more than its size together with its snapshots",
+                    filesystem=self._name,
+                    directory=printable(os.fsdecode(each.name)),
+                    claim=each.labels.get(CLAIM_LABEL, ""),
+                    hint="Delete some of its snapshots or clones, or enlarge the store",
+                )
+        self._refused = refused
 
     async def _scan_while_urgent(self, quota_dir: int) -> None:
         while quota_dir in self._scanner.urgent:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 import stat
 
@@ -10,13 +11,15 @@ import pytest
 from curve_storage import snapshot_space
 from curve_storage.errors import SnapshotSpaceFull
 from curve_storage.fs.admin import paths, quotas
+from curve_storage.fs.client import write_budget
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.protocol.model import MAX_INT64, SpaceUsage
 from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.directories import Remove
 from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage
-from curve_storage.fs.protocol.requests.space import GetSpace, ReportStore
+from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, ReportStore
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash
 from curve_storage.fs.snapshots import capture, restore
 from curve_storage.fs.snapshots.restore import Target
@@ -111,6 +114,66 @@ async def test_claim_that_fills_most_of_the_store_can_have_snapshots(trees: Tree
     await trees.write("a/file", 2 * BLOCK)
     for name in "123":
         await capture.create(trees.session, name, "a")
+
+
+async def report_room(trees: Trees, percent: int) -> None:
+    """Report a store of 100 blocks with this much free, and make the mount ask for a new write budget."""
+    await trees.worker.do(ReportStore(100 * BLOCK, percent * BLOCK))
+    trees.files._budgets._budgets.clear()
+
+
+async def refused(trees: Trees) -> list[int]:
+    return [each.quota_dir for each in (await trees.worker.ask(GetSpace())).directories if each.refused]
+
+
+@pytest.mark.parametrize("change", ["overwrite", "overwrite a part", "delete"])
+async def test_nearly_full_store_refuses_only_the_claim_that_exceeds_its_size_with_snapshots(
+    trees: Trees, change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget, "_REFUSAL_SECONDS", 3600)
+    await add_claim(trees, "b")
+    for name in "ab":
+        await trees.write(f"{name}/file", 2 * BLOCK if name == "a" else BLOCK)
+        await capture.create(trees.session, name, name)
+    if change == "delete":
+        await trees.metadata.execute(claim := await trees.ino("a"), Remove(claim, b"file", False, 1))
+    await trees.write("a/file", BLOCK if change == "overwrite a part" else 2 * BLOCK)
+    await report_room(trees, 16)
+    assert not await refused(trees) and (await trees.worker.ask(GetWriteBudget(await trees.ino("a")))).bytes
+
+    await report_room(trees, 14)
+    expected = await trees.describe("a")
+    for _ in range(2):
+        with pytest.raises(OSError) as raised:
+            await trees.write("a/file")
+        assert raised.value.errno == errno.ENOSPC and await trees.describe("a") == expected
+    assert await refused(trees) == [await trees.ino("a")]
+    await trees.write("b/file")
+    # The pages of a memory mapping have been accepted already.
+    await trees.files.write(next(trees.world.numbers), ino := await trees.ino("a/file"), 0, memoryview(b"page"), 0)
+    assert bytes(await trees.files.read(ino, 0, 4, 0)) == b"page"
+    await trees.truncate("a/file", BLOCK)
+
+    await trees.delete_snapshot("a")
+    await trees.collect()
+    await report_room(trees, 5)
+    await trees.write("a/file")
+
+
+async def test_claim_that_exceeds_its_size_waits_for_trash_that_can_be_purged(trees: Trees) -> None:
+    await add_claim(trees, "deleted", "other", 30 * BLOCK)
+    await trees.write("deleted/file", 30 * BLOCK)
+    await trees.delete_claim("deleted", to_trash=True)
+    await trees.write("a/file", 2 * BLOCK)
+    await capture.create(trees.session, "s", "a")
+    await trees.write("a/file", 2 * BLOCK)
+    await report_room(trees, 5)
+    budget = GetWriteBudget(await trees.ino("a"))
+    assert not (await trees.worker.ask(budget)).bytes
+    await trees.worker.do(ExpireTrash())
+    assert not (await trees.worker.ask(budget)).bytes
+    await trees.collect()
+    await trees.write("a/file")
 
 
 @pytest.mark.parametrize("to_trash", [False, True])

@@ -8,10 +8,14 @@ space for the others.
 
 Deleted files cannot be freed while a mount is out of contact. They count only beyond the directory's quota, or beyond
 the store's room if that is less.
+
+Snapshots reserve no space. The last 15% of the store is therefore kept from each directory that takes more than its
+quota because of its snapshots.
 """
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Collection
 from typing import Final
 
@@ -19,7 +23,7 @@ import msgspec
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import other_partitions, trash_entries, trash_shares
-from curve_storage.fs.metadata.partition import Partition, decode_space
+from curve_storage.fs.metadata.partition import Partition, decode_space, fail
 from curve_storage.fs.protocol.model import (
     DELETED_BYTES_ALLOWANCE,
     MAX_INT64,
@@ -171,13 +175,17 @@ def is_nearly_full(partition: Partition) -> bool:
     return free is not None and 100 * (store.capacity - free) >= NEARLY_FULL_PERCENT * store.limit
 
 
+def _room_when_nearly_full(store: StoreState) -> int:
+    return store.limit * (100 - NEARLY_FULL_PERCENT) // 100
+
+
 def _shortfall(partition: Partition, *, with_reserve: bool) -> int:
     """Return the bytes by which the store will still be too full after compaction and garbage collection."""
     # The contents of a deleted quota directory count as live until they have been removed.
     if partition.scan_prefix(keys.DELETED_DIR, 1):
         return 0
     store, store_room = _load(partition), room(partition)
-    reserve = min(AMPLE_FREE_BYTES, store.limit * (100 - NEARLY_FULL_PERCENT) // 100)
+    reserve = min(AMPLE_FREE_BYTES, _room_when_nearly_full(store))
     needed = reserve - store_room if with_reserve and store_room is not None else 0
     usage = partition.space()
     elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
@@ -249,10 +257,39 @@ def small_file_limit(quota: int) -> int:
     return max(MIN_SMALL_FILE_BYTES, (quota or MAX_INT64) // _QUOTA_PER_SMALL_FILE_BYTE)
 
 
+def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, store_room: int) -> bool:
+    """Return whether the store is nearly full, and a quota directory takes more than its quota because of snapshots."""
+    if not (usage.held or usage.shared) or store_room >= _room_when_nearly_full(_load(partition)):
+        return False
+    # Overwritten and deleted data cannot be freed if it lies in shared slices.
+    unfreeable = min(usage.hidden + usage.unlinked + usage.trash, usage.shared + usage.borrowed)
+    return 0 < _quota_of(partition, ino) < usage.live - usage.borrowed + usage.held + unfreeable
+
+
+def _missing_room(partition: Partition, store_room: int) -> int:
+    """Return the bytes by which the store stays nearly full if all is freed that can be. It is negative otherwise."""
+    recoverable = recoverable_bytes(partition) + _bytes_in_deleted_quota_dirs(partition)
+    return _room_when_nearly_full(_load(partition)) - store_room - recoverable
+
+
+def _stays_nearly_full(usage: SpaceUsage, missing_room: int) -> bool:
+    """Correct `_missing_room` for a directory's deleted files, which free nothing if its snapshots have them."""
+    return missing_room + min(usage.unlinked, usage.shared) > 0
+
+
 def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
-    """Return how much a mount may write to a quota directory before it asks again."""
+    """Return how much a mount may write to a quota directory before it asks again.
+
+    Fails with ENOSPC if the directory exceeds its quota because of snapshots, and the store will stay nearly full.
+    """
     usage, free, store_room = partition.space(quota_dir), free_bytes(partition), room(partition)
     writable = _writable(usage, _excess_deleted(partition, quota_dir, usage, store_room), free, store_room)
+    if store_room is not None and _takes_promised_space(partition, quota_dir, usage, store_room):
+        if _stays_nearly_full(usage, _missing_room(partition, store_room)):
+            fail(errno.ENOSPC)
+        # The worker frees space up to this reserve. The directory waits for it rather than use up more than half.
+        reserve = min(AMPLE_FREE_BYTES, _room_when_nearly_full(_load(partition)))
+        writable = min(writable, store_room - reserve // 2)
     # Inline data moves to the store later, so the store must have room for it too.
     inline_limit = MAX_INLINE_BYTES if free is None else min(MAX_INLINE_BYTES, free)
     inline_room = min(MAX_DIRECTORY_INLINE_BYTES - usage.inline, inline_limit - partition.space().inline)
@@ -395,6 +432,7 @@ def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> Space
     store_room = room(partition)
     found = partition.scan(keys.key(keys.SPACE, query.first), keys.prefix_end(keys.SPACE), MAX_PAGE_ITEMS)
     directories = []
+    missing_room: int | None = None
     for key, value in found:
         (ino,), usage = keys.unpack(key, 1), decode_space(value)
         excess_deleted = _excess_deleted(partition, ino, usage, store_room)
@@ -402,7 +440,11 @@ def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> Space
         is_urgent = _reclaimable(usage) > (0 if now < store.full_until else _allowance(usage, free) // 2)
         throttled = _writable(usage, excess_deleted, free, store_room) <= 0
         is_urgent = is_urgent or throttled or excess_deleted > _MAX_EXCESS_DELETED // 2
-        directories.append(DirectorySpace(ino, usage, is_urgent, throttled))
+        refused = False
+        if store_room is not None and _takes_promised_space(partition, ino, usage, store_room):
+            missing_room = _missing_room(partition, store_room) if missing_room is None else missing_room
+            refused = _stays_nearly_full(usage, missing_room)
+        directories.append(DirectorySpace(ino, usage, is_urgent, throttled, refused))
     return SpaceReply(
         usage=SpaceUsage() if query.first else _total_usage(partition),
         capacity=store.capacity,

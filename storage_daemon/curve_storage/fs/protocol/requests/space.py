@@ -14,12 +14,14 @@ class DirectorySpace(msgspec.Struct, array_like=True):
     Attributes:
         urgent: Whether its hidden and pending bytes must be freed now, before its writes have to wait.
         throttled: Whether its writes wait until those bytes have been freed.
+        refused: Whether its writes fail, because it exceeds its quota with its snapshots and the store is nearly full.
     """
 
     quota_dir: int
     usage: SpaceUsage
     urgent: bool
     throttled: bool
+    refused: bool = False
 
 
 class WriteBudgetReply(Reply):
@@ -112,7 +114,7 @@ class RefuseGrowth(BaseCommand[Reply], tag=170):
 class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
     """Return how much a mount may write to a quota directory, or outside all of them if `quota_dir` is 0.
 
-    Fails with ENOSPC if a metaserver's disk is full.
+    Fails with ENOSPC if a metaserver's disk is full, and as `DirectorySpace.refused` describes.
     """
 
     quota_dir: Number
