@@ -55,5 +55,13 @@ def room_for_database(path: Path, growth: int) -> int:
 
     `growth` is the bytes that it has added since `MIN_FREE` was last free, or its whole size if that is unknown.
     """
+    return max(0, spare_bytes(path, MIN_FREE), allowance(path) - growth)
+
+
+def allowance(path: Path) -> int:
+    """Return the bytes by which a database may grow on a node's disk once less than `MIN_FREE` is free.
+
+    Raises OSError.
+    """
     disk = os.statvfs(path)
-    return max(0, spare_bytes(path, MIN_FREE), int(disk.f_blocks * disk.f_frsize * _ALLOWANCE) - growth)
+    return int(disk.f_blocks * disk.f_frsize * _ALLOWANCE)

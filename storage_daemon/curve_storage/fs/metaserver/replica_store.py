@@ -12,9 +12,11 @@ from typing import Final
 
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
+from curve_storage.fs.metadata.ops.space import NEARLY_FULL_PERCENT
 from curve_storage.fs.metaserver import raft_snapshot
 from curve_storage.fs.metaserver import state_machine as machine
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine, ReplicaContext
+from curve_storage.fs.protocol.model import MAX_INT64
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.copysets import Copysets
 from curve_storage.replica_server.disk.errors import disk_failed
@@ -74,6 +76,8 @@ class MetaStore:
 
     Attributes:
         lacks_headroom: Whether the disk is the node's own, and more metadata would bring it near the eviction of pods.
+        pressure: 0 unless the disk is nearly full. It then rises to 100 as the remaining space is used.
+        is_node_disk: Whether the disk is the node's own.
     """
 
     def __init__(
@@ -84,11 +88,11 @@ class MetaStore:
         self._disk = disk
         self._reserve = reserve
         self._clock = clock
-        self._is_node_disk = headroom.is_node_disk(data)
+        self.is_node_disk = headroom.is_node_disk(data)
         self._base = 0
         """The size of the replicas when the node's disk last had `headroom.MIN_FREE`."""
         with suppress(OSError, ValueError):
-            self._base = int((data / _BASE_FILE).read_bytes()) if self._is_node_disk else 0
+            self._base = int((data / _BASE_FILE).read_bytes()) if self.is_node_disk else 0
         self._saved_base = self._base
         self._measure()
 
@@ -97,14 +101,19 @@ class MetaStore:
         self.used = sum(each.kv_store.size() for each in self._copysets.by_group.values())
         try:
             free = shutil.disk_usage(self._data).free
-            if self._is_node_disk and self.used and headroom.spare_bytes(self._data, headroom.MIN_FREE) > 0:
+            if self.is_node_disk and self.used and headroom.spare_bytes(self._data, headroom.MIN_FREE) > 0:
                 self._base = self.used
-            room = headroom.room_for_database(self._data, self.used - self._base) if self._is_node_disk else free
+            room = headroom.room_for_database(self._data, self.used - self._base) if self.is_node_disk else free
+            allowance = headroom.allowance(self._data) if self.is_node_disk else MAX_INT64
         except OSError as error:
             raise disk_failed(error, self._data) from error
-        self.lacks_headroom = self._is_node_disk and not room
+        self.lacks_headroom = self.is_node_disk and not room
         self.full = free < self._reserve or self.lacks_headroom
         self.capacity = self.used + max(0, min(room, free - self._reserve))
+        # Images often leave a healthy node only the allowance, which is little compared with large replicas. The disk
+        # is not nearly full before the replicas themselves have used half of it.
+        margin = min(self.capacity * (100 - NEARLY_FULL_PERCENT) // 100, allowance // 2)
+        self.pressure = max(0, 100 - 100 * (self.capacity - self.used) // margin) if margin else 0
 
     def usage(self) -> DiskUsage:
         state, message = self._disk.state()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -24,9 +25,8 @@ from curve_storage.errors import (
     StoreReadOnly,
     Unavailable,
 )
-from curve_storage.fs.metadata.ops.space import NEARLY_FULL_PERCENT
-from curve_storage.fs.metaserver import state_machine
-from curve_storage.fs.metaserver.lease_recall import LeaseKey, LeaseRecalls
+from curve_storage.fs.metaserver import pressure, state_machine
+from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64
@@ -61,9 +61,11 @@ from curve_storage.fs.protocol.requests.referrals import AddReferral
 from curve_storage.fs.protocol.requests.restores import AddRestoredItems
 from curve_storage.fs.protocol.requests.sessions import EndSession, RenewSession
 from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginSnapshot
-from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, RefuseGrowth
+from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, RefuseGrowth, WriteBudgetReply
 from curve_storage.fs.protocol.requests.trash import ExpireTrash
 from curve_storage.telemetry import logs
+from curve_storage.telemetry.claims import CLAIM_LABEL
+from curve_storage.telemetry.scraped import printable
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
@@ -88,6 +90,8 @@ _READ_ONLY_MOUNT_COMMANDS = (
     CloseUnlinked,
 )
 """The commands that read-only mounts may send too."""
+_WARNING_INTERVAL = 600.0
+"""Seconds after which the refusal of a quota directory's growth is logged again."""
 
 log = logs.get("metaserver")
 
@@ -123,7 +127,9 @@ class MetaService:
         self._groups = groups
         self._store = store
         self._clock = clock
-        host.notice = lambda: int(store.lacks_headroom)
+        host.notice = lambda: pressure.notice_of(store)
+        self._warned: set[tuple[int, int]] = set()
+        self._warned_at = clock.monotonic()
         self._recalls = LeaseRecalls()
         self.loading = True
         self.answered: Counter[tuple[int, int, str]] = Counter()
@@ -136,14 +142,40 @@ class MetaService:
 
     def _is_full(self, group: int) -> bool:
         """Return whether this disk is full, or another member's lacks headroom. A follower cannot refuse an entry."""
+        return self._store.full or pressure.LACKS_HEADROOM in self._notices(group)
+
+    def _notices(self, group: int) -> list[int]:
         notices = self._host.notices
-        if self._store.full or not notices:
-            return self._store.full
-        return any(member in notices for member in self._host.status(group).membership.members)
+        return [notices.get(member, 0) for member in self._host.status(group).membership.members] if notices else []
+
+    def _pressure(self, group: int) -> int:
+        return pressure.highest(self._store, self._notices(group)) if self._host.notices else self._store.pressure
 
     def _is_nearly_full(self, group: int) -> bool:
         """Return whether the trash must give way to keep the disks of a group from becoming or staying full."""
-        return self._is_full(group) or 100 * self._store.used > NEARLY_FULL_PERCENT * self._store.capacity
+        return self._is_full(group) or self._pressure(group) > 0
+
+    def _exceeds_limit(self, header: RequestHeader, request: object) -> bool:
+        """Return whether a request would add to a quota directory that takes too much of a nearly full disk."""
+        if not (highest := self._pressure(header.group)):
+            return False
+        limit = pressure.directory_limit(self._store.used, highest)
+        found = self._machine(header.group).inspect(header, lambda each: pressure.find_exceeding(each, request, limit))
+        if found is None:
+            return False
+        if self._clock.monotonic() - self._warned_at > _WARNING_INTERVAL:
+            self._warned, self._warned_at = set(), self._clock.monotonic()
+        if (header.filesystem, found.ino) not in self._warned:
+            self._warned.add((header.filesystem, found.ino))
+            log.warning(
+                "refusing new files, attributes and snapshots in a quota directory, because it takes a large part of "
+                "a metaserver's disk that is nearly full",
+                filesystem=header.filesystem,
+                directory=printable(os.fsdecode(found.name)),
+                claim=found.labels.get(CLAIM_LABEL, ""),
+                hint="Delete some of its files or snapshots, or free space on the disks of the metaservers",
+            )
+        return True
 
     def _handle_command(self, request: Request) -> None:
         payload = bytes(request.payload)
@@ -161,10 +193,11 @@ class MetaService:
             raise StoreReadOnly(
                 "a metaserver's disk is full", todo="Free space on the disk; deleting files still works"
             )
-        if is_full and isinstance(command, AcquireLease | AcquireReadLease):
+        exceeds = not is_full and self._exceeds_limit(header, command)
+        if (is_full or exceeds) and isinstance(command, AcquireLease | AcquireReadLease):
             request.reply(b"", encode(Reply()))
             return
-        if is_full and _is_growth_by_mount(command):
+        if exceeds or (is_full and _is_growth_by_mount(command)):
             payload = encode(RefuseGrowth())
         if isinstance(command, ExpireTrash):
             payload = encode(ExpireTrash(self._is_nearly_full(header.group)))
@@ -216,8 +249,11 @@ class MetaService:
                 machine.cache_holders(header).on_answered(header, query, reply)
             if isinstance(query, GetWriteBudget) and self._is_full(header.group):
                 reply = Reply(errno.ENOSPC)
+            if isinstance(reply, WriteBudgetReply) and self._exceeds_limit(header, query):
+                # Its files stay writable, but their data must go to the object store.
+                reply.small_files, reply.inline_bytes = False, 0
             if isinstance(query, WatchLease):
-                self._watch(request, header.group, (header.filesystem, header.partition, query.lease))
+                self._watch(request, header, query)
                 return
             if isinstance(query, RecallLease) and isinstance(reply, RecallReply) and reply.still_held:
                 self._recalls.recall((header.filesystem, header.partition, query.lease), query.ino)
@@ -238,9 +274,10 @@ class MetaService:
             log.exception("a metadata query failed with an unexpected error", group=header.group)
             request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
 
-    def _watch(self, request: Request, group: int, name: LeaseKey) -> None:
+    def _watch(self, request: Request, header: RequestHeader, query: WatchLease) -> None:
+        name = header.filesystem, header.partition, query.lease
         # A journal cannot be rejected for lack of space, so recall the lease to keep it from growing further.
-        if self._is_full(group):
+        if self._is_full(header.group) or self._exceeds_limit(header, query):
             self._recalls.recall(name, 0)
         self._recalls.watch(name, lambda ino: request.reply(b"", encode(WatchReply(recalled_ino=ino))))
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from struct import Struct
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from rocksdict import Cache
@@ -47,6 +48,9 @@ MAX_APPLY_ENTRIES: Final = 4
 """The most commands to apply in one batch. Even a command of a few bytes can remove hundreds of files."""
 _PACE: Final = CheckpointPolicy(after_bytes=8 * MiB, after_seconds=60.0)
 """When to checkpoint. Commands are small, so a restart replays at most about 60,000 of them."""
+
+
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +191,14 @@ class MetadataStateMachine:
             counts = self._context.invalidations
             self._holders[key] = CacheHolders(clock, self._term, counts, mounts, self._inherited_until)
         return self._holders[key]
+
+    def inspect(self, head: RequestHeader, read: Callable[[Partition], _T]) -> _T:
+        """Return what a function reads from the applied state of a partition, which need not exist."""
+        try:
+            return read(Partition(self._deferred or self.kv_store, head.filesystem, head.partition))
+        except Corruption as error:
+            self.corruption = error
+            raise
 
     def on_membership(self, membership: Membership) -> None:
         """Do nothing, because the state does not depend on the membership."""

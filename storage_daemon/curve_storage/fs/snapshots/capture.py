@@ -20,7 +20,7 @@ from typing import Final
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_or_cancel
-from curve_storage.errors import Aborted, AlreadyExists, InvalidArgument, Unavailable
+from curve_storage.errors import Aborted, AlreadyExists, InvalidArgument, SnapshotSpaceFull, Unavailable
 from curve_storage.fs.admin import quotas
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
@@ -61,7 +61,7 @@ async def create(
     With `for_backup`, it is taken even at the limit; see `snapshot_space.check_limit`.
 
     Raises:
-        SnapshotSpaceFull: The quota directory's snapshots hold too much.
+        SnapshotSpaceFull: The quota directory's snapshots hold too much, or a metaserver has no room for another one.
         NotFound: The quota directory does not exist.
         AlreadyExists: A snapshot of another source has this name.
         CurveError: A name is invalid, or the metaservers are unavailable.
@@ -184,5 +184,13 @@ class _Attempt:
         await gather_or_cancel(self._execute(view, command) for view in self._views)
 
     async def _execute(self, view: View, command: BaseCommand[Reply]) -> None:
-        if (await self._metadata.execute(view.partition << INO_BITS, command, expected=(errno.ESTALE,))).errno:
+        reply = await self._metadata.execute(view.partition << INO_BITS, command, expected=(errno.ESTALE, errno.ENOSPC))
+        if reply.errno == errno.ENOSPC:
+            raise SnapshotSpaceFull(
+                "cannot take a snapshot or clone: a metaserver's disk is nearly full, and the source takes a large "
+                "part of it",
+                where=f"/{os.fsdecode(self._snapshot.source)}",
+                todo="Delete some of its files or snapshots, or free space on the disks of the metaservers",
+            )
+        if reply.errno:
             raise Aborted("the maintenance session was out of contact for too long")

@@ -37,7 +37,11 @@ from curve_storage.fs.snapshots.object_copier import ObjectCopier, ObjectReader
 
 SourceKind = Literal["backup", "snapshot", "clone"]
 _REFUSALS: Final[dict[int, tuple[type[CurveError], str, str]]] = {
-    errno.ENOSPC: (NoSpace, "the file system has reached its quota", "Raise the quota or delete files, then retry"),
+    errno.ENOSPC: (
+        NoSpace,
+        "the file system has reached its quota, or a metaserver's disk is nearly full",
+        "Raise the quota, delete files or free space on the metaservers, then retry",
+    ),
     errno.ESTALE: (Aborted, "the maintenance session was out of contact for too long", "Retry"),
     errno.EEXIST: (Aborted, "another client has used the name in the meantime", "Retry"),
 }

@@ -13,7 +13,8 @@ from curve_storage.errors import SnapshotSpaceFull
 from curve_storage.fs.admin import paths, quotas
 from curve_storage.fs.client import write_budget
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import space
+from curve_storage.fs.metadata.ops import snapshot_pages, space
+from curve_storage.fs.metadata.partition import fail
 from curve_storage.fs.protocol.model import MAX_INT64, SpaceUsage
 from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.codec import Command
@@ -114,6 +115,17 @@ async def test_claim_that_fills_most_of_the_store_can_have_snapshots(trees: Tree
     await trees.write("a/file", 2 * BLOCK)
     for name in "123":
         await capture.create(trees.session, name, "a")
+
+
+async def test_snapshot_that_a_metaserver_refuses_names_the_remedy_and_leaves_nothing(
+    trees: Trees, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await trees.write("a/file")
+    monkeypatch.setattr(snapshot_pages, "add_page", lambda *_: fail(errno.ENOSPC))
+    with pytest.raises(SnapshotSpaceFull, match="metaserver's disk is nearly full"):
+        await capture.create(trees.session, "s", "a")
+    await trees.delete_claim("a")
+    await trees.assert_empty()
 
 
 async def report_room(trees: Trees, percent: int) -> None:

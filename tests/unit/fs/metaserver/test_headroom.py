@@ -17,6 +17,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.errors import NoSpace
 from curve_storage.fs.admin import dump
 from curve_storage.fs.metadata.ops import trash_shares
+from curve_storage.fs.metaserver import pressure
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
@@ -25,6 +26,7 @@ from curve_storage.fs.protocol.requests.base import RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import decode_reply
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove
 from curve_storage.fs.protocol.requests.gc import CollectGarbage
+from curve_storage.fs.protocol.requests.leases import AcquireLease, WatchLease
 from curve_storage.fs.protocol.requests.quotas import (
     CreateQuotaDirectory,
     DeleteQuotaDirectory,
@@ -32,6 +34,7 @@ from curve_storage.fs.protocol.requests.quotas import (
     SetQuota,
 )
 from curve_storage.fs.protocol.requests.slices import Write
+from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginCapture
 from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash
 from curve_storage.system import headroom
@@ -83,12 +86,35 @@ def test_leader_refuses_growth_for_a_member_without_headroom(tmp_path: Path, mon
         host: Any = SimpleNamespace(
             notices=notices, status=lambda group: SimpleNamespace(membership=SimpleNamespace(members=members[group]))
         )
-        return MetaService(host, {}, store_on(tmp_path, monkeypatch, free, 5), host), host
+        return MetaService(host, {}, store_on(tmp_path, monkeypatch, free, 5), SystemClock()), host
 
     _, follower = service(16, {})
     leader, host = service(40, {2: follower.notice()})
     assert follower.notice() and not host.notice()
     assert leader._is_full(1) and not leader._is_full(2)
+    host.notices[2] = pressure.notice_of(store_on(tmp_path, monkeypatch, 16, 0.9))
+    assert leader._is_nearly_full(1) and not leader._is_full(1) and not leader._is_nearly_full(2)
+
+
+@pytest.mark.parametrize(("free", "used", "expected"), [(16, 80, 0), (8, 72, 42), (1, 80, 100)])
+def test_own_disk_of_a_metaserver_is_nearly_full_at_85_percent_and_does_not_limit_other_leaders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, used: int, expected: int
+) -> None:
+    store = store_on(tmp_path, monkeypatch, free, used, own=False)
+    assert store.pressure == pytest.approx(expected, abs=1) and bool(store.pressure) == bool(expected)
+    assert not pressure.notice_of(store)
+
+
+async def test_images_alone_do_not_make_a_boot_disk_nearly_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_nearly_full(free: int, used: float) -> bool:
+        await (store := store_on(tmp_path, monkeypatch, free, used)).housekeeping()
+        host: Any = SimpleNamespace(notices={})
+        return MetaService(host, {}, store, SystemClock())._is_nearly_full(1)
+
+    steps = [(30, 20), (18, 20), (16, 20), (15, 20.4), (15, 20.6), (20, 20.6)]
+    assert [await is_nearly_full(*each) for each in steps] == [False, False, False, False, True, False]
 
 
 async def test_large_database_may_grow_while_images_fill_the_disk_but_a_restart_adds_nothing(
@@ -103,7 +129,7 @@ async def test_large_database_may_grow_while_images_fill_the_disk_but_a_restart_
 
 
 def serve(replica: Any, store: Any) -> Callable[..., Any]:
-    """Return a function that sends a command with its number, or a query with 0, to a leader and returns the reply."""
+    """Return a function that sends a command with its number, or a query with 0, to a leader and returns any reply."""
 
     def submit(_: int, header: bytes, payload: bytes, on_done: Any) -> None:
         on_done(replica.machine.apply(replica.machine.applied + 1, 1, header, memoryview(payload)), None)
@@ -114,7 +140,7 @@ def serve(replica: Any, store: Any) -> Callable[..., Any]:
         request: Any = SimpleNamespace(meta=header.pack(), payload=encode(message))
         request.identity, request.reply = None, lambda _, reply: replies.append(reply)
         (service._handle_command if number else service._handle_query)(request)
-        return decode_reply(message, replies[0])
+        return decode_reply(message, replies[0]) if replies else None
 
     host: Any = SimpleNamespace(notices={}, lease_valid=lambda _: True, submit=submit)
     service = MetaService(host, {1: replica.machine}, store, SystemClock())
@@ -132,7 +158,7 @@ def test_deleted_claims_of_a_busy_tenant_give_way_before_the_disk_is_full(
         claim = replica.ask(GetQuotaDirectory(name)).quota_dir.ino
         replica.do(SetXattr(claim, b"user.a", bytes(size), 1))
         replica.do(DeleteQuotaDirectory(claim, 1, to_trash=True))
-    store = SimpleNamespace(full=False, used=84, capacity=100)
+    store = SimpleNamespace(full=False, used=GiB, pressure=0)
     call, numbers = serve(replica, store), itertools.count(1)
 
     def maintain() -> list[int]:
@@ -142,15 +168,53 @@ def test_deleted_claims_of_a_busy_tenant_give_way_before_the_disk_is_full(
         return [int(each.name) for each in replica.ask(ListTrash()).entries]
 
     assert maintain() == list(range(7))
-    store.used = 86
+    store.pressure = 1
     assert maintain() == [0, 1, 2, 5, 6]
+
+
+async def test_nearly_full_disk_stops_the_claims_with_the_most_metadata_first(replica: Any) -> None:
+    def send(message: Any) -> Any:
+        return call(next(numbers), message)
+
+    def growth_errors(claim: int) -> set[int]:
+        name, page = b"%d" % next(numbers), next(numbers)
+        commands = [
+            CreateInode(claim, name, stat.S_IFLNK, 0, 0, 0, 1, target=b"x"),
+            Link(files[claim], claim, name + b".link", 1),
+            SetXattr(files[claim], b"user." + name, b"1", 1),
+            AddSnapshotPage(1, page, claim, []),
+        ]
+        return {send(each).errno for each in commands}
+
+    store = SimpleNamespace(full=False, used=100_000, pressure=0)
+    call, numbers, files = serve(replica, store), itertools.count(1), {}
+    for name, size in ((b"large", 60_000), (b"medium", 30_000), (b"small", 10)):
+        replica.do(CreateQuotaDirectory(name, 0o777, 1, 0, 0))
+        claim = replica.ask(GetQuotaDirectory(name)).quota_dir.ino
+        files[claim] = send(CreateInode(claim, b"file", stat.S_IFREG, 0, 0, 0, 1)).inode.ino
+        send(SetXattr(files[claim], b"user.a", bytes(size), 1))
+    large, _, small = files
+    leases = {each: send(AcquireLease(replica.make(b"leased", parent=each))).grant.lease for each in (large, small)}
+    send(BeginCapture(1, files[small]))
+    for store.pressure, stopped in ((0, 0), (1, 1), (80, 2)):
+        assert [growth_errors(each) for each in files] == [{errno.ENOSPC}] * stopped + [{0}] * (3 - stopped)
+
+    assert [call(0, WatchLease(each)) is not None for each in leases.values()] == [True, False]
+    assert [bool(send(AcquireLease(each)).grant) for each in (large, small)] == [False, True]
+    budgets = [call(0, GetWriteBudget(each)) for each in (large, small)]
+    assert [(each.bytes > 0, each.small_files, each.inline_bytes > 0) for each in budgets] == [
+        (True, False, False),
+        (True, True, True),
+    ]
+    assert not send(SetXattr(files[large], b"user.a", None, 1)).errno
+    assert growth_errors(large) == {0}
 
 
 def test_full_leader_never_makes_a_mount_wait_and_still_answers_retries(replica: Any) -> None:
     def send(number: int, message: Any) -> int:
         return int(call(number, message).errno)
 
-    store = SimpleNamespace(full=False)
+    store = SimpleNamespace(full=False, pressure=0)
     call, ino = serve(replica, store), replica.make(b"old")
     first, second = (CreateInode(ROOT_INO, name, stat.S_IFREG, 0, 0, 0, 1) for name in (b"first", b"second"))
     assert send(1, first) == send(2, SetXattr(ino, b"user.a", b"1", 1)) == send(0, GetWriteBudget(0)) == 0

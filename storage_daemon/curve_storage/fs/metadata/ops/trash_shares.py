@@ -111,6 +111,12 @@ def find_excess(partition: Partition, store_size: int, refused: Collection[str])
     ]
 
 
+def metaserver_bytes(partition: Partition, quota_dir: QuotaDirectory) -> int:
+    """Estimate what a quota directory's files take on a metaserver, including the deleted ones that still exist."""
+    usage, files = partition.space(quota_dir.ino), quota_dir.usage.files + quota_dir.deleted.files
+    return usage.small + usage.metadata + files * METADATA_BYTES_PER_FILE
+
+
 def find_excess_metadata(partition: Partition) -> TrashEntry | None:
     """Return the oldest deleted quota directory of the tenant that exceeds METASERVER_SHARE most, or None.
 
@@ -120,8 +126,8 @@ def find_excess_metadata(partition: Partition) -> TrashEntry | None:
     entries: defaultdict[str, list[TrashEntry]] = defaultdict(list)
     for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR):
         if (quota_dir := partition.get_quota_dir(entry.ino)) is not None:
-            tenant, usage = tenant_of(entry.ino, quota_dir), partition.space(entry.ino)
-            sizes[tenant] += usage.small + usage.metadata + quota_dir.usage.files * METADATA_BYTES_PER_FILE
+            tenant = tenant_of(entry.ino, quota_dir)
+            sizes[tenant] += metaserver_bytes(partition, quota_dir)
             entries[tenant].append(entry)
     exceeding = (tenant for tenant, size in sizes.most_common() if size > METASERVER_SHARE)
     return next((entries[tenant][0] for tenant in exceeding if len(entries[tenant]) > 1), None)

@@ -105,7 +105,7 @@ class RequestSpace(BaseCommand[RequestSpaceReply], tag=29):
 
 
 class RefuseGrowth(BaseCommand[Reply], tag=170):
-    """Fail with ENOSPC. A leader with a full disk proposes it in place of a command that adds metadata.
+    """Fail with ENOSPC. A leader that is short of disk space proposes it in place of a command that adds metadata.
 
     The refusal goes through the log so that the retry of a command that has already been applied gets its cached reply.
     """

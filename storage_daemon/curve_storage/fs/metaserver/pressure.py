@@ -1,0 +1,71 @@
+"""Keep the quota directories with the most metadata from filling a metaserver, which would stop all the others.
+
+The leader of a copyset applies these rules before it proposes a command. Its followers report their disks in the notice
+of their Raft frames.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from curve_storage.fs.metadata.ops.trash_shares import metaserver_bytes
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.metaserver.replica_store import MetaStore
+from curve_storage.fs.protocol.model import QuotaDirectory
+from curve_storage.fs.protocol.requests.attributes import SetXattr
+from curve_storage.fs.protocol.requests.directories import CreateInode, Link
+from curve_storage.fs.protocol.requests.leases import AcquireLease, WatchLease
+from curve_storage.fs.protocol.requests.restores import AddRestoredItems
+from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage
+from curve_storage.fs.protocol.requests.space import GetWriteBudget
+
+LACKS_HEADROOM: Final = 1
+"""The lowest bit of a metaserver's notice. The bits above it are its `MetaStore.pressure`."""
+
+
+def notice_of(store: MetaStore) -> int:
+    """Return the notice that describes a disk to the other metaservers."""
+    if store.lacks_headroom:
+        return LACKS_HEADROOM
+    # A follower with a disk of its own pauses when that is full, and the others continue without it.
+    return store.pressure << 1 if store.is_node_disk and not store.full else 0
+
+
+def highest(store: MetaStore, notices: Iterable[int]) -> int:
+    """Return the highest `MetaStore.pressure` of this disk and of those that these notices describe."""
+    return max([store.pressure, *(each >> 1 for each in notices)])
+
+
+def directory_limit(used: int, pressure: int) -> int:
+    """Return the bytes beyond which a quota directory may not grow on a nearly full metaserver that stores `used`.
+
+    The limit falls from half of the stored bytes to nothing, so the largest directories are stopped first, and any
+    number of them together leave space for the smaller ones.
+    """
+    return used * (100 - pressure) // 200
+
+
+def find_exceeding(partition: Partition, request: object, limit: int) -> QuotaDirectory | None:
+    """Return the quota directory to which a request would add metadata, if that takes more than `limit` bytes."""
+    quota_dir = partition.get_quota_dir(_growing_directory(partition, request))
+    if quota_dir is None:
+        return None
+    size = metaserver_bytes(partition, quota_dir) + partition.space(quota_dir.ino).snapshot_metadata
+    return quota_dir if size > limit else None
+
+
+def _growing_directory(partition: Partition, request: object) -> int:
+    match request:
+        case GetWriteBudget() | AddSnapshotPage():
+            return request.quota_dir
+        case WatchLease():
+            lease = partition.state.leases.get(request.lease)
+            return 0 if lease is None else lease.quota_dir
+        case CreateInode() | Link():
+            inode = partition.peek(request.parent)
+        case SetXattr(value=bytes()) | AcquireLease() | AddRestoredItems():
+            inode = partition.peek(request.ino)
+        case _:
+            return 0
+    return 0 if inode is None else inode.quota_dir
