@@ -19,7 +19,7 @@ from curve_storage.fs.protocol.model import MAX_INT64, SpaceUsage
 from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.directories import Remove
-from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage
+from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginCapture, EndCapture
 from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, ReportStore
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash
 from curve_storage.fs.snapshots import capture, restore
@@ -126,6 +126,21 @@ async def test_snapshot_that_a_metaserver_refuses_names_the_remedy_and_leaves_no
         await capture.create(trees.session, "s", "a")
     await trees.delete_claim("a")
     await trees.assert_empty()
+
+
+async def test_deleted_snapshots_do_not_accumulate_on_the_metaservers(
+    trees: Trees, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot_pages, "_DROPPED_TTL_MS", 5000)
+    rng = random.Random(1)
+    ids = [rng.getrandbits(63) for _ in range(100)]
+    for each in ids:
+        trees.world.wait(1)
+        await trees.worker.do(EndCapture(each, drop=True))
+    assert len(trees.partitions()[0].scan_prefix(keys.DROPPED_SNAPSHOT)) < 20
+    for each in ids[-5:]:
+        with pytest.raises(OSError, match="Stale"):
+            await trees.worker.do(BeginCapture(each, 0))
 
 
 async def report_room(trees: Trees, percent: int) -> None:

@@ -30,6 +30,9 @@ MAX_FREEZE_MS: Final = 2000
 """The longest time for which a snapshot of several partitions delays changes."""
 _MAX_LEASE_BAN_MS: Final = int(2 * LEASE_TTL * 1000)
 _REFERENCES_PER_STEP: Final = 256
+_DROPPED_TTL_MS: Final = 24 * 3600 * 1000
+"""How long a dropped snapshot is kept from starting. The maintenance worker ends an abandoned session much earlier."""
+_DROPPED_PER_STEP: Final = 8
 
 
 class Page(msgspec.Struct, array_like=True):
@@ -99,7 +102,7 @@ def end(partition: Partition, request: EndCapture) -> Reply:
         partition.delete(key)
     if request.drop and not found:
         # The session that took the snapshot may have ended in partition 0 only, and must not start here afterwards.
-        partition.put(keys.key(keys.DROPPED_SNAPSHOT, request.id), b"")
+        _mark_dropped(partition, request.id)
         found = partition.scan_prefix(keys.key(keys.SNAPSHOT_PAGE, request.id), 1)
         for key, value in found:
             page = decode(value)
@@ -108,6 +111,16 @@ def end(partition: Partition, request: EndCapture) -> Reply:
             partition.space_change(page.quota_dir).snapshot_metadata -= len(value)
             partition.delete(key)
     return Reply(errno.EINPROGRESS if found else 0)
+
+
+def _mark_dropped(partition: Partition, snapshot_id: int) -> None:
+    """Record that a snapshot has been dropped, and remove some expired records of other snapshots."""
+    key, now = keys.key(keys.DROPPED_SNAPSHOT, snapshot_id), partition.state.clock
+    # IDs are random, so the records that follow this one are a sample of all.
+    for other, value in partition.scan(key, keys.prefix_end(keys.DROPPED_SNAPSHOT), _DROPPED_PER_STEP):
+        if now - int.from_bytes(value) > _DROPPED_TTL_MS:
+            partition.delete(other)
+    partition.put(key, now.to_bytes(8))
 
 
 def references(items: list[StoredItem]) -> Iterator[tuple[bytes, Slice]]:
