@@ -25,6 +25,8 @@ from curve_storage.telemetry import logs
 
 _POLL_SECONDS: Final = 0.002
 _MAX_THREADS: Final = 1024
+_MAX_PROCESSES: Final = 16
+"""The most lookups that run at a time. A tenant can move any number of directories."""
 
 _log = logs.get("files")
 
@@ -41,6 +43,7 @@ class MovedDirectories:
         self._files = filesystem
         self._mount_point = os.fsencode(mount_point or "")
         self._lookups: dict[int, asyncio.Task[None]] = {}
+        self._processes = asyncio.Semaphore(_MAX_PROCESSES)
         self._found: dict[int, Inode] = {}
         """For each thread, the moved directory that its last lookup has found."""
 
@@ -79,6 +82,13 @@ class MovedDirectories:
 
     async def _look_up(self, directory: Inode) -> None:
         try:
+            async with self._processes:
+                await self._run_lookup(directory)
+        finally:
+            del self._lookups[directory.ino]
+
+    async def _run_lookup(self, directory: Inode) -> None:
+        try:
             path = await path_of(self._files.metadata, directory)
             if path is None:
                 return
@@ -92,5 +102,3 @@ class MovedDirectories:
             self.parents[directory.ino] = directory.parent
         except OSError as error:
             _log.warning("failed to look up a moved directory; `..` leads to its old parent", reason=str(error))
-        finally:
-            del self._lookups[directory.ino]
