@@ -8,6 +8,7 @@ import fcntl
 import os
 import stat
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -27,6 +28,12 @@ from curve_storage.fuse.request import Request
 
 async def killed(_: Command) -> None:
     raise asyncio.CancelledError
+
+
+async def until(condition: Callable[[], Any]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():
+            await asyncio.sleep(0.001)
 
 
 async def lose_the_lock(world: Any, loser: Any, handle: int) -> Any:
@@ -67,12 +74,15 @@ async def test_delayed_release_does_not_drop_later_lock(world: Any) -> None:
     old = await one.open()
     await one.lock(old, exclusive=False)
 
+    sent: list[Command] = []
+
     async def to_a_former_leader(command: Command) -> None:
+        sent.append(command)
         await asyncio.sleep(0.05 if isinstance(command, CloseLocks) else 0)
 
     one.calls.before = to_a_former_leader
     releasing = asyncio.create_task(one.release(old))
-    await asyncio.sleep(0.01)
+    await until(lambda: any(isinstance(each, CloseLocks) for each in sent))
     await one.lock(await one.open(), exclusive=False)
     await releasing
     with pytest.raises(BlockingIOError):
@@ -84,12 +94,12 @@ async def test_locks_waiting_for_read_do_not_exhaust_object_store_threads(world:
     writer, reader = world.mount(1), world.mount(2)
     handles = [await reader.open() for _ in range(2)]
     await writer.write(b"x" * 2 * INLINE_LIMIT, flags=os.O_DSYNC)
-    answered = threading.Event()
+    answered, blocked = threading.Event(), threading.Event()
     # The kernel blocks like this while a page is being read.
-    reader.files.kernel.invalidate_pages = lambda _: answered.wait()
+    reader.files.kernel.invalidate_pages = lambda _: (blocked.set(), answered.wait())
     locks = asyncio.gather(*(reader.lock(handle, exclusive=False) for handle in handles))
-    await asyncio.sleep(0.01)
     try:
+        await until(blocked.is_set)
         assert await asyncio.wait_for(reader.read(), 5) == b"x" * 2 * INLINE_LIMIT
     finally:
         answered.set()
@@ -221,7 +231,7 @@ async def test_waiters_for_locks_share_a_limited_rate_of_checks(
     started = loop.time()
     waiters = [asyncio.create_task(wait_for(inodes[number % files], number)) for number in range(90)]
     last = asyncio.create_task(wait_for(inodes[-1], 1))
-    await asyncio.sleep(0.3)
+    await until(lambda: len(checks) >= 15)
     await other.files.metadata.execute(inodes[-1], SetLock(inodes[-1], held, release=True))
     before = len(checks)
     await asyncio.wait_for(last, 30)
