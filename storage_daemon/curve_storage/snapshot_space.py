@@ -1,4 +1,4 @@
-"""The limit on the space that the snapshots of a block volume or of a quota directory may hold."""
+"""The limits on snapshots and on the trash that block volumes and quota directories have in common."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from curve_storage.units import format_size
 PARAMETER = "snapshotSpacePercent"
 """The StorageClass parameter that sets the limit, as a percentage of the size. It is stored as a label of this name."""
 DEFAULT_PERCENT = 200
+_TRASH_PERCENT = 10
 _PERCENT = re.compile(r"[0-9]{1,6}")
 
 
@@ -30,6 +31,11 @@ def limit_of(size: int, labels: Mapping[str, str]) -> int:
     """Return the bytes that the snapshots of a volume or directory with this size and these labels may hold."""
     value = labels.get(PARAMETER, "")
     return size * (int(value) if _PERCENT.fullmatch(value) else DEFAULT_PERCENT) // 100
+
+
+def trash_share(capacity: int, tenants: int) -> int:
+    """Return the bytes of trash that each tenant with trash keeps in a poolset or object store of this capacity."""
+    return capacity * _TRASH_PERCENT // 100 // max(1, tenants)
 
 
 def check_limit(name: str, held: int, size: int, labels: Mapping[str, str], *, for_backup: bool = False) -> None:

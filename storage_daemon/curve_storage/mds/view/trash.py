@@ -7,10 +7,9 @@ from collections.abc import Callable
 
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.view.ledger import Need, SpaceLedger
+from curve_storage.snapshot_space import trash_share
 from curve_storage.units import TiB
 
-PROTECTED_FRACTION = 0.1
-"""The part of a poolset's capacity that the tenants with volumes in the trash divide equally into their shares."""
 _MIN_SEGMENTS_BYTES = TiB
 """The lowest limit on the total size of the segments in the trash of a poolset."""
 
@@ -33,7 +32,7 @@ def choose_to_purge(
     groups = {volume: ledger.purged_with(volume) for volume in accounts}
     # Data counts towards the share of a tenant that would lose a volume with it, which may be the owner of a clone.
     losers = {volume: ledger.tenants_of(together) for volume, together in groups.items()}
-    share = capacity * PROTECTED_FRACTION / max(1, len(set().union(*losers.values())))
+    share = trash_share(capacity, len(set().union(*losers.values())))
     protected: Counter[str] = Counter()
     candidates = []
     for volume in sorted(accounts, key=lambda each: (accounts[each].deleted_ms, each), reverse=True):

@@ -19,11 +19,10 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import other_partitions, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
 from curve_storage.fs.protocol.model import METADATA_BYTES_PER_FILE, QuotaDirectory, TenantTrash, TrashEntry
+from curve_storage.snapshot_space import trash_share
 from curve_storage.telemetry import claims
 from curve_storage.units import GiB
 
-SHARED_PERCENT: Final = 10
-"""The part of the store that all shares have together."""
 METASERVER_SHARE: Final = GiB
 """The bytes that a tenant's deleted quota directories may keep on a metaserver whose disk is nearly full."""
 _MAX_REPORTED_TENANTS: Final = 64
@@ -103,7 +102,7 @@ def find_excess(partition: Partition, store_size: int, refused: Collection[str])
         for tenant, trash in tenants.items():
             sizes[tenant] += trash.bytes
             first[tenant] = min(first.get(tenant, (trash.oldest, number)), (trash.oldest, number))
-    share = store_size * SHARED_PERCENT // 100 // max(1, len(sizes))
+    share = trash_share(store_size, len(sizes))
     return [
         Excess(excess, local[tenant] if first[tenant][1] == partition.number else None)
         for tenant in sorted(sizes, key=lambda tenant: (-sizes[tenant], first[tenant], tenant))
