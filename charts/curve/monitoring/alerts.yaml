@@ -36,7 +36,7 @@ groups:
       summary: The MDS refuses to serve ({{ $labels.reason }}).
       runbook_url: docs/troubleshooting/runbooks.md#curvemetadataoutdated
   - alert: CurvePoolFull
-    expr: max by (curve_cluster) (curve_cluster_health_reason{reason="disk_full"})
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"disk_full|snapshots_block_writes"})
     for: 1m
     labels:
       severity: critical

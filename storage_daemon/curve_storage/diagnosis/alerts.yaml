@@ -56,16 +56,18 @@ CurveMetadataOutdated:
     `curve metadata status` shows the state of a restore. Find out whether etcd was emptied or reverted.
 
 CurvePoolFull:
-  expr: max by (curve_cluster) (curve_cluster_health_reason{reason="disk_full"})
+  expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"disk_full|snapshots_block_writes"})
   for: 1m
   severity: critical
   summary: Writes wait, because a disk is full.
-  meaning: At least one disk has no space for new data.
+  meaning: >-
+    At least one disk has no space for new data. Or it is ${snapshots_block_writes.percent}% full, and the rest is
+    [denied to some volumes](../concepts/space.md#when-snapshots-take-promised-space) because of their snapshots.
   impact: >-
     Writes that need new space on it wait. If it is a metaserver's disk, creating and writing shared files fails. No data
     is lost.
   diagnosis: >-
-    `curve chunkserver list` and `curve pool list` show the use of each disk and pool.
+    `curve chunkserver list` and `curve pool list` show the use of each disk and pool. `curve status` names any such volumes.
 
 CurveUnrepairableBlocks:
   expr: increase(curve_chunkserver_blocks_unrepairable_total[1h]) > 0

@@ -147,6 +147,15 @@ disk_full:
     Add disks, or [free space](../troubleshooting/volumes.md#a-disk-is-full) by deleting volumes or snapshots or purging
     the trash.
   runbook: CurvePoolFull
+snapshots_block_writes:
+  severity: critical
+  effect: may_block
+  link: space
+  summary: Writes wait, because the claim's snapshots take space that is promised to other claims.
+  detail: A disk is nearly full, and the rest of it is kept for the claims that store no more than their size.
+  thresholds: {percent: 90}
+  remedy: Delete snapshots of the claim and clones that were made from them, or [add disks](../how-to/add-nodes.md).
+  runbook: CurvePoolFull
 quota_exceeded:
   effect: stuck
   own: true

@@ -21,13 +21,14 @@ _UNINFORMED_REASONS: Final = ("collecting_reports", "metadata_lost", "metadata_o
 
 
 class Reason(Struct, kw_only=True):
-    """A health reason or a notice of the MDS, with the ID of the disk or pool that it is about, if any."""
+    """A health reason or a notice of the MDS, with the IDs of the disk, pool or volumes that it is about, if any."""
 
     code: str
     message: str
     critical: bool = False
     disk: int = 0
     pool: int = 0
+    volumes: tuple[int, ...] = ()
 
 
 class Status(Struct, kw_only=True):

@@ -22,6 +22,7 @@ from curve_storage.mds.view.cluster_time import ClusterClock
 from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.mds.view.operations import Operations
 from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts, OnlineState
+from curve_storage.mds.view.space_reserve import SpaceReserve
 from curve_storage.units import format_size
 from curve_storage.wire.token import TokenClaims
 
@@ -90,7 +91,8 @@ class MdsContext:
     foreign_clusters: dict[str, float] = field(default_factory=dict)
     ledger: SpaceLedger = field(init=False)
     # The volumes in the trash that have given their space to a request, and that the garbage collector must purge.
-    displaced: set[int] = field(default_factory=set)
+    early_purges: set[int] = field(default_factory=set)
+    space_reserve: SpaceReserve = field(default_factory=SpaceReserve)
     # The (finished, total) chunks of each volume that is being flattened.
     flatten_progress: dict[int, tuple[int, int]] = field(default_factory=dict)
     # For each copyset that was just added to a pool, the monotonic time by which it should have elected a leader.
@@ -295,7 +297,7 @@ class MdsContext:
         """
         usable, factor = self.poolset_capacity(poolset), self.config.over_provisioning
         provisioned, freed = self.provisioned_bytes(poolset) - inherited, 0
-        displaced: list[int] = []
+        chosen: list[int] = []
         if size and (missing := provisioned + size - int(usable * factor)) > 0:
             # An estimate can be far too high, so it must not cause a purge or a final refusal.
             if estimates := self.ledger.totals(poolset).estimates:
@@ -303,9 +305,9 @@ class MdsContext:
                     f"cannot tell yet whether {format_size(size)} fit: the space of {estimates} deleted volumes is "
                     "still being measured",
                     where=f"poolset {poolset}",
-                    todo="Retry. If `curve status` reports chunkservers as down, start them",
+                    todo="Retry. If chunkservers are down, start them, or empty the trash: curve volume purge",
                 )
-            displaced, freed = trash.choose_to_purge(
+            chosen, freed = trash.choose_to_purge(
                 self.ledger, poolset, self.installed_capacity(poolset), missing,
                 tenant=tenant, may_purge=lambda volumes: recovered not in volumes,
             )  # fmt: skip
@@ -313,18 +315,18 @@ class MdsContext:
             poolset=poolset, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor,
             protected=self.ledger.totals(poolset).reclaimable - freed,
         )  # fmt: skip
-        self.ledger.count_as_purged(displaced)
+        self.ledger.begin_early_purge(chosen)
         self.reserved_bytes[poolset] = self.reserved_bytes.get(poolset, 0) + size - inherited
         try:
             yield
         except BaseException:
-            self.ledger.cancel_purge(displaced)
+            self.ledger.cancel_early_purge(chosen)
             raise
         finally:
             self.reserved_bytes[poolset] -= size - inherited
-        self.displaced.update(displaced)
+        self.early_purges.update(chosen)
 
-    def displace(self, volumes: list[int]) -> None:
+    def purge_early(self, volumes: list[int]) -> None:
         """Have these volumes in the trash purged, and count their space as free from now on."""
-        self.ledger.count_as_purged(volumes)
-        self.displaced.update(volumes)
+        self.ledger.begin_early_purge(volumes)
+        self.early_purges.update(volumes)

@@ -38,6 +38,7 @@ class HealthReason:
     critical: bool = False
     chunkserver_id: int = 0
     pool_id: int = 0
+    volume_ids: tuple[int, ...] = ()
 
 
 @dataclass(slots=True)
@@ -308,6 +309,15 @@ def _check_disabled_schedulers(context: MdsContext, survey: CopysetSurvey) -> It
 
 
 def _check_space(context: MdsContext) -> Iterable[HealthReason]:
+    tables, reserve = context.tables, context.space_reserve
+    if paths := [tables.path(tables.entries[each]) for each in reserve.volumes if each in tables.entries]:
+        yield HealthReason(
+            "snapshots_block_writes",
+            f"the snapshots of {join_truncated(paths)} take space that is promised to other volumes, so writes to "
+            f"these volumes wait if they need space on the nearly full chunkservers "
+            f"{join_truncated(list(map(str, reserve.disks)))}. {remedy('snapshots_block_writes')}",
+            volume_ids=reserve.volumes,
+        )
     for pool in context.tables.pools.values():
         total = used = 0
         for member in context.members_of_pool(pool):

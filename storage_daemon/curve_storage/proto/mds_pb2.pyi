@@ -2419,11 +2419,12 @@ class HeartbeatReply(_message.Message):
     ADDRESSES_FIELD_NUMBER: _builtins.int
     WANT_FULL_FIELD_NUMBER: _builtins.int
     RETIRED_FIELD_NUMBER: _builtins.int
-    DELETED_VOLUMES_FIELD_NUMBER: _builtins.int
     QUIET_MS_FIELD_NUMBER: _builtins.int
     MARK_FIELD_NUMBER: _builtins.int
     NOW_MS_FIELD_NUMBER: _builtins.int
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
+    BLOCKED_VOLUMES_FIELD_NUMBER: _builtins.int
+    NEARLY_FULL_DISKS_FIELD_NUMBER: _builtins.int
     want_full: _builtins.bool
     retired: _builtins.bool
     quiet_ms: _builtins.int
@@ -2439,11 +2440,15 @@ class HeartbeatReply(_message.Message):
         """The chunkservers with which this one shares a copyset."""
 
     @_builtins.property
-    def deleted_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
     def mark(self) -> Global___MetadataMark:
         """To be stored on the disk and sent with each heartbeat."""
 
+    @_builtins.property
+    def blocked_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """They get no more space in copysets with one of the nearly_full_disks."""
+
+    @_builtins.property
+    def nearly_full_disks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -2451,15 +2456,16 @@ class HeartbeatReply(_message.Message):
         addresses: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
         want_full: _builtins.bool = ...,
         retired: _builtins.bool = ...,
-        deleted_volumes: _abc.Iterable[_builtins.int] | None = ...,
         quiet_ms: _builtins.int = ...,
         mark: Global___MetadataMark | None = ...,
         now_ms: _builtins.int = ...,
         cluster_level: _builtins.int = ...,
+        blocked_volumes: _abc.Iterable[_builtins.int] | None = ...,
+        nearly_full_disks: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster_level", b"cluster_level", "deleted_volumes", b"deleted_volumes", "mark", b"mark", "now_ms", b"now_ms", "orders", b"orders", "quiet_ms", b"quiet_ms", "retired", b"retired", "want_full", b"want_full"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "blocked_volumes", b"blocked_volumes", "cluster_level", b"cluster_level", "mark", b"mark", "nearly_full_disks", b"nearly_full_disks", "now_ms", b"now_ms", "orders", b"orders", "quiet_ms", b"quiet_ms", "retired", b"retired", "want_full", b"want_full"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2619,6 +2625,7 @@ class Reason(_message.Message):
     CRITICAL_FIELD_NUMBER: _builtins.int
     CHUNKSERVER_ID_FIELD_NUMBER: _builtins.int
     POOL_ID_FIELD_NUMBER: _builtins.int
+    VOLUME_IDS_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """A stable code, such as chunkserver_offline."""
     message: _builtins.str
@@ -2628,6 +2635,10 @@ class Reason(_message.Message):
     """Set if the reason is about one chunkserver or metaserver."""
     pool_id: _builtins.int
     """Set if the reason is about the space of one pool."""
+    @_builtins.property
+    def volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Set if the reason affects only these volumes."""
+
     def __init__(
         self,
         *,
@@ -2636,10 +2647,11 @@ class Reason(_message.Message):
         critical: _builtins.bool = ...,
         chunkserver_id: _builtins.int = ...,
         pool_id: _builtins.int = ...,
+        volume_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkserver_id", b"chunkserver_id", "code", b"code", "critical", b"critical", "message", b"message", "pool_id", b"pool_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkserver_id", b"chunkserver_id", "code", b"code", "critical", b"critical", "message", b"message", "pool_id", b"pool_id", "volume_ids", b"volume_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

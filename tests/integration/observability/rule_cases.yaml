@@ -28,6 +28,7 @@ CurveMetadataOutdated:
 CurvePoolFull:
   firing:
   - curve_cluster_health_reason{reason="disk_full"}: 1
+  - curve_cluster_health_reason{reason="snapshots_block_writes"}: 1
   quiet:
   - curve_cluster_health_reason{reason="pool_nearly_full"}: 1
 CurveUnrepairableBlocks:

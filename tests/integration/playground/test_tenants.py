@@ -8,6 +8,7 @@ import os
 import random
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -26,10 +27,12 @@ from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, GiB, KiB
 from tests.integration.playground.backup_harness import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 # What the limits allow the tenant and the neighbour's two PVCs fit, but not together with the tenant's trash.
-OPTIONS = PlaygroundOptions(pool_size=8 * GiB, sparse=True, volumehost=False)
+TIGHT = PlaygroundOptions(pool_size=8 * GiB, sparse=True, volumehost=False)
+# The default limit lets three PVCs take 12 GiB, and the snapshots of deleted ones 6 GiB.
+DEFAULT = replace(TIGHT, pool_size=22 * GiB)
 MAX_CLAIMS, WRITTEN_CHUNKS = 3, 24
 STEPS = int(os.environ.get("CURVE_TEST_ROUNDS", "90"))
 MAX_WAIT_SECONDS = 5.0
@@ -38,8 +41,9 @@ MAX_WAIT_SECONDS = 5.0
 class Tenant:
     """A namespace with PVCs of 1 GiB."""
 
-    def __init__(self, name: str, cluster: Cluster) -> None:
+    def __init__(self, name: str, cluster: Cluster, parameters: dict[str, str]) -> None:
         self._name = name
+        self._parameters = parameters
         self._cluster = cluster
         self._driver = ControllerService(BlockBackend(cluster.mds, "block.csi.curve.io"), FixedNodes({}))
         self._numbers = itertools.count()
@@ -57,7 +61,7 @@ class Tenant:
             name=name,
             capacity_range=csi.CapacityRange(required_bytes=GiB),
             volume_capabilities=[csi.VolumeCapability(block=csi.VolumeCapability.BlockVolume(), access_mode=mode)],
-            parameters={"snapshotSpacePercent": "10", **{f"csi.storage.k8s.io/{key}": claim[key] for key in claim}},
+            parameters={**self._parameters, **{f"csi.storage.k8s.io/{key}": claim[key] for key in claim}},
             volume_content_source=source,
         )
         created = (await self._driver.CreateVolume(request, None)).volume.volume_id
@@ -127,8 +131,19 @@ async def is_accounted_for(cluster: Cluster, volumes: list[int], data: Path) -> 
     return abs(stored - bytes_on_disk(data)) <= 0.05 * stored and charged >= stored
 
 
-async def test_tenant_cannot_take_the_space_of_its_neighbour(playground: Playground) -> None:
-    rng, layout = random.Random(1), playground.layout()
+@pytest.mark.parametrize(
+    ("playground", "parameters"),
+    [(TIGHT, {"snapshotSpacePercent": "10"}), (DEFAULT, {})],
+    ids=["tight", "default"],
+    indirect=["playground"],
+)
+async def test_tenant_cannot_take_the_space_of_its_neighbour(
+    playground: Playground, parameters: dict[str, str]
+) -> None:
+    # With the tight limit, seed 1 is known to reach the limit and to have the trash purged.
+    seed = 1 if parameters else int(os.environ.get("CURVE_TEST_SEED") or random.getrandbits(30))
+    print(f"CURVE_TEST_SEED={seed}")
+    rng, layout = random.Random(seed), playground.layout()
     cluster, data = Cluster(ClientConfig(mds=layout.mds_addresses), deadline=60.0), layout.chunkserver_data(1)
 
     async def unprovisioned() -> int:
@@ -136,7 +151,8 @@ async def test_tenant_cannot_take_the_space_of_its_neighbour(playground: Playgro
 
     try:
         await cluster.mds.admin.RaiseFeatureLevel(mds_pb2.Empty())
-        tenant, neighbour, at_start = Tenant("a", cluster), Tenant("b", cluster), await unprovisioned()
+        tenant, neighbour = Tenant("a", cluster, parameters), Tenant("b", cluster, parameters)
+        at_start = await unprovisioned()
         database = await neighbour.create()
         waits, refusals = list[float](), list[str]()
 
@@ -157,13 +173,14 @@ async def test_tenant_cannot_take_the_space_of_its_neighbour(playground: Playgro
             await gather_all([act(), serve_neighbour(step)])
             assert max(waits) <= MAX_WAIT_SECONDS
             # Each comparison has to wait for the MDS's next measurement.
-            if step % 18 == 0:
+            if step % 10 == 0:
                 await until(lambda: is_accounted_for(cluster, tenant.volumes + neighbour.volumes, data), 100)
         print(f"{STEPS} steps, {len(refusals)} refusals for the tenant, longest wait next to it {max(waits):.2f} s")
-        assert any("deleted volumes" in each for each in refusals), "the tenant reaches its limits"
         trash = {each.id for each in (await cluster.mds.namespace.ListTrash(mds_pb2.ListTrashRequest())).entries}
         assert trash >= set(neighbour.volumes[1:]), "the neighbour's trash is within its share"
-        assert "volume_purged_for_space" in "".join(log.read_text() for log in playground.directory.glob("logs/mds*"))
+        if parameters:
+            assert any("deleted volumes" in each for each in refusals), "the tenant reaches its limits"
+            assert any("volume_purged_for_space" in log.read_text() for log in playground.directory.glob("logs/mds*"))
 
         while tenant.snapshots:
             await tenant.delete_snapshot()

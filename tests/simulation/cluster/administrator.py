@@ -231,10 +231,10 @@ class Administrator(ClientMachine):
         return {each.kind for each in state.findings}
 
 
-def run_scenario(scenario: Callable[[Administrator], Awaitable[None]]) -> None:
+def run_scenario(scenario: Callable[[Administrator], Awaitable[None]], *, pool_files: int = 40) -> None:
     """Run a scenario on a new cluster of three chunkservers, and raise its exception."""
     world = World(5)
-    world.storm = False
+    world.storm, world.pool_files = False, pool_files
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
     run_to_end(Administrator(world, scenario), simulated(world))
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from curve_storage.proto import mds_pb2
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, GiB
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 
 
@@ -24,6 +25,35 @@ def test_purged_volume_keeps_only_what_its_snapshot_needs() -> None:
         await admin.check_nothing_leaks()
 
     run_scenario(scenario)
+
+
+def test_volume_whose_snapshot_takes_promised_space_waits_and_its_neighbour_does_not() -> None:
+    async def scenario(admin: Administrator) -> None:
+        for path in ("/v", "/neighbour"):
+            await admin.call(admin.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path=path, size=GiB))
+        device, neighbour = await admin.open("/v"), await admin.open("/neighbour")
+        for chunk in range(CHUNKS_PER_SEGMENT):
+            await device.write(chunk * CHUNK_SIZE, b"a" * BLOCK_SIZE)
+        await admin.snapshot("/v@s")
+        await device.write(0, b"b" * BLOCK_SIZE)
+        for chunk in range(7):
+            await neighbour.write(chunk * CHUNK_SIZE, b"n" * BLOCK_SIZE)
+        await admin.until("the reserve applies", lambda: admin.world.term().context.space_reserve.volumes)
+        await asyncio.sleep(2)
+        waiting = asyncio.create_task(device.write(CHUNK_SIZE, b"c" * BLOCK_SIZE))
+        async with asyncio.timeout(5):
+            await device.write(0, b"d" * BLOCK_SIZE)
+            for chunk in range(7, 12):
+                await neighbour.write(chunk * CHUNK_SIZE, b"n" * BLOCK_SIZE)
+        await asyncio.sleep(10)
+        assert not waiting.done()
+        status = await admin.call(admin.mds.admin.GetStatus, mds_pb2.Empty())
+        assert any("the snapshots of /v take space" in reason.message for reason in status.reasons)
+        await admin.delete("/v@s")
+        await asyncio.wait_for(waiting, 45)
+        assert bytes(await device.read(CHUNK_SIZE, BLOCK_SIZE)) == b"c" * BLOCK_SIZE
+
+    run_scenario(scenario, pool_files=80)
 
 
 def test_snapshot_that_a_writer_forges_is_removed() -> None:

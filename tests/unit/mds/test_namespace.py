@@ -134,7 +134,6 @@ async def test_trashed_volume_is_purged_after_retention(pooled: Cluster) -> None
     pooled.clock.advance(pooled.config.trash_retention + 1)
     await term.garbage_collector.run_once()
     assert made.id not in term.context.tables.entries
-    assert made.id in term.garbage_collector.removed
 
 
 async def test_force_delete_removes_volume_from_trash_permanently(pooled: Cluster) -> None:

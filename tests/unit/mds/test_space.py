@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolsetFull, SnapshotSpaceFull, Unavailable
+from curve_storage.mds import health
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, SnapshotRecord
@@ -365,7 +366,7 @@ async def test_volume_that_a_restore_has_in_doubt_does_not_give_way(pool: Pool) 
         await pool.create("a-new", 61)
 
 
-async def test_recovery_displaces_other_volumes_but_not_itself(pool: Pool) -> None:
+async def test_recovery_purges_other_volumes_but_not_itself(pool: Pool) -> None:
     for name, size in (("a-wanted", 70), ("a-other", 40)):
         await pool.create(name, size, 40)
         await pool.delete(name)
@@ -387,6 +388,41 @@ async def test_trash_beyond_the_shares_gives_way_to_a_full_disk(pool: Pool) -> N
         await pool.cluster.beats()
         await pool.term.garbage_collector.relieve_full_disks()
         assert await pool.trash() == left
+
+
+async def test_end_of_a_disk_is_denied_to_the_volumes_that_take_promised_space(pool: Pool) -> None:
+    for name, size in (("a-large", 30), ("b-small", 30), ("c-thin", 30)):
+        await pool.create(name, size)
+        await pool.snapshot(name)
+    await pool.stores("b-small", 30, held=1)
+    await pool.stores("c-thin", 2, held=4)
+    disk = pool.cluster.disks[0]
+    for held, full, expected in (
+        (20, 0.89, []),
+        (5, 0.95, []),
+        (20, 0.95, ["a-large"]),
+        (20, 0.5, []),
+    ):
+        await pool.stores("a-large", 30, held=held)
+        disk.used = int(disk.capacity * full)
+        await pool.cluster.beats()
+        await pool.term.meter.run_once()
+        reserve = (await pool.cluster.disks[1].beat()).reserve
+        assert reserve == (tuple(map(pool.id, expected)), (disk.id,) if expected else ())
+        reasons = [each for each in health.evaluate(pool.term.context) if each.code == "snapshots_block_writes"]
+        assert [each.volume_ids for each in reasons] == [reserve.volumes] * len(expected)
+
+
+async def test_volumes_are_measured_early_when_a_disk_fills_quickly(pool: Pool) -> None:
+    await pool.create("a-data", 10, 10)
+    await pool.snapshot("a-data")
+    await pool.term.meter.run_once()
+    pool.cluster.usage[pool.id("a-data")] = VolumeUsage(17 * GiB, 10 * GiB, 0)
+    for full, charged in ((0.01, 10), (0.03, 17)):
+        pool.cluster.disks[0].used = int(pool.cluster.disks[0].capacity * full)
+        await pool.cluster.beats()
+        await pool.term.meter.run_once()
+        assert pool.charged == charged
 
 
 async def test_figures_are_kept_while_a_copyset_does_not_answer(pool: Pool) -> None:

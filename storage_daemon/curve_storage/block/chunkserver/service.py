@@ -164,7 +164,7 @@ class ChunkService:
         if copyset.chunks.exists(file):
             self._host.submit(meta.group, header, request.payload, on_done)
         else:
-            self._submit_new({file}, copyset, header, request.payload, on_done)
+            self._submit_new({file}, copyset, meta.volume, header, request.payload, on_done)
 
     def write_vector(self, request: Request) -> None:
         """Propose a batch of writes as one command, so that they share a WAL record, a sync and the Raft messages."""
@@ -189,7 +189,7 @@ class ChunkService:
             self.space.check(copyset, files)
         new = {file for file in files if not copyset.chunks.exists(file)}
         if new:
-            self._submit_new(new, copyset, header, request.payload, on_done)
+            self._submit_new(new, copyset, meta.volume, header, request.payload, on_done)
         else:
             self._host.submit(meta.group, header, request.payload, on_done)
 
@@ -258,15 +258,17 @@ class ChunkService:
         self,
         chunks: set[int],
         copyset: Copyset,
+        volume: int,
         header: bytes,
         payload: Buffer,
         on_done: CompletionCallback,
     ) -> None:
-        """Propose a write that creates `chunks`, or raise NoSpace if any replica lacks free files for them.
+        """Propose a write that creates `chunks`, or raise NoSpace if any replica has no free files for this volume.
 
         NEW_LAYER among `chunks` stands for any growth of layers, which is admitted as long as a new chunk would be.
         """
         group = copyset.group
+        self.space.check_growth(copyset, volume)
         if not self._admission.admit(group, chunks, self.space.peer_capacity(copyset)):
             if self._pool.accepts_new_chunk(len(self._admission) + len(chunks)):
                 raise self.space.peer_full_error(copyset)

@@ -36,6 +36,8 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
 
 
 def _find_affected(state: ClusterState, reason: Reason) -> list[str]:
+    if reason.volumes:
+        return [volume.name for volume in state.volumes if volume.id in reason.volumes]
     if reason.disk:
         return state.volumes_on_disk(reason.disk)
     if reason.pool:

@@ -150,7 +150,7 @@ async def handle_heartbeat(term: LeaderTerm, request: pb.HeartbeatRequest) -> pb
             mark=convert.mark(request.mark),
         )
     )
-    return convert.heartbeat_reply(result, term.garbage_collector.removed)
+    return convert.heartbeat_reply(result)
 
 
 class HeartbeatService(Service, rpc.HeartbeatServicer):

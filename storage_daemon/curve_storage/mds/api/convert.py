@@ -318,7 +318,7 @@ def mark(message: pb.MetadataMark) -> MetadataMark:
     return MetadataMark(message.cluster_id, message.term, message.stamp, message.chunkservers, message.pools)
 
 
-def heartbeat_reply(result: HeartbeatResult, deleted: list[int]) -> pb.HeartbeatReply:
+def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
     mark = result.mark
     return pb.HeartbeatReply(
         orders=[
@@ -336,7 +336,8 @@ def heartbeat_reply(result: HeartbeatResult, deleted: list[int]) -> pb.Heartbeat
         addresses=result.addresses,
         want_full=result.want_full,
         retired=result.retired,
-        deleted_volumes=deleted,
+        blocked_volumes=result.reserve.volumes,
+        nearly_full_disks=result.reserve.disks,
         quiet_ms=int(1000 * result.quiet),
         now_ms=result.now_ms,
         cluster_level=result.level,

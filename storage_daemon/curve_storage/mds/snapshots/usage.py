@@ -18,6 +18,7 @@ from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.ledger import Need, tenant_of
+from curve_storage.mds.view.space_reserve import RESERVED_ABOVE, SpaceReserve, choose_volumes
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import CHUNK_SIZE, TiB, format_size
 from curve_storage.wire.messages import MessageType, group_id
@@ -28,6 +29,8 @@ _MEASURE_EVERY_SECONDS = 30.0
 _BYTES_PER_DISK_AND_INTERVAL = TiB
 _BYTES_PER_INTERVAL = 64 * TiB
 """With more allocated on one disk or in the cluster, the interval grows so that the share of CPU time does not."""
+_GROWTH = 0.02
+"""All volumes are measured early once this fraction of a disk has been filled since the last measurement."""
 _TIMEOUT_SECONDS = 2.0
 _SECONDS_PER_CHUNK = 0.0005
 """How long a busy chunkserver may take to measure a chunk that has many layers."""
@@ -54,15 +57,36 @@ class SpaceMeter:
         # The volumes that the running `measure_all` has yet to record, as they were when it began.
         self._unrecorded: dict[int, EntryRecord] = {}
         self._last_measurement = -math.inf
+        # The used bytes of each disk when the last measurement began.
+        self._used: dict[int, int] = {}
 
     async def run_once(self) -> None:
-        """Measure all volumes if that is due. A new leader tries again at once while the copysets are reporting in."""
+        """Measure all volumes if that is due, and decide who is denied the last space of nearly full disks.
+
+        A new leader measures again at once while the copysets are reporting in.
+        """
         context = self._context
         now = context.clock.monotonic()
-        if now - self._last_measurement >= self._interval():
+        disks = {
+            disk: context.disk_usage(disk) for pool in context.block_pools() for disk in context.members_of_pool(pool)
+        }
+        has_grown = any(used - self._used.get(disk, used) > _GROWTH * size for disk, (size, used) in disks.items())
+        if has_grown or now - self._last_measurement >= self._interval():
+            self._used = {disk: used for disk, (_, used) in disks.items()}
             is_complete = await self.measure_all()
             if is_complete or now - context.monitor.started >= _MEASURE_EVERY_SECONDS:
                 self._last_measurement = now
+        self._update_reserve({disk for disk, (size, used) in disks.items() if used > RESERVED_ABOVE * size})
+
+    def _update_reserve(self, nearly_full: set[int]) -> None:
+        context, ledger = self._context, self._context.ledger
+        pools = (pool for pool in context.block_pools() if not nearly_full.isdisjoint(context.members_of_pool(pool)))
+        volumes: list[int] = []
+        for poolset in sorted({pool.poolset for pool in pools}):
+            totals = ledger.totals(poolset)
+            missing = totals.charged - totals.reclaimable - context.installed_capacity(poolset)
+            volumes += choose_volumes(ledger.excess_over_size(poolset), missing)
+        context.space_reserve = SpaceReserve(tuple(volumes), tuple(sorted(nearly_full)) if volumes else ())
 
     def _interval(self) -> float:
         """Return the seconds between two measurements of all volumes."""
@@ -160,7 +184,7 @@ class SpaceMeter:
         # Otherwise a volume that is cloned and deleted again and again could keep any amount of data.
         held = own + ledger.held_by_deleted_sources(entry.id)
         if 2 * held >= limit:
-            self._displace_trashed_clones(entry)
+            self._purge_trashed_clones(entry)
         if own < limit <= held:
             await self._start_flattening(entry.id)
         claim = entry.labels.get(CLAIM_LABEL)
@@ -199,14 +223,14 @@ class SpaceMeter:
             if entry is not None and entry.sources and not entry.flattening:
                 await self._context.state.commit(replace(entry, flattening=True))
 
-    def _displace_trashed_clones(self, entry: EntryRecord) -> None:
+    def _purge_trashed_clones(self, entry: EntryRecord) -> None:
         ledger, tenant = self._context.ledger, tenant_of(entry.owner, entry.labels)
-        displaced: set[int] = set()
+        chosen: set[int] = set()
         for snapshot in self._tables.snapshots_of(entry.id):
             clones = self._tables.dependants_of(snapshot) if snapshot.hidden else []
             accounts = (ledger.account(clone.id) for clone in clones)
             if all(account is not None and account.need is not Need.IN_USE for account in accounts):
                 together = {each for clone in clones for each in ledger.purged_with(clone.id)}
                 if ledger.tenants_of(together) == {tenant}:
-                    displaced |= together
-        self._context.displace(sorted(displaced))
+                    chosen |= together
+        self._context.purge_early(sorted(chosen))

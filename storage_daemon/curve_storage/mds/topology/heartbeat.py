@@ -23,6 +23,7 @@ from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.model import StepKind
 from curve_storage.mds.view.operations import ChangeState, FinishedOperation, LeaderReport, Operation
 from curve_storage.mds.view.reports import DiskState, ReplicaReport, ServerReport
+from curve_storage.mds.view.space_reserve import SpaceReserve
 
 
 class OrderKind(Enum):
@@ -72,6 +73,7 @@ class HeartbeatResult:
     """The cluster time in milliseconds since 1970. If it is 0, the chunkserver keeps the last time it received."""
     level: int = 0
     """The cluster's feature level."""
+    reserve: SpaceReserve = field(default_factory=SpaceReserve)
 
 
 def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
@@ -147,6 +149,7 @@ class HeartbeatHandler:
             mark=self._version_guard.mark(),
             now_ms=context.now_ms() if context.is_time_trusted() else 0,
             level=context.tables.level,
+            reserve=context.space_reserve,
         )
         if state.has_full_report:
             self._add_membership_orders(chunkserver, reply)

@@ -42,6 +42,7 @@ class Account(NamedTuple):
         shared: What a volume that is not deleted reads from other volumes, by their IDs.
         limit: What a volume that is not deleted may hold.
         kept: What a deleted volume has been measured to store for snapshots and clones that are in use.
+        excess: By how much a volume that is not deleted and its snapshots store more than its size.
         is_estimate: It is deleted and charged for all its segments, because its measurement is outstanding.
     """
 
@@ -57,6 +58,7 @@ class Account(NamedTuple):
     shared: dict[int, int]
     limit: int
     kept: int
+    excess: int
     is_estimate: bool
 
 
@@ -93,8 +95,9 @@ class SpaceLedger:
         # For each volume, the bytes that each of its clones reads from it.
         self._readers: dict[int, dict[int, int]] = {}
         self._reclaimable: set[int] = set()
+        self._excess: dict[int, int] = {}
         # The volumes that count as purged although their records do not say so yet, with the number of reasons.
-        self._giving_way: Counter[int] = Counter()
+        self._early_purges: Counter[int] = Counter()
 
     # ---- Input
 
@@ -105,22 +108,22 @@ class SpaceLedger:
             self._measured[entry.id] = usage, entry.deleted_ms
             self._changed.add(entry.id)
 
-    def count_as_purged(self, volumes: Iterable[int]) -> None:
-        """Treat volumes in the trash as purged, until their records say so or `cancel_purge` is called."""
+    def begin_early_purge(self, volumes: Iterable[int]) -> None:
+        """Treat volumes in the trash as purged, until their records say so or `cancel_early_purge` is called."""
         for volume in volumes:
-            self._giving_way[volume] += 1
+            self._early_purges[volume] += 1
             self._changed.add(volume)
 
-    def cancel_purge(self, volumes: list[int]) -> None:
-        """Undo one call of `count_as_purged`."""
-        self._giving_way -= Counter(volumes)
+    def cancel_early_purge(self, volumes: list[int]) -> None:
+        """Undo one call of `begin_early_purge`."""
+        self._early_purges -= Counter(volumes)
         self._changed.update(volumes)
 
     # ---- Queries
 
     def is_purged(self, entry: EntryRecord) -> bool:
         """Return whether a volume has been purged, or has been chosen for purging."""
-        return entry.status == DELETING or (entry.parent == TRASH_ID and entry.id in self._giving_way)
+        return entry.status == DELETING or (entry.parent == TRASH_ID and entry.id in self._early_purges)
 
     def usage(self, volume: int) -> VolumeUsage | None:
         """Return the last measurement of a volume, or None if there has been none in this leadership term."""
@@ -141,6 +144,11 @@ class SpaceLedger:
         """Return the accounts in a poolset whose charge is known to fall if the trash is purged, by volume ID."""
         self.refresh()
         return {each: self._accounts[each] for each in self._reclaimable if self._accounts[each].poolset == poolset}
+
+    def excess_over_size(self, poolset: str) -> dict[int, int]:
+        """Return by how many bytes volumes that are not deleted store more than their size, by volume ID."""
+        self.refresh()
+        return {each: excess for each, excess in self._excess.items() if self._accounts[each].poolset == poolset}
 
     def purged_with(self, volume: int) -> set[int]:
         """Return the deleted volumes to purge in order to reclaim a volume's space: itself and its clones."""
@@ -211,7 +219,7 @@ class SpaceLedger:
     def _update(self, volume: int) -> None:
         entry, old = self._tables.entries.get(volume), self._accounts.get(volume)
         if entry is None or entry.parent != TRASH_ID or entry.status == DELETING:
-            self._giving_way.pop(volume, None)
+            self._early_purges.pop(volume, None)
         if entry is None:
             self._measured.pop(volume, None)
         new = None if entry is None or entry.directory else self._compute(entry)
@@ -220,6 +228,7 @@ class SpaceLedger:
         if old is not None:
             del self._accounts[volume]
             self._reclaimable.discard(volume)
+            self._excess.pop(volume, None)
             self._book(old, -1)
             for source in old.shared:
                 del self._readers[source][volume]
@@ -229,6 +238,8 @@ class SpaceLedger:
             self._accounts[volume] = new
             if new.reclaimable and not new.is_estimate:
                 self._reclaimable.add(volume)
+            if new.excess:
+                self._excess[volume] = new.excess
             self._book(new, 1)
             for source, size in new.shared.items():
                 self._readers.setdefault(source, {})[volume] = size
@@ -251,7 +262,7 @@ class SpaceLedger:
         usage, snapshot_need = self._usage_or_estimate(entry), self._snapshot_need(entry)
         sources = frozenset(source for source, _ in entry.sources) - {entry.id}
         need, deleted_ms, shared = Need.IN_USE, entry.deleted_ms, {}
-        charged = reclaimable = limit = kept = 0
+        charged = reclaimable = limit = kept = excess = 0
         if snapshot_need is Need.TRASH:
             deleted_ms = max(deleted_ms, *(self._accounts[each.id].deleted_ms for each in self._clones_of(entry.id)))
         if entry.parent != TRASH_ID:
@@ -260,7 +271,7 @@ class SpaceLedger:
                 reclaimable = usage.held
             elif snapshot_need is Need.NONE and any(self._clones_of(entry.id)):
                 charged = entry.size
-            shared = self._shared(entry)
+            shared, excess = self._shared(entry), max(0, min(usage.stored, charged) - entry.size)
         elif (restore_findings.TRASHED, entry.id) in self._tables.findings:
             charged = usage.stored
         elif snapshot_need is Need.IN_USE:
@@ -274,7 +285,7 @@ class SpaceLedger:
         is_estimate = entry.parent == TRASH_ID and charged > 0 and self._awaits_measurement(entry)
         return Account(
             entry.poolset, tenant_of(entry.owner, entry.labels), need, snapshot_need, charged, usage.held, reclaimable,
-            deleted_ms, sources, shared, limit, 0 if is_estimate else kept, is_estimate,
+            deleted_ms, sources, shared, limit, 0 if is_estimate else kept, excess, is_estimate,
         )  # fmt: skip
 
     def _awaits_measurement(self, entry: EntryRecord) -> bool:

@@ -28,8 +28,6 @@ CALL_TIMEOUT = 5.0
 """Seconds to wait for a copyset to delete one batch of chunks."""
 CHUNKS_PER_CALL = 10_000
 """The most chunks to delete in one call. A chunkserver serves no other request while it handles them."""
-MAX_RECENTLY_REMOVED = 1000
-"""The number of recently removed volume IDs that are included in heartbeat replies."""
 FULL_DISK_INTERVAL = 10.0
 """Seconds between two purges for full disks, so that heartbeats report the freed space before the next one."""
 SEGMENT_LIMIT_INTERVAL = 30.0
@@ -43,8 +41,6 @@ class VolumeGarbageCollector:
         self._context = context
         self._namespace = namespace
         self._turnstile = Turnstile()
-        # Volumes removed in this term. Heartbeat replies list them, so that chunkservers can drop their state.
-        self.removed: list[int] = []
         # The error that blocks each pending removal, by volume ID.
         self.blocked: dict[int, str] = {}
 
@@ -52,7 +48,7 @@ class VolumeGarbageCollector:
         """Purge expired volumes, attempt all pending removals, and return the number of volumes removed."""
         if self._context.is_time_trusted() and not self._context.time.disputed:
             await self._namespace.purge(int(self._context.config.trash_retention * 1000))
-        await self._purge_displaced()
+        await self._finish_early_purges()
         done = 0
         for entry in self._context.tables.deleting():
             if self._context.tables.is_removable(entry):
@@ -71,16 +67,18 @@ class VolumeGarbageCollector:
             copysets = {key for disk in full for key in tables.copysets_of[disk]}
             wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * _MIN_FREE_FRACTION)
             capacity, helps = context.installed_capacity(pool.poolset), partial(self._have_data_in, copysets)
-            context.displace(trash.choose_to_purge(context.ledger, pool.poolset, capacity, wanted, may_purge=helps)[0])
-        await self._purge_displaced()
+            context.purge_early(
+                trash.choose_to_purge(context.ledger, pool.poolset, capacity, wanted, may_purge=helps)[0]
+            )
+        await self._finish_early_purges()
 
     async def limit_trashed_segments(self) -> None:
         """Purge nearly empty volumes, such as temporary clones, if the metadata of the trash has grown too large."""
         context = self._context
         for poolset in sorted({pool.poolset for pool in context.block_pools()}):
             provisionable = int(context.installed_capacity(poolset) * context.config.over_provisioning)
-            context.displace(trash.choose_to_limit_segments(context.ledger, context.tables, poolset, provisionable))
-        await self._purge_displaced()
+            context.purge_early(trash.choose_to_limit_segments(context.ledger, context.tables, poolset, provisionable))
+        await self._finish_early_purges()
 
     def _is_about_to_be_full(self, disk: int) -> bool:
         context = self._context
@@ -92,13 +90,13 @@ class VolumeGarbageCollector:
     def _have_data_in(self, copysets: set[CopysetKey], volumes: set[int]) -> bool:
         return any(not copysets.isdisjoint(self._context.tables.segments_of(each).copysets()) for each in volumes)
 
-    async def _purge_displaced(self) -> None:
+    async def _finish_early_purges(self) -> None:
         context = self._context
-        for volume in sorted(context.displaced):
+        for volume in sorted(context.early_purges):
             entry = context.tables.entries.get(volume)
             if entry is not None and context.ledger.is_purged(entry) and await self._namespace.purge_volume(entry):
                 context.on_event("volume_purged_for_space", {"volume": volume, "path": entry.original_path})
-            context.displaced.discard(volume)
+            context.early_purges.discard(volume)
 
     async def _attempt(self, volume: int, removal: Awaitable[None]) -> int:
         try:
@@ -129,7 +127,6 @@ class VolumeGarbageCollector:
                 sessions = list(self._context.tables.sessions.get(entry.id, {}).values())[: MAX_CHANGES - 1]
                 await self._context.state.commit(delete=[present, *sessions])
         self._context.flatten_progress.pop(entry.id, None)
-        self.removed = [*self.removed[-MAX_RECENTLY_REMOVED:], entry.id]
         self._context.on_event("volume_removed", {"volume": entry.id, "path": entry.original_path})
 
     async def _delete_chunks(self, volume: int, owners: Iterable[SegmentRecord | FreedSegmentRecord]) -> None:

@@ -76,6 +76,8 @@ class HeartbeatSender:
         """Returns the bytes of this server's replica of a Raft group, or None if it does not measure them."""
         self.on_unknown: Callable[[], None] = lambda: None
         """Called when the MDS does not know this disk, for example because it was restored from a backup."""
+        self.on_reply: Callable[[mds_pb2.HeartbeatReply], None] = lambda _: None
+        """Called with each reply of the MDS."""
         self.disk_watchdog = DiskWatchdog(clock.monotonic, lambda: False)
         """Detects hung writes. The daemon replaces it with the Raft host's, which also covers the write-ahead log."""
         self.failure = mds_pb2.DiskFailure()
@@ -150,6 +152,7 @@ class HeartbeatSender:
             log.warning("the MDS has retired this chunkserver")
         self.retired = reply.retired
         self._address_book.update(reply.addresses)
+        self.on_reply(reply)
         if self._mark.needs_update(reply.mark, reply.now_ms):
             self._start(self._store_mark(reply.mark, reply.now_ms))
         for order in reply.orders:

@@ -97,6 +97,21 @@ class SpaceNotices:
         self._with_deferred_writes = with_deferred_writes
         self._peer_chunks = peer_chunks
         self._offline = offline
+        self._blocked_volumes: frozenset[int] = frozenset()
+        self._nearly_full: frozenset[int] = frozenset()
+
+    def block(self, volumes: Iterable[int], nearly_full: Iterable[int]) -> None:
+        """Deny these volumes more space on the nearly full chunkservers, until the next call. The MDS chooses both."""
+        self._blocked_volumes, self._nearly_full = frozenset(volumes), frozenset(nearly_full)
+
+    def check_growth(self, copyset: Copyset, volume: int) -> None:
+        """Raise NoSpace if the volume may not take more space on one of the copyset's disks."""
+        if volume in self._blocked_volumes and not self._nearly_full.isdisjoint(copyset.membership.members):
+            raise NoSpace(
+                "a disk is nearly full, and the volume's snapshots take space that is promised to other volumes",
+                where=f"volume {volume}",
+                todo="Delete some of its snapshots, or add chunkservers",
+            )
 
     def local_notice(self) -> int:
         """Return the 16-bit summary of this chunkserver's free space that its Raft frames carry to its peers."""

@@ -1,0 +1,38 @@
+"""Keep the last part of each disk for the volumes that store no more than their size. This module performs no I/O.
+
+A snapshot reserves nothing, so a volume that is overwritten afterwards can take space that has been promised to others.
+That is harmless while the disks have room. Once they run short, the volume's own writes are the ones that wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from curve_storage.diagnosis.catalog import threshold
+
+RESERVED_ABOVE = threshold("snapshots_block_writes", "percent") / 100
+"""The used fraction of a disk from which the rest is reserved."""
+
+
+class SpaceReserve(NamedTuple):
+    """The IDs of the volumes that get no more space on the nearly full disks, and the IDs of those disks."""
+
+    volumes: tuple[int, ...] = ()
+    disks: tuple[int, ...] = ()
+
+
+def choose_volumes(excess: Mapping[int, int], missing: int) -> list[int]:
+    """Return the volumes that exceed their size by the most, until they account for the bytes that are missing.
+
+    Args:
+        excess: By how many bytes each volume and its snapshots exceed its size.
+        missing: By how many bytes the charges of the poolset exceed its capacity.
+    """
+    chosen = []
+    for volume in sorted(excess, key=lambda each: (-excess[each], each)):
+        if missing <= 0:
+            break
+        chosen.append(volume)
+        missing -= excess[volume]
+    return chosen
