@@ -210,10 +210,11 @@ class ReplicaDaemon:
         self.server.not_ready = ""
         await copysets.load(self.host)
 
-    def start_heartbeats(
-        self, copysets: Copysets[Any], store: ReplicaStore, replica_size: Callable[[int], int | None] = lambda _: None
-    ) -> None:
-        """Start the background tasks for heartbeats to the MDS and for disk housekeeping."""
+    def start_heartbeats(self, copysets: Copysets[Any], store: ReplicaStore) -> HeartbeatSender:
+        """Start the background tasks for heartbeats to the MDS and for disk housekeeping, and return their sender.
+
+        The first heartbeat is sent when the caller next awaits.
+        """
         assert self.host is not None
         self.heartbeat = HeartbeatSender(
             self.mds, self.identity, self.address, self.host, copysets, store, self.address_book, self.mark,
@@ -221,13 +222,13 @@ class ReplicaDaemon:
             interval=self.config.heartbeat_interval, full_every=self.config.full_report_every, level=self.level,
         )  # fmt: skip
         self.heartbeat.unreached = self.handover.unreached
-        self.heartbeat.replica_size = replica_size
         self.heartbeat.on_unknown = self._register_after_not_found
         self.heartbeat.disk_watchdog = self.host.disk_watchdog
         if self._failure_reporter is not None:
             self.heartbeat.failure = self._failure_reporter.failure
         self.start(self.heartbeat.run())
         self.start(self.heartbeat.run_housekeeping())
+        return self.heartbeat
 
     def started(self, copysets: Copysets[Any]) -> None:
         """Mark the server's startup as complete, so that it can report ready, and log how many replicas it serves."""

@@ -118,10 +118,9 @@ class ChunkServer:
         self.service.loading = False
         daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk))
         store = ChunkStore(self.copysets, self.pool, self.disk, self.statistics, daemon.clock)
-        daemon.start_heartbeats(self.copysets, store, store.replica_size)
-        daemon.heartbeat.on_reply = lambda reply: self.service.space.block(
-            reply.blocked_volumes, reply.nearly_full_disks
-        )
+        heartbeat = daemon.start_heartbeats(self.copysets, store)
+        heartbeat.replica_size = store.replica_size
+        heartbeat.on_reply = lambda reply: self.service.space.block(reply.blocked_volumes, reply.nearly_full_disks)
         scrubber = Scrubber(
             self.copysets, self.repairer, self.disk, config.scrub, daemon.clock,
             small_files=lambda: identity_file.check(config.data, daemon.identity),
