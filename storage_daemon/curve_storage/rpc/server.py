@@ -9,9 +9,11 @@ import resource
 import secrets
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from time import perf_counter
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import grpc
 from grpc import aio
@@ -19,6 +21,7 @@ from grpc import aio
 from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError, CurveError, Internal, Unavailable
+from curve_storage.rpc.anonymous import AnonymousConnections
 from curve_storage.rpc.channel import SERVER_OPTIONS, read_pem
 from curve_storage.rpc.errors import abort, grpc_code, set_status
 from curve_storage.rpc.overload import OverloadDetector
@@ -33,17 +36,21 @@ _LONG_POLLS = ("PollFlushes",)
 """The methods that wait on purpose, and are therefore never logged as slow."""
 _SLOW = 1.0
 """Calls that take longer than this many seconds are logged as warnings."""
+_MAX_ANONYMOUS = 2048
+"""Leaves room for the handshakes of the clients that reconnect all at once after a failover."""
 
 log = logs.get("rpc.server")
 # This stands for aio.ServicerContext, whose type parameters are of no use here.
 _Context = Any
 _Handler = Callable[[grpc.HandlerCallDetails], Awaitable[Any]]
+_anonymous: WeakKeyDictionary[aio.Server, AnonymousConnections] = WeakKeyDictionary()
 
 
 class ErrorInterceptor(aio.ServerInterceptor):
     """Runs each method with its request ID in the log context, and converts its exceptions to gRPC statuses."""
 
-    def __init__(self, overload: OverloadDetector | None = None) -> None:
+    def __init__(self, anonymous: AnonymousConnections, overload: OverloadDetector | None = None) -> None:
+        self._anonymous = anonymous
         self._overload = overload
         self._seconds = metrics.histogram(
             "curve_rpc_server_seconds", "Duration of gRPC calls served", ("method", "code")
@@ -78,6 +85,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
         self, behaviour: Any, method: str, request_id: str, timeout_ms: str
     ) -> Callable[[Any, _Context], Awaitable[Any]]:
         async def call(request: Any, context: _Context) -> Any:
+            self._anonymous.on_call(context)
             if self._overload is not None and timeout_ms.isdecimal() and (left := context.time_remaining()) is not None:
                 self._overload.record_wait(method, float(timeout_ms) / 1000 - left)
             with logs.request_context(request_id):
@@ -104,6 +112,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
 
     def _streaming(self, behaviour: Any, method: str, request_id: str) -> Callable[[Any, _Context], AsyncIterator[Any]]:
         async def stream(request: Any, context: _Context) -> AsyncIterator[Any]:
+            self._anonymous.on_call(context)
             with logs.request_context(request_id):
                 started = perf_counter()
                 code = "ok"
@@ -140,16 +149,22 @@ def create_server(
     """
     # By default, gRPC keeps a connection that sends nothing for two minutes.
     options = [*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(1000 * HANDSHAKE_TIMEOUT))]
-    # gRPC cannot evict connections. This limit leaves descriptors for the probes, for etcd and for files.
+    max_anonymous = _MAX_ANONYMOUS
+    # Whatever the clients do, this limit leaves descriptors for the probes, for etcd and for files.
     if 0 < (descriptors := resource.getrlimit(resource.RLIMIT_NOFILE)[0]) < 2**31:
         options.append(("grpc.max_allowed_incoming_connections", descriptors * 3 // 4))
-    return aio.server(interceptors=(ErrorInterceptor(overload), *interceptors), options=options)
+        max_anonymous = min(max_anonymous, descriptors // 4)
+    anonymous = AnonymousConnections(max_anonymous)
+    server = aio.server(interceptors=(ErrorInterceptor(anonymous, overload), *interceptors), options=options)
+    _anonymous[server] = anonymous
+    return server
 
 
 def listen(server: aio.Server, address: str, tls: TlsFiles | None = None) -> int:
     """Add a host:port or unix:/path address to a server that has not started, and return the port (0 for Unix).
 
-    With `tls`, the port uses mutual TLS and picks up rotated files. Raises Unavailable if the address cannot be used.
+    With `tls`, the port uses mutual TLS, picks up rotated files, and limits its anonymous connections. A server can
+    have one such port. Raises Unavailable if the address cannot be used.
     """
     if address.startswith("unix:"):
         _prepare_socket(Path(address[len("unix:") :]))
@@ -157,7 +172,9 @@ def listen(server: aio.Server, address: str, tls: TlsFiles | None = None) -> int
         if tls is None:
             port = server.add_insecure_port(address)
         else:
-            port = server.add_secure_port(address, _server_credentials(tls))
+            anonymous = _anonymous[server]
+            credentials = _server_credentials(tls, partial(anonymous.on_connection, asyncio.get_running_loop()))
+            port = anonymous.port = server.add_secure_port(address, credentials)
     except (RuntimeError, ValueError) as error:
         raise Unavailable(
             "cannot listen for gRPC requests on this address", where=address, todo="Choose another `listen` address"
@@ -188,7 +205,7 @@ def _prepare_socket(path: Path) -> None:
     path.unlink()
 
 
-def _server_credentials(tls: TlsFiles) -> grpc.ServerCredentials:
+def _server_credentials(tls: TlsFiles, on_connection: Callable[[], None]) -> grpc.ServerCredentials:
     stamp = tls_stamp(tls)
 
     def configuration() -> grpc.ServerCertificateConfiguration:
@@ -196,9 +213,10 @@ def _server_credentials(tls: TlsFiles) -> grpc.ServerCredentials:
             [(read_pem(tls.key), read_pem(tls.cert))], root_certificates=read_pem(tls.ca)
         )
 
-    # gRPC calls this for each handshake. It returns a new configuration, or None to keep the current one.
+    # gRPC calls this for each new connection. It returns a new configuration, or None to keep the current one.
     def changed() -> Any:
         nonlocal stamp
+        on_connection()
         now = tls_stamp(tls)
         if now == stamp:
             return None
