@@ -17,11 +17,11 @@ import base64
 import json
 import os
 import re
-import socket
 import time
-from contextlib import closing, suppress
+from functools import partial
 from http import HTTPStatus
-from urllib.parse import unquote
+
+from aiohttp import web
 
 from curve_csi.host import mounts
 from curve_csi.host.volumehost_client import VolumeHostClient
@@ -37,7 +37,8 @@ from curve_storage.errors import (
 )
 from curve_storage.proto import volumehost_pb2 as host
 from curve_storage.system import mountinfo
-from curve_storage.system.listener import MAX_CONNECTIONS, Listener, open_streams
+from curve_storage.system.http_options import SERVER_OPTIONS
+from curve_storage.system.listener import MAX_CONNECTIONS, Listener, serve_protocol
 from curve_storage.telemetry import logs
 
 _TOKEN_REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
@@ -45,10 +46,7 @@ _POD_UID = "authentication.kubernetes.io/pod-uid"
 _MAX_CONCURRENT_REVIEWS = 4
 """Limits the load that unauthenticated callers can put on the API server."""
 _MAX_REQUEST_BYTES = 16 * 1024
-_TIMEOUT = 10.0
-"""Seconds within which a caller must send its request."""
-_REQUEST_LINE = re.compile(r"POST /v1/devices/([0-9]{1,4}):([0-9]{1,7})/acquire[ ?]")
-_BEARER = re.compile(r"\r\nauthorization:[ \t]*bearer +(\S+)", re.IGNORECASE)
+_PATH = re.compile(r"/v1/devices/([0-9]{1,4}):([0-9]{1,7})/acquire")
 _POD_CACHE_SECONDS = 1.0
 """How long the list of pods with block devices is reused, because it comes from the whole mount table."""
 _STATUSES = (
@@ -68,7 +66,9 @@ class OwnershipApi:
         self._kube = kube
         self._audience = audience
         self._reviews = FairQueue(slots=_MAX_CONCURRENT_REVIEWS, max_requests=MAX_CONNECTIONS)
-        self._listener = Listener(self._serve)
+        # A request whose caller has gone is cancelled, because it must not take the volume from a later owner.
+        server = web.Server(self._answer, handler_cancellation=True, **SERVER_OPTIONS)
+        self._listener = Listener(partial(serve_protocol, server, _MAX_REQUEST_BYTES))
         self._pods: set[str] = set()
         self._pods_read_at = float("-inf")
 
@@ -89,47 +89,26 @@ class OwnershipApi:
         finally:
             await self.stop()
 
-    async def _serve(self, accepted: socket.socket, address: str) -> None:
-        async with open_streams(accepted, _MAX_REQUEST_BYTES) as (reader, writer):
-            try:
-                async with asyncio.timeout(_TIMEOUT):
-                    head = await reader.readuntil(b"\r\n\r\n")
-            except asyncio.LimitOverrunError:
-                return
-            answering = asyncio.create_task(self._answer(head.decode("latin-1"), address, writer))
-            try:
-                # This returns when either side has closed the connection, or if the caller sends too much.
-                with suppress(asyncio.IncompleteReadError):
-                    await reader.readexactly(_MAX_REQUEST_BYTES)
-            finally:
-                # A request whose caller has gone must not take the volume from a later owner.
-                answering.cancel()
+    async def _answer(self, request: web.BaseRequest) -> web.Response:
+        try:
+            await self._acquire(request)
+            response = web.Response(text="acquired\n")
+        except CurveError as error:
+            statuses = (code for kind, code in _STATUSES if isinstance(error, kind))
+            response = web.Response(status=next(statuses, HTTPStatus.SERVICE_UNAVAILABLE), text=f"{error}\n")
+        response.force_close()
+        return response
 
-    async def _answer(self, head: str, address: str, writer: asyncio.StreamWriter) -> None:
-        with closing(writer):
-            try:
-                await self._acquire(head, address, writer.transport)
-                status, text = HTTPStatus.OK, "acquired"
-            except CurveError as error:
-                statuses = (code for kind, code in _STATUSES if isinstance(error, kind))
-                status, text = next(statuses, HTTPStatus.SERVICE_UNAVAILABLE), str(error)
-            body = f"{text}\n".encode()
-            lines = (
-                f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: text/plain; charset=utf-8\r\n"
-                f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
-            )
-            if not writer.is_closing():
-                writer.write(lines.encode() + body)
-
-    async def _acquire(self, head: str, address: str, transport: asyncio.BaseTransport) -> None:
-        device = _parse_device(head)
-        token = found[1] if (found := _BEARER.search(head)) else ""
+    async def _acquire(self, request: web.BaseRequest) -> None:
+        device = _parse_device(request)
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        token = token.strip() if scheme.lower() == "bearer" else ""
         claimed = _claimed_pod(token)
         if not claimed:
             raise self._invalid_token()
-        caller = f"pod {claimed} at {address}" if claimed in self._pods_with_devices() else ""
+        caller = f"pod {claimed} at {request.remote}" if claimed in self._pods_with_devices() else ""
         if caller:
-            self._listener.assign(transport, caller)
+            self._listener.assign(request.transport, caller)
         async with self._reviews.turn(caller):
             pod = await self._authenticate(token)
             attachment = await self._authorize(pod, device)
@@ -184,9 +163,9 @@ def _claimed_pod(token: str) -> str:
         return ""
 
 
-def _parse_device(head: str) -> int:
-    """Return the device number in the first line of a request. Raises InvalidArgument."""
-    if (match := _REQUEST_LINE.match(unquote(head.partition("\r\n")[0]))) is None:
+def _parse_device(request: web.BaseRequest) -> int:
+    """Return the device number in the path of a request. Raises InvalidArgument."""
+    if request.method != "POST" or (match := _PATH.fullmatch(request.path)) is None:
         raise InvalidArgument(
             "cannot acquire the volume: the request must be POST /v1/devices/MAJOR:MINOR/acquire",
             todo="Use the output of `stat -c %Hr:%Lr DEVICE`",

@@ -33,12 +33,13 @@ from curve_storage.dashboard.sessions import MAX_WAITING_REQUESTS, Sessions, Vie
 from curve_storage.dashboard.view import View, create_view
 from curve_storage.diagnosis import bundle
 from curve_storage.errors import CurveError
+from curve_storage.system.http_options import SERVER_OPTIONS
 from curve_storage.system.listener import Listener, serve_protocol
 
 MONITOR = web.AppKey("monitor", Monitor)
 _LISTENERS = web.AppKey("listeners", list[Listener])
-_MAX_FORM_BYTES = 64 * 1024
-_MAX_HEADERS = 64
+_MAX_REQUEST_BYTES = 32 * 1024
+"""The limit for the headers and the form together. A connection carries one request."""
 _RECEIVE_BYTES = 8 * 1024
 _VIEWER = web.RequestKey("viewer", Viewer)
 _HEADERS = {
@@ -61,7 +62,7 @@ def create_app(backend: Backend, clock: Clock | None = None) -> web.Application:
     clock = clock or SystemClock()
     monitor = Monitor(backend.collect)
     handlers = _Handlers(backend, monitor, clock)
-    app = web.Application(middlewares=[handlers.guard], client_max_size=_MAX_FORM_BYTES)
+    app = web.Application(middlewares=[handlers.guard], client_max_size=_MAX_REQUEST_BYTES)
     app[_LISTENERS] = []
     app[MONITOR] = monitor
     app.cleanup_ctx.append(handlers.collect_while_serving)
@@ -90,11 +91,10 @@ def create_app(backend: Backend, clock: Clock | None = None) -> web.Application:
 @asynccontextmanager
 async def serving(app: web.Application, host: str, port: int) -> AsyncIterator[int]:
     """Serve the dashboard, and provide the bound port. Raises OSError if the address cannot be used."""
-    # Anyone can send a request, so its body is neither decompressed nor read after it has been answered.
-    runner = web.AppRunner(app, access_log=None, auto_decompress=False, lingering_time=0, max_headers=_MAX_HEADERS)
+    runner = web.AppRunner(app, **SERVER_OPTIONS)
     await runner.setup()
     assert runner.server is not None
-    listener = Listener(partial(serve_protocol, runner.server))
+    listener = Listener(partial(serve_protocol, runner.server, _MAX_REQUEST_BYTES))
     app[_LISTENERS].append(listener)
     try:
         yield listener.start(host, port, receive_bytes=_RECEIVE_BYTES)
@@ -110,10 +110,8 @@ async def _report_health(_request: web.Request) -> web.Response:
 async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
     response.headers.update(_HEADERS)
     response.headers["Cache-Control"] = "no-cache" if request.path.startswith("/static/") else "no-store"
-    # aiohttp answers pipelined requests without yielding to the event loop, unless their handler waits as a view does.
-    if _VIEWER not in request or response.status >= 400:
-        response.force_close()
-        response.headers["Connection"] = "close"
+    response.force_close()
+    response.headers["Connection"] = "close"
 
 
 def _cookie_name(request: web.Request) -> str:

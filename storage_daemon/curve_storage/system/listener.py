@@ -175,14 +175,14 @@ async def hand_over(
 
 @asynccontextmanager
 async def _connected(
-    accepted: socket.socket, observer: _CloseObserver, tls: ssl.SSLContext | None
+    accepted: socket.socket, guard: _Guard, tls: ssl.SSLContext | None
 ) -> AsyncIterator[asyncio.Transport]:
     """Provide the transport of a connection, and abort it afterwards unless it has ended."""
-    transport = await _connect(accepted, lambda: observer, tls)
+    transport = await _connect(accepted, lambda: guard, tls)
     try:
         yield transport
     finally:
-        if not observer.closed.is_set():
+        if not guard.closed.is_set():
             transport.abort()
 
 
@@ -190,33 +190,52 @@ async def _connected(
 async def open_streams(
     accepted: socket.socket, limit: int, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Yield a reader and a writer for a socket, and abort it on exit. `limit` is the read buffer's size in bytes."""
+    """Yield a reader and a writer for a socket, and abort it on exit.
+
+    `limit` is the most bytes that the reader searches for a separator. A client that sends more than twice as much in
+    total is disconnected.
+    """
     reader = asyncio.StreamReader(limit)
     protocol = asyncio.StreamReaderProtocol(reader)
-    async with _connected(accepted, _CloseObserver(protocol), tls) as transport:
+    async with _connected(accepted, _Guard(protocol, 2 * limit), tls) as transport:
         writer = asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
         yield reader, writer
 
 
-async def serve_protocol(factory: Callable[[], asyncio.Protocol], accepted: socket.socket, _address: str) -> None:
-    """Pass a connection to a new protocol, such as aiohttp's, and wait until it is closed. Cancellation aborts it."""
-    observer = _CloseObserver(factory())
-    async with _connected(accepted, observer, None):
-        await observer.closed.wait()
+async def serve_protocol(
+    factory: Callable[[], asyncio.Protocol], max_bytes: int, accepted: socket.socket, _address: str
+) -> None:
+    """Pass a connection to a new protocol, such as aiohttp's, and wait until it is closed.
+
+    The connection is aborted on cancellation, and if the client sends more than `max_bytes` in total.
+    """
+    guard = _Guard(factory(), max_bytes)
+    async with _connected(accepted, guard, None):
+        await guard.closed.wait()
 
 
-class _CloseObserver(asyncio.Protocol):
-    """Passes all events on to another protocol, and sets `closed` when the connection ends."""
+class _Guard(asyncio.Protocol):
+    """Passes all events on to another protocol, and sets `closed` when the connection ends.
 
-    def __init__(self, protocol: asyncio.Protocol) -> None:
+    It aborts the connection instead of passing on more than `max_bytes`, which bounds the memory of any parser.
+    """
+
+    def __init__(self, protocol: asyncio.Protocol, max_bytes: int) -> None:
         self._protocol = protocol
+        self._bytes_left = max_bytes
+        self._transport: Any = None
         self.closed = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
         self._protocol.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        self._protocol.data_received(data)
+        self._bytes_left -= len(data)
+        if self._bytes_left < 0:
+            self._transport.abort()
+        else:
+            self._protocol.data_received(data)
 
     def eof_received(self) -> bool | None:
         return self._protocol.eof_received()
@@ -228,5 +247,6 @@ class _CloseObserver(asyncio.Protocol):
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
         self.closed.set()
         self._protocol.connection_lost(exc)

@@ -283,3 +283,20 @@ async def test_only_a_plain_form_is_read(encoding: dict[str, Any]) -> None:
         client.post("/login", data=b"token=admin", allow_redirects=False, **encoding) as reply,
     ):
         assert (reply.status >= 400) == bool(encoding)
+
+
+@pytest.mark.parametrize("user", ["", "admin"])
+async def test_headers_are_limited_in_total(user: str) -> None:
+    head = f"GET /api/v1/session HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {user}\r\n".encode()
+    large = b"Long: " + b"a" * 8000 + b"\r\n"
+    async with serving(create_app(Dashboard().backend), "127.0.0.1", 0) as port, idle_connections(port, 2) as held:
+        held[0].send(head + 3 * large + b"\r\n")
+        held[1].send(head + 5 * large)
+        assert not await is_closed(held[0]) and await is_closed(held[1])
+
+
+async def test_malformed_request_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async with serving(create_app(Dashboard().backend), "127.0.0.1", 0) as port, idle_connections(port, 1) as (client,):
+        client.send(b"GET / HTTP/1.1\r\nnot a header\r\n\r\n")
+        assert b" 400 " in await asyncio.get_running_loop().sock_recv(client, 100)
+    assert not [each for each in caplog.records if each.name.startswith("aiohttp")]

@@ -78,3 +78,19 @@ def test_no_descriptor_is_left_if_connections_are_evicted_before_they_are_served
         assert count_sockets() <= before
 
     run(check())
+
+
+def test_client_cannot_fill_the_buffer_of_a_server_that_has_stopped_reading(run: Callable[..., Any]) -> None:
+    async def wait(accepted: socket.socket, _address: str) -> None:
+        async with open_streams(accepted, 100):
+            await asyncio.Event().wait()
+
+    async def check() -> None:
+        listener = Listener(wait)
+        async with idle_connections(listener.start("127.0.0.1", 0), 2) as (small, large):
+            small.send(bytes(200))
+            large.send(bytes(201))
+            assert await is_closed(large) and not await is_closed(small, 0.01)
+        await listener.stop()
+
+    run(check())
