@@ -205,7 +205,7 @@ release-check: setup ## Check that TAG=vX.Y.Z matches the version
 
 chart: setup ## Package the chart in build/release, with its image in REGISTRY=registry.example.com/team
 	python -m e2e.testcluster tools helm
-	python -m scripts.release chart "$(PUBLISH_TO)"
+	python -m scripts.release chart "$(PUBLISH_TO)" $(if $(PIN),--pin)
 
 wheel: setup ## Build the wheel in build/release
 	python -m scripts.release wheel
@@ -221,6 +221,7 @@ publish-image: release-check
 	cosign sign --yes "$(PUBLISH_TO)/curve@$$(cat image.digest)"
 	rm image.digest
 
+publish-chart: PIN = 1
 publish-chart: release-check chart
 	"$(CURVE_CACHE)/bin/helm" push build/release/curve-$(VERSION).tgz "oci://$(PUBLISH_TO)/charts"
 

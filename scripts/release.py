@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import json
 import re
 import shutil
 import sys
 import tempfile
 import tomllib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from curve_operator.components import etcd
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument
 from e2e.testcluster.command import run
 from e2e.testcluster.images import wheel
@@ -58,8 +61,11 @@ def check_tag(tag: str, repository: Path = REPOSITORY) -> None:
         )
 
 
-def package_chart(helm: Path, registry: str, output: Path) -> Path:
-    """Package the chart with `registry` as the default registry of Curve's image, and return the archive."""
+def package_chart(helm: Path, registry: str, output: Path, *, pin: bool = False) -> Path:
+    """Package the chart with `registry` as the default registry of Curve's image, and return the archive.
+
+    With `pin`, each default image gets the digest that its registry reports, so Curve's image must be published.
+    """
     if not _REGISTRY.fullmatch(registry):
         raise InvalidArgument(
             f"cannot package the chart for the registry {registry!r}, which is not a host with an optional path",
@@ -69,17 +75,46 @@ def package_chart(helm: Path, registry: str, output: Path) -> Path:
     with tempfile.TemporaryDirectory() as directory:
         chart = shutil.copytree(REPOSITORY / "charts" / "curve", Path(directory, "curve"))
         values = chart / "values.yaml"
-        values.write_text(_with_registry(values.read_text(), registry))
+        values.write_text(_with_value(values.read_text(), ("image", "registry"), registry))
+        if pin:
+            _pin_images(chart)
         run([helm, "package", chart, "--destination", output], todo="Run `make chart`, which installs Helm.")
     return output / f"curve-{read_version()}.tgz"
 
 
-def _with_registry(values: str, registry: str) -> str:
-    """Set `image.registry` in the text of a values file, keeping the comments that `helm show values` prints."""
+def _pin_images(chart: Path) -> None:
+    """Append a digest to each default tag. In the value `digest`, it would override a tag that a user sets."""
+    values = chart / "values.yaml"
+    text = values.read_text()
+    for path, image in _find_images(yaml.safe_load(text)):
+        tag = image["tag"] or read_version()
+        digest = _resolve_digest(f"{image['registry']}/{image['repository']}:{tag}")
+        text = _with_value(text, (*path, "tag"), f"{tag}@{digest}")
+    values.write_text(text)
+    template, name = chart / "templates" / "cluster" / "_helpers.tpl", etcd.DEFAULT_IMAGE.partition("/")[2]
+    template.write_text(template.read_text().replace(name, f"{name}@{_resolve_digest(etcd.DEFAULT_IMAGE)}"))
+
+
+def _find_images(values: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    if isinstance(values, dict):
+        if "repository" in values:
+            yield path, values
+        for key, value in values.items():
+            yield from _find_images(value, (*path, key))
+
+
+def _resolve_digest(image: str) -> str:
+    """Return the digest of an image for all of its platforms."""
+    command = ["docker", "buildx", "imagetools", "inspect", image, "--format", "{{json .Manifest}}"]
+    return str(json.loads(run(command, todo="Run `make publish-image` first, and log in to the registry."))["digest"])
+
+
+def _with_value(values: str, path: tuple[str, ...], text: str) -> str:
+    """Set a string in the text of a values file, keeping the comments that `helm show values` prints."""
     node: Any = yaml.compose(values)
-    for name in ("image", "registry"):
+    for name in path:
         node = next(value for key, value in node.value if key.value == name)
-    return f'{values[: node.start_mark.index]}"{registry}"{values[node.end_mark.index :]}'
+    return f'{values[: node.start_mark.index]}"{text}"{values[node.end_mark.index :]}'
 
 
 def build_wheel(output: Path) -> Path:
@@ -95,7 +130,9 @@ def main() -> None:
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("chart-versions", help="copy the version into the charts")
     commands.add_parser("check", help="check that a tag matches the version").add_argument("tag")
-    commands.add_parser("chart", help="package the chart for the image in a registry").add_argument("registry")
+    chart = commands.add_parser("chart", help="package the chart for the image in a registry")
+    chart.add_argument("registry")
+    chart.add_argument("--pin", action="store_true", help="pin all images to their current digests")
     commands.add_parser("wheel", help="build the wheel")
     arguments = parser.parse_args()
     try:
@@ -106,7 +143,7 @@ def main() -> None:
             case "check":
                 check_tag(arguments.tag)
             case "chart":
-                print(package_chart(ClusterPaths.default().bin / "helm", arguments.registry, OUTPUT))
+                print(package_chart(ClusterPaths.default().bin / "helm", arguments.registry, OUTPUT, pin=arguments.pin))
             case "wheel":
                 print(build_wheel(OUTPUT))
     except CurveError as error:

@@ -5,7 +5,12 @@ curve-{{ .Chart.Version | replace "+" "_" }}
 {{- define "curve.image" -}}
 {{- $image := .Values.image }}
 {{- with $image.registry | default .Values.imageRegistry }}{{ . }}/{{ end }}
-{{- $image.repository }}:{{ $image.tag | default .Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}
+{{- $image.repository }}:{{ include "curve.tagAndDigest" (list ($image.tag | default .Chart.AppVersion) $image.digest) }}
+{{- end }}
+
+{{- /* Takes a tag and a digest, which may be empty. It replaces the digest that a released chart has in its tags. */ -}}
+{{- define "curve.tagAndDigest" -}}
+{{- if last . }}{{ first . | toString | splitList "@" | first }}@{{ last . }}{{ else }}{{ first . }}{{ end }}
 {{- end }}
 
 {{- /* The node selector of a pod as JSON. Takes the root context and the labels that the values ask for. */}}

@@ -109,6 +109,17 @@ def test_digest_pins_the_image_of_every_pod() -> None:
     assert found == {f"r.example/team/curve:1@{DIGEST}"}
 
 
+def test_values_with_a_complete_reference_accept_a_digest() -> None:
+    daemons, store, keeper = (f"r.example/{name}:1@{DIGEST}" for name in ("daemons", "etcd", "keeper"))
+    spec = {"image": daemons, "etcd": {"image": store}}
+    values = {"operator": {"daemonImage": daemons}, "cluster": {"spec": spec}, "csi": {"keeper": {"image": keeper}}}
+    objects = rendered("curve", "curve", values)
+    cluster = only(objects, "CurveCluster")
+    cluster["metadata"]["uid"] = "u"
+    settings = parse_cluster(cluster, default_image="i")
+    assert (settings.image, settings.problems) == (daemons, ()) and {store, keeper} <= images(objects)
+
+
 @pytest.mark.parametrize(
     ("storage", "directories"),
     [

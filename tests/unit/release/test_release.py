@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import re
 import subprocess
 import tarfile
@@ -83,6 +85,27 @@ def test_packaged_chart_uses_the_published_image_and_changes_no_other_value(tmp_
         assert yaml.safe_load(content.extractfile("curve/values.yaml") or "") == expected
 
 
+def test_published_chart_pins_every_image_unless_a_value_names_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    docker = tmp_path / "docker"
+    docker.write_text("""#!/bin/sh\nprintf '{"digest": "sha256:%.64s"}' "$(printf %s "$4" | sha256sum)"\n""")
+    docker.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    archive = release.package_chart(HELM, "registry.example.com", tmp_path, pin=True)
+
+    def images(*flags: str) -> set[str]:
+        rendered = run([HELM, "template", "curve", archive, "--namespace", "curve-system", *flags])
+        return set(re.findall(r"image: \"?([^\s\"]+)", rendered))
+
+    pinned = [each.split("@sha256:") for each in images()]
+    assert len(pinned) >= 7 and all(digest == hashlib.sha256(name.encode()).hexdigest() for name, digest in pinned)
+    own = "sha256:" + "0" * 64
+    changed = images("--set=image.tag=other", f"--set=csi.sidecars.attacher.image.digest={own}")
+    assert "registry.example.com/curve:other" in changed
+    assert [each.partition("@")[2] for each in changed if "attacher" in each] == [own]
+
+
 def test_wheel_is_pure_python_and_has_every_file_of_the_packages(tmp_path: Path) -> None:
     built = release.build_wheel(tmp_path)
 
@@ -101,5 +124,5 @@ def test_publishing_checks_the_tag_first_and_uses_one_lowercase_registry() -> No
 
     assert commands.startswith(f'python -m scripts.release check "v{VERSION}"')
     assert f'--tag "registry.example.com/team/curve:{VERSION}"' in commands
-    assert 'scripts.release chart "registry.example.com/team"' in commands
+    assert 'scripts.release chart "registry.example.com/team" --pin' in commands
     assert f'curve-{VERSION}.tgz "oci://registry.example.com/team/charts"' in commands

@@ -13,8 +13,8 @@ app.kubernetes.io/instance: {{ .Release.Name }}
        imageRegistry overrides the image's registry. */ -}}
 {{- define "curve.csi.imageName" -}}
 {{- $registry := .root.Values.imageRegistry | default .image.registry -}}
-{{- if $registry }}{{ $registry }}/{{ end }}{{ .image.repository }}:{{ .image.tag }}
-{{- with .image.digest }}@{{ . }}{{ end }}
+{{- if $registry }}{{ $registry }}/{{ end }}{{ .image.repository }}:
+{{- include "curve.tagAndDigest" (list .image.tag .image.digest) }}
 {{- end }}
 {{- define "curve.csi.podCommon" -}}
 enableServiceLinks: false

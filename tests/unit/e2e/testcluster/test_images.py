@@ -136,6 +136,13 @@ def test_every_file_copied_by_dockerfile_is_part_of_cache_key() -> None:
         assert f" AS {target.stage}\n" in text
 
 
+@pytest.mark.parametrize("stage", ["curve", "postgres", "mariadb"])
+def test_image_does_not_run_as_root(stage: str) -> None:
+    text = (REPOSITORY / "Dockerfile").read_text().partition(f" AS {stage}\n")[2].partition("\nFROM ")[0]
+    assert re.search(r"^USER [1-9]", text, re.MULTILINE)
+    assert stage == "curve" or "chmod a-s" in text.rpartition("\nRUN ")[2]
+
+
 def test_dockerfile_has_no_machine_specific_urls_or_proxies() -> None:
     text = (REPOSITORY / "Dockerfile").read_text()
     assert not re.search(r"https?://|index-url|trusted-host|ENV .*PROXY", text)
