@@ -75,18 +75,25 @@ async def test_label_of_a_cluster_that_does_not_exist_causes_no_work() -> None:
 
 
 async def test_namespace_with_many_schedules_delays_only_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    schedules = [{"metadata": {"namespace": each, "name": "daily"}} for each in ["flood"] * 1000 + ["shop"]]
+    schedules = [
+        {
+            "metadata": {"namespace": each, "name": "daily", "generation": 1},
+            "spec": {"schedule": "@daily", "volumeSnapshotClassName": "absent"},
+        }
+        for each in ["flood"] * 1000 + ["shop"]
+    ]
     reconciled = []
 
-    async def slowly(_kube: Any, resource: Any, *_: Any) -> Any:
-        reconciled.append(resource["metadata"]["namespace"])
-        return SimpleNamespace(phase="Active")
+    async def patch(_api: str, _kind: str, _name: str, namespace: str, *_: Any, **__: Any) -> None:
+        reconciled.append(namespace)
 
-    monkeypatch.setattr(reconcile, "_reconcile", slowly)
-    monkeypatch.setattr(reconcile, "_publish", lambda *_: asyncio.sleep(0))
+    # Writing a status takes one second.
     monkeypatch.setattr(reconcile, "time", SimpleNamespace(monotonic=lambda: len(reconciled)))
     kube: Any = SimpleNamespace(
-        list_custom=lambda _: asyncio.sleep(0, schedules), list=lambda *_, **__: asyncio.sleep(0, [])
+        list_custom=lambda _: asyncio.sleep(0, schedules),
+        list=lambda *_, **__: asyncio.sleep(0, []),
+        get=lambda *_: asyncio.sleep(0),
+        patch=patch,
     )
     await reconcile.reconcile_all(kube, datetime.now(UTC))
     assert "shop" in reconciled and reconciled.count("flood") == reconcile.SECONDS_PER_NAMESPACE + 1
