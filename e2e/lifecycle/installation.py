@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from curve_operator.components import chunkserver, etcd, fs_worker, mds, metaserver
+from curve_operator.components import chunkserver, etcd, fs_worker, mds, metaserver, snapshotclone
 from curve_storage.units import GiB
 from e2e.lifecycle.workloads import Loads
 from e2e.smoke.install import FILES_CLASS, NAMESPACE, Installation, disks
@@ -23,6 +23,7 @@ REQUESTS = {
     "mds": mds.REQUESTS["requests"] | {"cpu": "30m"},
     "storage": chunkserver.REQUESTS["requests"] | {"cpu": "120m"},
     "metaserver": metaserver.REQUESTS["requests"] | {"cpu": "140m"},
+    "snapShotClone": snapshotclone.REQUESTS["requests"] | {"cpu": "10m"},
 }
 """The Kubernetes resource requests of each daemon. Only the CPU values differ from the operator's defaults.
 

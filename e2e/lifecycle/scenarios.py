@@ -128,7 +128,8 @@ def upgrade(site: LifecycleInstallation) -> None:
     reference = _next_release(site)
     site.installation.values["cluster"]["spec"].pop("image", None)
     site.change({"image": split_image_reference(reference)})
-    _await_image(site, reference, "mds", "chunkserver", "metaserver", "objectserver", "fs-worker", "node", "volumehost")
+    daemons = ("mds", "chunkserver", "metaserver", "objectserver", "fs-worker", "snapshotclone")
+    _await_image(site, reference, *daemons, "node", "volumehost")
 
 
 def drain(site: LifecycleInstallation, number: int) -> None:

@@ -132,7 +132,7 @@ def configure_backups(box: KubeCluster, installation: Installation) -> None:
     secret = {"name": "volume-backups", "namespace": NAMESPACE}
     box.apply({"apiVersion": "v1", "kind": "Secret", "metadata": secret, "stringData": S3_KEYS})
     s3 = {"bucket": "backups", "path": BACKUP_PATH, "endpoint": S3_ENDPOINT, "secretRef": {"name": secret["name"]}}
-    installation.values["cluster"]["spec"]["snapShotClone"] = {"s3": s3, "count": 1}
+    installation.values["cluster"]["spec"]["snapShotClone"] = {"s3": s3}
     installation.release()
 
 

@@ -1,4 +1,4 @@
-# /etc/curve/snapshotclone.yaml: one instance on each of two machines, with its own name and address.
+# /etc/curve/snapshotclone.yaml: each instance has its own name and address.
 name: snapshotclone-1
 advertise: 192.0.2.1:5556
 mds: ["192.0.2.1:6700", "192.0.2.2:6700", "192.0.2.3:6700"]

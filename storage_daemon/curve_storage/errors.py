@@ -90,6 +90,12 @@ class FullCopyRequired(FailedPrecondition):
     code = "full_copy_required"
 
 
+class NoBackupStore(FailedPrecondition):
+    """The snapshotclone service has no store for backups."""
+
+    code = "no_backup_store"
+
+
 class NewerVersion(FailedPrecondition):
     """The data was written by a newer version of Curve, and this version cannot interpret it.
 

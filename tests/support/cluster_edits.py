@@ -166,7 +166,7 @@ EDITS = (
     *_safe(PROBLEM, etcd__tlsSecretName="s"),
     *_safe("read when the cluster is deleted", cleanupConfirm="Confirm"),
     *_safe("the service keeps no data in its pods, and its tasks resume",
-           snapShotClone={"enable": True, "port": 1}),
+           snapShotClone={"count": 2, "port": 1}),
     *(Edit("etcd.count", count, why="members join and leave one by one") for count in (1, 5)),
     Edit("etcd.replaceAfter", 20, why="no member is removed unless the others have a majority"),
     Edit("etcd.endpoints", ["a:2379"], "cannot move between its own etcd"),

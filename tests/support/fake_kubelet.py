@@ -80,7 +80,7 @@ class FakeKubelet:
                     continue
                 if uid not in self._processes:
                     self._processes[uid] = await self._start(pod)
-                elif component_of(pod) == "mds":
+                elif component_of(pod) in ("mds", "snapshotclone"):
                     await self._project(pod)
                 assert self._processes[uid].poll() is None, (self.directory / f"{name}.log").read_text()[-3000:]
                 if ready_since(pod) is None and await self._ready(pod):

@@ -432,7 +432,7 @@ spec:
                 description: If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the
                   daemons' data from the nodes
               snapShotClone:
-                description: The service that makes backups and copies volumes. It does not run by default
+                description: The service that makes backups and copies volumes. It always runs
                 properties:
                   resources:
                     type: object
@@ -467,11 +467,8 @@ spec:
                     additionalProperties:
                       maxLength: 4096
                       type: string
-                  enable:
-                    type: boolean
-                    description: Whether to run the service. Defaults to true if s3 is set
                   count:
-                    default: 2
+                    default: 1
                     description: Number of pods, of which one is active
                     maximum: 7
                     minimum: 1

@@ -9,7 +9,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots import claims, handles
 from curve_csi.spec.labels import CREATOR_LABEL
 from curve_storage.client.backups import BackupClient, to_exception
-from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
+from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NoBackupStore, Unavailable
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.mds_client import MdsClient
@@ -53,10 +53,13 @@ class Backups(ABC):
         return result
 
     async def list_own(self) -> list[csi.Snapshot]:
-        """Return the backups of this kind of driver, or none if the snapshotclone service is not running."""
+        """Return the backups of this kind of driver, or none without a snapshotclone service that has a store."""
         if not (await self._mds.backup_locator.Locate(mds.Empty(), timeout=_LOCATE_TIMEOUT)).addresses:
             return []
-        found = await self.find()
+        try:
+            found = await self.find()
+        except NoBackupStore:
+            return []
         return [self.to_csi(each) for each in found if CREATOR_LABEL in each.labels and self._is_own_kind(each)]
 
     async def create(self, name: str, source: str, parameters: Mapping[str, str]) -> pb.Backup:

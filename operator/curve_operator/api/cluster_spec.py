@@ -428,10 +428,9 @@ class Metaserver(Daemon):
 
 
 class SnapShotClone(Daemon):
-    """The snapshotclone service. Local snapshots and clones work without it."""
+    """The snapshotclone service, which makes backups and full copies of volumes."""
 
-    enable: bool | None = Field(default=None, description="Whether to run the service. Defaults to true if s3 is set")
-    count: int = Field(default=2, ge=1, le=7, description="Number of pods, of which one is active")
+    count: int = Field(default=1, ge=1, le=7, description="Number of pods, of which one is active")
     s3: S3Bucket | None = Field(default=None, description="S3 bucket for the backups of volumes and shared files")
     bytes_per_second: QUANTITY | None = Field(
         default=None, description="Limit on the data that all tasks together transfer. Defaults to 128Mi"
@@ -535,7 +534,7 @@ class ClusterSpec(ApiModel):
         "data from the nodes",
     )
     snap_shot_clone: SnapShotClone | None = Field(
-        default=None, description="The service that makes backups and copies volumes. It does not run by default"
+        default=None, description="The service that makes backups and copies volumes. It always runs"
     )
     dashboard: Dashboard | None = Field(default=None, description="The web dashboard. It does not run by default")
     storage: Storage | None = Field(

@@ -1,4 +1,4 @@
-"""The optional snapshotclone component: one StatefulSet without persistent data, of which one pod is active."""
+"""The snapshotclone component: one StatefulSet without persistent data, of which one pod is active."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from curve_operator import names
+from curve_operator.api.cluster_spec import SnapShotClone
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components import mds
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
-from curve_operator.model.actions import Delete, Plan
+from curve_operator.model.actions import ConditionUpdate, Plan
 from curve_operator.model.daemon_config import TLS, dump, merge
 from curve_operator.model.observed import component_of
 from curve_operator.model.placement import ClusterLayout
@@ -21,19 +22,18 @@ from curve_operator.planning.rollout import plan_rollout
 from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 NAME = "snapshotclone"
+CONDITION = "SnapShotCloneReady"
 WIPE_OPTION = ""
 RPC_PORT = 5556
 REQUESTS = {"requests": {"cpu": "50m", "memory": "192Mi"}}
+_REQUESTS_WITHOUT_BACKUPS = {"requests": {"cpu": "50m", "memory": "88Mi"}}
 _FILE = f"{NAME}.yaml"
 
 
-def parse_spec(reader: SpecReader) -> SnapshotCloneSettings | None:
-    """Parse `spec.snapShotClone`, and return None if the service is not to run."""
-    section = reader.spec.snap_shot_clone
-    if section is None or not (section.s3 if section.enable is None else section.enable):
-        return None
-    if (s3 := section.s3) is None:
-        reader.notes.append("snapShotClone.enable is set without s3, so the service cannot make backups")
+def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
+    """Parse `spec.snapShotClone`."""
+    section = reader.spec.snap_shot_clone or SnapShotClone()
+    s3 = section.s3
     if section.port == section.http_port:
         reader.problems.append(f"snapShotClone.port and snapShotClone.httpPort are both {section.port}: give two ports")
     options = {"endpoint": s3.endpoint, "region": s3.region, **s3.connection_options()} if s3 else {}
@@ -57,16 +57,12 @@ def _name(settings: ClusterSettings) -> str:
 
 
 def certificates(settings: ClusterSettings) -> list[CertificateRequest]:
-    if settings.snapshotclone is None:
-        return []
     service = f"{_name(settings)}.{settings.namespace}.svc"
     return [CertificateRequest(NAME, [*server_sans([service, f"*.{service}"]), ADMINISTRATOR.uri])]
 
 
 def objects(context: PlanContext) -> list[Manifest]:
     settings, desired = context.settings, context.settings.snapshotclone
-    if desired is None:
-        return []
     config = _configuration(settings, desired, context.etcd_endpoints)
     return [
         manifests.service(settings, NAME, _ports(desired)),
@@ -76,45 +72,35 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
     observed, desired = context.observed, context.settings.snapshotclone
-    if desired is None:
-        _plan_removal(context, plan)
-        return Progress(True, True)
+    gate = "the other daemons must be updated first" if plan.updating or not earlier[mds.NAME].done else ""
     done = plan_rollout(
         plan,
         "snapshotclone service",
         [_workload(context, desired)],
         context.workload,
-        gate="" if earlier[mds.NAME].done else "the MDS must be updated first",
+        gate=gate,
+        unknown_state=lambda _: gate,
         creation_blocker="" if earlier[mds.NAME].serves else "the MDS to serve before the snapshotclone service starts",
         pods=lambda name: [pod for pod in observed.pods if component_of(pod) == NAME],
     )
     ready = count(context).ready
+    if ready >= desired.count and not done:
+        # Whoever adds a bucket waits for this condition, so pods without that bucket must not satisfy it.
+        plan.conditions.append(ConditionUpdate(CONDITION, None, "Updating", "the pods have the previous settings"))
+        return Progress(True, False)
     secrets = " and ".join(filter(None, (desired.credentials_secret, desired.users_secret)))
     hint = f"if the pods do not start, check that Secret {secrets} exists" if secrets and not ready else ""
-    report_readiness(
-        plan, observed, "SnapShotCloneReady", NAME, "snapshotclone pods", ready, desired.count, ready > 0, hint
-    )
+    report_readiness(plan, observed, CONDITION, NAME, "snapshotclone pods", ready, desired.count, ready > 0, hint)
     return Progress(ready > 0, done)
 
 
 def count(context: PlanContext) -> DaemonCount:
-    if (desired := context.settings.snapshotclone) is None:
-        return DaemonCount()
-    return DaemonCount(ready=context.count_ready([_name(context.settings)]), desired=desired.count)
+    settings = context.settings
+    return DaemonCount(ready=context.count_ready([_name(settings)]), desired=settings.snapshotclone.count)
 
 
 def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
     return []
-
-
-def _plan_removal(context: PlanContext, plan: Plan) -> None:
-    """Plan the deletion of the service's objects."""
-    unused = [(kind, _name(context.settings)) for kind in ("StatefulSet", "Service", "ConfigMap")]
-    unused.append(("Secret", context.settings.tls_secret(NAME)))
-    for kind, each in unused:
-        if context.observed.get(kind, each) is not None:
-            version = "apps/v1" if kind == "StatefulSet" else "v1"
-            plan.add(Delete(version, kind, each, f"snapShotClone no longer needs {kind} {each}; backups are kept"))
 
 
 def _ports(desired: SnapshotCloneSettings) -> dict[str, int]:
@@ -140,7 +126,7 @@ def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
         pods=desired.pods,
         account=desired.account,
         affinity=manifests.affinity(settings, NAME, desired.pods),
-        resources=desired.pods.resources or REQUESTS,
+        resources=desired.pods.resources or (REQUESTS if desired.location else _REQUESTS_WITHOUT_BACKUPS),
         ports=_ports(desired),
         sources=manifests.projected_sources(settings, name, _FILE, NAME, keyring=False),
         secrets={

@@ -190,8 +190,8 @@ class ClusterSettings:
     etcd: EtcdSettings
     mds: MdsSettings
     storage: StorageSettings
+    snapshotclone: SnapshotCloneSettings
     metaserver: MetaserverSettings | None = None
-    snapshotclone: SnapshotCloneSettings | None = None
     dashboard: DashboardSettings | None = None
     backup: Backup | None = None
     notes: tuple[str, ...] = ()

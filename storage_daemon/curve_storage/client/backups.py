@@ -105,7 +105,7 @@ class _LocatingChannel:
         if not reply.addresses:
             raise Unavailable(
                 "the snapshotclone service, which makes backups and full copies, is not running",
-                todo="On Kubernetes, configure spec.snapShotClone of the CurveCluster. Elsewhere, start "
+                todo="On Kubernetes, see the condition SnapShotCloneReady of the CurveCluster. Elsewhere, start "
                 "curve-snapshotclone",
             )
         return str(reply.addresses[0])

@@ -18,7 +18,7 @@ from curve_storage.diagnosis.assemble import assemble, without_mds
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState
 from curve_storage.diagnosis.samples import Scrape, Target, parse
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, NoBackupStore
 from curve_storage.proto import backups_pb2, filesystems_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
@@ -81,9 +81,11 @@ async def _ask(state: ClusterState, part: str, call: Awaitable[T], empty: T) -> 
     """Return the result of a call. If it fails, record that `part` of the state is unknown, and return `empty`."""
     try:
         return await asyncio.wait_for(call, TIMEOUT_SECONDS)
+    except NoBackupStore:
+        state.unknown[part] = NO_BACKUP_SERVICE
     except (CurveError, TimeoutError) as error:
         state.unknown[part] = str(error) or f"there was no answer within {TIMEOUT_SECONDS:g} s"
-        return empty
+    return empty
 
 
 async def _read_topology(mds: MdsClient, state: ClusterState) -> None:

@@ -15,7 +15,7 @@ from curve_storage.diagnosis.samples import Scrape, Series
 
 BLOCK: Final = "block"
 FILE: Final = "file"
-NO_BACKUP_SERVICE: Final = "the snapshotclone service is not running"
+NO_BACKUP_SERVICE: Final = "no snapshotclone service with a store for backups is running"
 """Why the backups are unknown in a cluster that may simply not use them."""
 _UNINFORMED_REASONS: Final = ("collecting_reports", "metadata_lost", "metadata_outdated", "metadata_restoring")
 

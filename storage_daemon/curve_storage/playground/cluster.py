@@ -72,7 +72,8 @@ class PlaygroundOptions:
         volumehost: Whether to run a volume host, as a new playground does by default. Without root it serves only NBD.
         files: Add metaservers for shared file systems. They remain part of the playground.
         metaservers: The number of metaservers that `files` adds, and of their copysets.
-        backup_store: Run the snapshotclone service with this directory or s3:// location. `down` never deletes it.
+        snapshotclone: Add the snapshotclone service. The commands always set it. Tests may run their own instances.
+        backup_store: Run that service with this directory or s3:// location for backups. `down` never deletes it.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.
@@ -86,6 +87,7 @@ class PlaygroundOptions:
     volumehost: bool | None = None
     files: bool = False
     metaservers: int = METASERVERS
+    snapshotclone: bool = False
     backup_store: str | None = None
     places: Mapping[str, state.Place] | None = None
     file_cache: Mapping[str, bool | float | str] | None = None
@@ -198,7 +200,7 @@ class Playground:
                 if layout.state.metaservers:
                     await self._wait_for_meta_pool(layout, client, deadline)
                 await self._wait_for_health(layout, client, deadline, began)
-                if layout.state.backup_store:
+                if layout.state.snapshotclone:
                     await self._wait_for_snapshotclone(layout, client, deadline)
             finally:
                 await client.close()
@@ -267,6 +269,7 @@ class Playground:
             known.backup_store = store
             if service := known.identity("snapshotclone"):
                 terminate([service])
+        known.snapshotclone |= options.snapshotclone or bool(known.backup_store)
         adds_files = options.files and not known.metaservers
         known.metaservers = options.metaservers if adds_files else known.metaservers
         layout = PlaygroundLayout(self.directory, known)
@@ -413,7 +416,8 @@ class Playground:
 
     async def _wait_for_snapshotclone(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
         async def answers() -> str | None:
-            await BackupClient(client, None).list_backups()
+            service = BackupClient(client, None)
+            await (service.list_backups() if layout.state.backup_store else service.rpc.ListTasks(mds_pb2.Empty()))
             return None
 
         await self._wait_until("the snapshotclone service", layout, deadline, answers)

@@ -160,7 +160,7 @@ async def run_demo(directory: Path, reporter: Reporter, *, timeout: float) -> De
             where=str(directory),
             todo="Run `curve playground down --delete` first, or choose another --dir",
         )
-    options = PlaygroundOptions(volumehost=True, files=os.geteuid() == 0, sparse=True)
+    options = PlaygroundOptions(volumehost=True, files=os.geteuid() == 0, sparse=True, snapshotclone=True)
     layout = await playground.up(options, timeout=timeout)
     reporter.done(f"The playground is healthy: {layout.describe()}")
     dashboard = BackgroundDashboard(layout)

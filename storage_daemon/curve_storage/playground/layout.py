@@ -69,7 +69,7 @@ def process_names(state: PlaygroundState) -> list[str]:
     found += [f"metaserver{n}" for n in range(1, state.metaservers + 1)]
     if state.metaservers:
         found.append("fs-worker")
-    if state.backup_store:
+    if state.snapshotclone:
         found.append("snapshotclone")
     if state.volumehost:
         found += ["keeper", "volumehost"]
@@ -86,7 +86,7 @@ def needed_ports(state: PlaygroundState) -> list[str]:
         found += [f"metaserver{n}.data", f"metaserver{n}.http"]
     if state.metaservers:
         found.append("fs-worker.http")
-    if state.backup_store:
+    if state.snapshotclone:
         found += ["snapshotclone.grpc", "snapshotclone.http", "snapshotclone.rest"]
     if state.volumehost:
         found.append("volumehost.http")
@@ -177,7 +177,7 @@ class PlaygroundLayout:
         parts = ["etcd", f"{MDS_COUNT} MDS", f"{self.state.chunkservers} chunkservers"]
         if self.state.metaservers:
             parts.append(f"{self.state.metaservers} metaservers, maintenance worker")
-        if self.state.backup_store:
+        if self.state.snapshotclone:
             parts.append("snapshotclone")
         if self.state.volumehost:
             parts.append("volume host")
@@ -214,7 +214,7 @@ class PlaygroundLayout:
             self._yaml(f"config/metaserver{n}.yaml", self._metaserver(n))
         if self.state.metaservers:
             self._yaml("config/fs-worker.yaml", self._fs_worker())
-        if self.state.backup_store:
+        if self.state.snapshotclone:
             self.rest_users.mkdir(mode=0o700, exist_ok=True)
             self._yaml("config/snapshotclone.yaml", self._snapshotclone())
         self._yaml("config/client.yaml", {"mds": self.mds_addresses})
@@ -300,7 +300,7 @@ class PlaygroundLayout:
             "http": self.address("snapshotclone.http"),
             "mds": self.mds_addresses,
             "etcd": {"endpoints": [self.address("etcd.client")]},
-            "store": {"location": self.state.backup_store},
+            "store": {"location": self.state.backup_store} if self.state.backup_store else None,
             "rest": {"listen": self.address("snapshotclone.rest"), "users": str(self.rest_users)},
         }
 

@@ -40,7 +40,8 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     Attributes:
         mark: A random ID that is put into the environment of every process of the playground.
         sparse: Whether the chunkservers allocate disk space only when it is written.
-        backup_store: Where the snapshotclone service keeps backups, or "" if that service does not run.
+        snapshotclone: Whether the snapshotclone service runs.
+        backup_store: Where that service keeps backups, or "" if it makes only copies.
         ports: The port numbers, by process and purpose, such as "mds1.grpc".
         processes: The (PID, start time) of each started process, by name.
         places: The processes that do not use the default address, namespace or data directory.
@@ -55,6 +56,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     log_size: int = LOG_SIZE
     volumehost: bool = True
     metaservers: int = 0
+    snapshotclone: bool = False
     backup_store: str = ""
     sparse: bool = False
     ports: dict[str, int] = {}

@@ -14,7 +14,7 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.errors import FailedPrecondition, NotFound
+from curve_storage.errors import NoBackupStore, NotFound
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.repository import Repository
@@ -52,7 +52,7 @@ class TermContext:
     @property
     def repository(self) -> Repository:
         if self._repository is None:
-            raise FailedPrecondition(
+            raise NoBackupStore(
                 "no store is configured for backups",
                 todo="Set spec.snapShotClone.s3 of the CurveCluster, or `store` in the snapshotclone configuration",
             )

@@ -35,7 +35,7 @@ _PROBE_SECONDS = 30.0
 _METRICS_SECONDS = 2.0
 
 _leader = metrics.gauge("curve_snapshotclone_leader", "1 while this instance runs the tasks")
-_store_up = metrics.gauge("curve_snapshotclone_store_up", "1 if the last attempt to list the backup store succeeded")
+_store_up = metrics.gauge("curve_snapshotclone_store_up", "0 while a configured backup store cannot be listed")
 log = logs.get("snapshotclone")
 
 
@@ -76,6 +76,7 @@ class SnapshotCloneDaemon:
         """Serve until cancelled. Raise Unavailable if a port cannot be bound."""
         config = self._config
         _leader.set_function(self._election.is_leader)
+        _store_up.set_function(lambda: self._store_error is None)
         async with AsyncExitStack() as stack:
             for close in (self._cluster.close, self._etcd.close, self._election.resign):
                 stack.push_async_callback(close)
@@ -137,7 +138,6 @@ class SnapshotCloneDaemon:
             except CurveError as error:
                 self._store_error = str(error)
                 log.warning("cannot list the backup store; will retry", error=str(error))
-            _store_up.set(self._store_error is None)
             await asyncio.sleep(_PROBE_SECONDS)
 
     async def _update_metrics(self) -> None:

@@ -318,7 +318,7 @@ async def test_file_system_in_s3_is_created_used_and_fully_deleted(
     await site.apply(FILESYSTEM, "shared", spec={**in_bucket, "quota": {"size": "2Gi"}})
     await site.apply(FILESYSTEM, "empty", spec=in_bucket)
     status = await site.until(names.KIND, "files", lambda status: status["health"] == "Healthy")
-    assert status["ready"] == "4/4" and condition(status, "Ready")["status"] == "True"
+    assert status["ready"] == "5/5" and condition(status, "Ready")["status"] == "True"
     assert sorted(item["zone"] for item in status["metaservers"]) == ["zone1", "zone2", "zone3"]
     await site.until(FILESYSTEM, "empty", ready)
     await site.until(FILESYSTEM, "shared", lambda status: ready(status) and not status["inUse"])

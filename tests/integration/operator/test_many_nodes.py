@@ -68,7 +68,7 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
             began = time.monotonic()
             async with cluster.operator("first", "curve:1") as first:
                 status = await cluster.until(settled, first.assert_still_running, seconds=1200)
-                assert status["ready"] == f"{NODES + 6}/{NODES + 6}"
+                assert status["ready"] == f"{NODES + 7}/{NODES + 7}"
                 made, limit = time.monotonic() - began, (await read_metrics(first))["memory"]
             # An operator that takes over an existing cluster reads all of its objects at once.
             async with cluster.operator("second", "curve:1") as second:

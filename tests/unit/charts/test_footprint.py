@@ -33,6 +33,7 @@ def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
         **dict.fromkeys(("etcd", "mds", "chunkserver", "metaserver", "node", "volumehost", "keeper"), 3),
         **dict.fromkeys(("objectserver", "controller", "curve-operator"), 2),
         "fs-worker": 1,
+        "snapshotclone": 1,
         "snapshot-controller": 1,
     }
     assert all(each["resources"]["requests"]["memory"] for pod in pods for each in pod["spec"]["containers"])

@@ -26,11 +26,11 @@ def let_in(world: Any) -> list[str]:
     return [name for name in (*OTHERS, "demo-etcd-client-tls") if trusts(etcd, world.objects["Secret", name])]
 
 
-def test_only_mds_holds_a_client_certificate_that_etcd_trusts(world: Any) -> None:
+def test_only_mds_and_snapshotclone_hold_a_client_certificate_that_etcd_trusts(world: Any) -> None:
     world.settle()
     assert let_in(world) == ["demo-etcd-client-tls"]
     holders = [name for (kind, name), item in world.objects.items() if "demo-etcd-client-tls" in str(item.get("spec"))]
-    assert holders == ["demo-mds"]
+    assert holders == ["demo-mds", "demo-snapshotclone"]
     del world.objects["Secret", "demo-ca"]
     for _ in range(3):
         world.step()

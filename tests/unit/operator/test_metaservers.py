@@ -159,7 +159,7 @@ class TestStart:
 
     def test_status_reports_metaservers(self, files: Any) -> None:
         status = files.status()
-        assert (status.health, status.ready, status.meta_pool_created) == ("Healthy", "12/12", True)
+        assert (status.health, status.ready, status.meta_pool_created) == ("Healthy", "13/13", True)
         assert [item.state for item in status.metaservers] == ["Ready"] * 3
         assert status.capacity.total == "3 TiB", "metadata are no room for volumes"
         assert not files.step().actions
@@ -173,7 +173,8 @@ def test_metaservers_upgrade_last_one_at_a_time_while_healthy(files: Any) -> Non
         files.run(changed[0])
         serving(files, copysets_healthy=23)
         files.later(minutes=1)
-        assert not applied(files.step())
+        # The snapshotclone service holds no replicas, so it follows the last of them at once.
+        assert applied(files.step()) == (["demo-snapshotclone"] if changed == files.metaservers()[-1:] else [])
         serving(files)
     assert order == [[name] for name in ("demo-mds", *files.chunkservers(), *files.metaservers())]
 

@@ -22,7 +22,7 @@ SPEC = {
     "storage": {"nodeSelector": {}, "directories": [{"path": "/d0"}], "port": 8201, "httpPort": 6800},
     "metaserver": {"port": 6801, "httpPort": 2380},
     "dashboard": {"enabled": True},
-    "snapShotClone": {"enable": True, "port": 5556, "httpPort": 5555, "restUsersSecret": "users"},
+    "snapShotClone": {"port": 5556, "httpPort": 5555, "restUsersSecret": "users"},
 }
 EVERYONE = "every pod"
 DRIVER = {"snapshot-controller", "controller", "node", "volumehost", "keeper"}

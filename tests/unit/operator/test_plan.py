@@ -36,6 +36,9 @@ def test_objects_are_created_in_order_and_plan_becomes_empty(world: Any) -> None
     assert [action for action in plan.actions if isinstance(action, CreatePool)]
     world.register(pool=True)
     assert world.step().actions == []
+    assert world.status().phase == "Creating"
+    world.run("demo-snapshotclone")
+    assert world.step().actions == []
     assert world.status().phase == "Ready"
     assert world.status().health == "Healthy"
     assert world.plan().waiting == []
@@ -52,6 +55,7 @@ def test_first_reconciles_create_all_certificate_and_keyring_secrets(world: Any)
         "etcd-tls",
         "mds-tls",
         "chunkserver-tls",
+        "snapshotclone-tls",
         "admin-tls",
         "client-tls",
         "keyring",
@@ -101,7 +105,8 @@ def test_certificates_are_renewed_even_when_cluster_is_paused_or_invalid(world: 
         world.resource["spec"] = {**world.resource["spec"], "mds": {"port": 5, "httpPort": 5}}
     world.later(days=300)
     renewed = {action.secret for action in world.step().actions}
-    assert renewed == {f"demo-{role}-tls" for role in ("etcd", "etcd-client", "mds", "chunkserver", "admin")}
+    roles = ("etcd", "etcd-client", "mds", "chunkserver", "snapshotclone", "admin")
+    assert renewed == {f"demo-{role}-tls" for role in roles}
     assert world.step().actions == []
     assert ("paused" in world.status().message) == (state == "paused")
 
@@ -196,10 +201,13 @@ class TestRollout:
             order += changed
             for name in changed:
                 world.run(name, ready=False)
-                assert applied(world.step()) == [], "nothing else may restart while one is down"
-                world.run(name)
+                # The snapshotclone service holds no replicas, so it follows the last of them at once.
+                following = ["demo-snapshotclone"] if name == world.chunkservers()[-1] else []
+                assert applied(world.step()) == following, "nothing else may restart while one is down"
+                for each in (name, *following):
+                    world.run(each)
             world.register(pool=True)
-            if changed and changed != ["demo-mds"] and changed != world.chunkservers()[2:]:
+            if changed and changed[0] in world.chunkservers()[:2]:
                 waiting = world.step().waiting
                 assert any("catch up first" in sentence for sentence in waiting), waiting
             world.later(seconds=15)
@@ -356,7 +364,7 @@ class TestRollout:
         world.settle()
         found = {name: item["spec"].get("podManagementPolicy") for (_, name), item in world.objects.items()
                  if item["kind"] == "StatefulSet"}  # fmt: skip
-        assert found.pop("demo-mds") == "Parallel" and set(found.values()) == {None}
+        assert found.pop("demo-mds") == found.pop("demo-snapshotclone") == "Parallel" and set(found.values()) == {None}
 
     def test_certificate_renewal_restarts_no_daemon(self, world: Any) -> None:
         world.settle()

@@ -39,7 +39,7 @@ def test_no_daemon_is_privileged_when_storage_uses_directories() -> None:
         "dashboard": {"token"},
         "etcd": {"root", "folder"},
         **{role: {"root", "folder", *FILES} for role in ("chunkserver", "metaserver", "wipe")},
-        **{role: set() for role in ("mds", "objectserver", "fs-worker", "backup")},
+        **{role: set() for role in ("mds", "objectserver", "fs-worker", "backup", "snapshotclone")},
     }
 
 
@@ -47,7 +47,7 @@ def test_only_pods_that_mount_file_systems_are_privileged() -> None:
     spec = {"storage": {"nodeSelector": {}, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
     assert rights([*workloads(spec, "storage"), *rendered("curve", "storage", None, only("csi"))]) == {
         **{role: {"privileged", "/dev"} for role in ("chunkserver", "wipe")},
-        **{role: set() for role in ("etcd", "mds", "objectserver", "backup")},
+        **{role: set() for role in ("etcd", "mds", "objectserver", "backup", "snapshotclone")},
         "controller": {"token"},
         "snapshot-controller": {"token"},
         "node": {"privileged", "/dev", "folder", "token"},

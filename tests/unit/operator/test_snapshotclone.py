@@ -26,19 +26,33 @@ def start(world: Any, directory: Path, **spec: Any) -> tuple[SnapshotCloneConfig
     return config, {paths[each["name"]]: each["secret"]["secretName"] for each in pod["volumes"] if "secret" in each}
 
 
-def test_bucket_starts_the_service_and_disabling_removes_it(world: Any, tmp_path: Path) -> None:
+def condition(world: Any) -> Any:
+    return next(each for each in world.status().conditions if each.type == "SnapShotCloneReady")
+
+
+def test_service_runs_without_any_setting(world: Any, tmp_path: Path) -> None:
+    config, _ = start(world, tmp_path)
+    assert (config.store, config.rest) == (None, None)
+    assert (world.status().daemons.snapshotclone.ready, world.status().health) == (1, "Healthy")
+    assert condition(world).status == "True"
+
+
+def test_condition_is_not_true_until_the_pods_have_the_new_bucket(world: Any) -> None:
     world.settle()
-    before = set(world.objects)
-    assert not [name for _, name in before if NAME in name]
-    section = {"s3": S3, "bytesPerSecond": "1Mi", "restUsersSecret": "users"}
+    world.resource["spec"]["snapShotClone"] = {"s3": S3}
+    world.step()
+    assert (condition(world).status, world.status().health) == ("Unknown", "Healthy")
+    world.settle()
+    assert condition(world).status == "True"
+
+
+def test_settings_reach_the_pods(world: Any, tmp_path: Path) -> None:
+    section = {"s3": S3, "count": 2, "bytesPerSecond": "1Mi", "restUsersSecret": "users"}
     config, secrets = start(world, tmp_path, snapShotClone=section)
     assert (config.store.location, config.bytes_per_second) == ("s3://b/p", 1 << 20)
     directories = (config.store.credentials, config.rest.users, config.etcd.tls.key.parent)
     assert [secrets[str(each)] for each in directories] == ["keys", "users", "demo-etcd-client-tls"]
     assert (world.status().daemons.snapshotclone.ready, world.status().health) == (2, "Healthy")
-    world.resource["spec"]["snapShotClone"]["enable"] = False
-    world.step()
-    assert set(world.objects) == before
 
 
 def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tmp_path: Path) -> None:
@@ -46,9 +60,8 @@ def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tm
     world.objects["StatefulSet", NAME]["status"]["readyReplicas"] = 0
     world.step()
     status = world.status()
-    condition = next(each for each in status.conditions if each.type == "SnapShotCloneReady")
-    assert (status.phase, status.health, condition.status) == ("Ready", "Degraded", "False")
-    assert "Secret keys" in condition.message
+    assert (status.phase, status.health, condition(world).status) == ("Ready", "Degraded", "False")
+    assert "Secret keys" in condition(world).message
 
 
 def test_cluster_without_volumes_runs_the_service_under_the_given_account(make_world: Any, tmp_path: Path) -> None:

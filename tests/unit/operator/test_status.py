@@ -15,7 +15,7 @@ from curve_operator.status.publisher import has_changed, rejected_status
 def test_healthy_cluster_status_reports_readiness_capacity_and_endpoints(world: Any) -> None:
     world.settle()
     status = world.status()
-    assert (status.phase, status.health, status.ready) == ("Ready", "Healthy", "9/9")
+    assert (status.phase, status.health, status.ready) == ("Ready", "Healthy", "10/10")
     assert status.capacity.total == "3 TiB" and status.capacity.used == "1 TiB"
     assert status.mds_leader == "demo-mds-0" and status.version == "1.2.3" and status.cluster_id == "c-1"
     assert [disk.state for disk in status.disks] == ["Ready"] * 3

@@ -52,13 +52,12 @@ async def observe(
     objects = {(item["kind"], item["metadata"]["name"]): item for group in groups for item in group}
     deleting = bool(resource["metadata"].get("deletionTimestamp"))
     mds_pods = [pod for pod in pods if component_of(pod) == "mds"]
-    view, readiness_errors = await asyncio.gather(
+    service_pods = [pod for pod in pods if component_of(pod) == "snapshotclone"]
+    view, mds_errors, service_errors = await asyncio.gather(
         _observe_mds(mds, settings, objects, want_names=deleting),
         readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),
+        readyz.fetch_readiness_errors(service_pods, settings.snapshotclone.http_port),
     )
-    if settings.snapshotclone is not None:
-        service_pods = [pod for pod in pods if component_of(pod) == "snapshotclone"]
-        readiness_errors |= await readyz.fetch_readiness_errors(service_pods, settings.snapshotclone.http_port)
     claims: tuple[str, ...] = ()
     claim_sets = settings.storage.claim_sets or (settings.metaserver and settings.metaserver.claim_sets)
     if settings.etcd.claim is not None or claim_sets or any(map(claim_spec, objects.values())):
@@ -70,7 +69,7 @@ async def observe(
         pods=pods,
         nodes=[parse_node(item) for item in nodes],
         mds_view=view,
-        readiness_errors=readiness_errors,
+        readiness_errors=mds_errors | service_errors,
         claims=claims,
     )
     observed = replace(

@@ -18,7 +18,7 @@ from curve_operator.api.cluster_status import (
     Phase,
     PoolStatus,
 )
-from curve_operator.components import COMPONENTS, dashboard
+from curve_operator.components import COMPONENTS, dashboard, snapshotclone
 from curve_operator.components.base import SOME_MISSING, PlanContext
 from curve_operator.controllers.cluster import old_kernels
 from curve_operator.controllers.cluster.backup import last_success
@@ -156,10 +156,9 @@ def _phase(
     if plan.updating:
         return "Updating"
     if observed.status.get("phase") in (None, "Pending", "Creating"):
-        # A new cluster gets its block pool before its metaservers have started. That is not an outage.
-        starting = any(
-            each.ok is False and each.type in ("MetaserverReady", "MetaPoolReady") for each in plan.conditions
-        )
+        # A new cluster gets its block pool before its other daemons have started. That is not an outage.
+        late = ("MetaserverReady", "MetaPoolReady", snapshotclone.CONDITION)
+        starting = any(each.ok is False and each.type in late for each in plan.conditions)
         if starting or not ready:
             return "Creating"
     return "Ready" if ready else "Unavailable"

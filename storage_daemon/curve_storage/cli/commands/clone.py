@@ -66,9 +66,7 @@ def clone(
     source: Annotated[str, typer.Argument(metavar="SOURCE", help="A snapshot (/db@monday) or a volume (/db).")],
     path: PathArgument,
     size: Annotated[str, typer.Option("--size", "-s", help="Size in whole GiB. Default: that of the source.")] = "",
-    poolset: Annotated[
-        str, typer.Option(help="Make a full copy in this poolset instead. Needs the snapshotclone service.")
-    ] = "",
+    poolset: Annotated[str, typer.Option(help="Make a full copy in this poolset instead.")] = "",
     owner: Annotated[str, typer.Option(help="Owner of the volume, as free text.")] = "",
     label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
     parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parent directories.")] = False,
@@ -77,7 +75,7 @@ def clone(
 ) -> None:
     """Create a volume from a snapshot or from another volume. It is usable at once, and shares the source's data.
 
-    If the source's disks cannot hold the clone, it becomes a full copy, which needs the snapshotclone service.
+    If the source's disks cannot hold the clone, it becomes a full copy.
     """
     target = mds_pb2.CreateVolumeRequest(
         path=path,

@@ -113,13 +113,13 @@ def up(
         str | None,
         typer.Option(
             metavar="LOCATION",
-            help="Add the snapshotclone service, which keeps backups in this directory or in s3://BUCKET/PATH. "
-            "It takes the S3 endpoint and credentials from the AWS variables of the environment.",
+            help="Keep backups in this directory or in s3://BUCKET/PATH. "
+            "The S3 endpoint and credentials come from the AWS variables of the environment.",
         ),
     ] = None,
     timeout: Annotated[float, typer.Option(help="Seconds to wait for the cluster to become healthy.")] = 90.0,
 ) -> None:
-    """Start a local cluster (etcd, three MDSs, chunkservers, a volume host) and wait until it is healthy.
+    """Start a local cluster (etcd, three MDSs, chunkservers and the other daemons) and wait until it is healthy.
 
     Only processes that are not running are started, so this is safe to repeat and also recovers the cluster after a
     crash or a reboot.
@@ -130,6 +130,7 @@ def up(
         sparse=not preallocate,
         volumehost=volumehost,
         files=files,
+        snapshotclone=True,
         backup_store=backups,
     )
     playground, steps = _playground(directory)

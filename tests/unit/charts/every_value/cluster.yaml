@@ -79,5 +79,5 @@ filesystem:
 filesystem: {enabled: false}
 spec:
   etcd: {endpoints: ["https://etcd.example.com:2379"], tlsSecretName: etcd-client}
-  snapShotClone: {enable: true, port: 5554, httpPort: 8800, config: {key: value}}
+  snapShotClone: {port: 5554, httpPort: 8800, config: {key: value}}
   storage: {directories: [{percentage: 41}]}
