@@ -77,6 +77,14 @@ def test_tenant_learns_the_causes_but_not_the_names_of_neighbors() -> None:
             explain(state, name, namespaces={"shop"})
 
 
+def test_tenant_learns_that_its_snapshots_block_its_writes() -> None:
+    blocked = Reason(code="snapshots_block_writes", message="mentions /secret", volumes=(1, 2))
+    before, state = (cluster(time, extra=STALLED, status=Status(reasons=[blocked])) for time in (0, 10))
+    found = explain(state, "shop/data", before, namespaces={"shop"})
+    assert [found.verdict, *(cause.code for cause in found.causes)] == ["stuck", blocked.code, "volume_stalled"]
+    assert not re.search("rival|secret", repr(found))
+
+
 def test_kubernetes_overrides_the_outdated_labels_of_a_volume() -> None:
     claims = [kube.Claim(namespace="new", name="owner", phase="Bound", path="/a")]
     state = cluster(kubernetes=kube.Kubernetes(claims=claims))

@@ -69,6 +69,13 @@ class Pool:
         await self.term.garbage_collector.run_once()
         return sorted(each.original_path[1:] for each in self.tables.trashed() if each.status != DELETING)
 
+    async def blocked_at(self, full: float) -> list[str]:
+        """Fill this fraction of a disk, and return the volumes that get no more space on it."""
+        self.cluster.disks[0].used = int(self.cluster.disks[0].capacity * full)
+        await self.cluster.beats()
+        await self.term.meter.run_once()
+        return sorted(self.tables.entries[each].name for each in self.term.context.space_reserve.volumes)
+
     @property
     def charged(self) -> float:
         return self.term.context.provisioned_bytes("default") / GiB
@@ -411,6 +418,78 @@ async def test_end_of_a_disk_is_denied_to_the_volumes_that_take_promised_space(p
         assert reserve == (tuple(map(pool.id, expected)), (disk.id,) if expected else ())
         reasons = [each for each in health.evaluate(pool.term.context) if each.code == "snapshots_block_writes"]
         assert [each.volume_ids for each in reasons] == [reserve.volumes] * len(expected)
+
+
+async def test_clone_that_overwrites_its_deleted_source_is_blocked_instead_of_its_neighbour(pool: Pool) -> None:
+    for name, size in (("a-old", 60), ("b-data", 35)):
+        await pool.create(name, size, size)
+        await pool.snapshot(name)
+        await pool.stores(name, size)
+    await pool.stores("b-data", 35, held=1)
+    (snapshot,) = pool.term.snapshots.select([pool.id("a-old")])
+    await pool.delete("a-old")
+    await pool.clone("a-old", snapshot.sn, "a-new")
+    await pool.stores("a-new", 20, unshared=20, a_old=40)
+    assert await pool.blocked_at(0.95) == ["a-new"]
+
+
+async def test_protected_trash_does_not_hide_that_promised_space_is_taken(pool: Pool) -> None:
+    await pool.create("a-trash", 10, 10)
+    await pool.delete("a-trash")
+    await pool.create("a-data", 30, 30)
+    await pool.create("b-data", 60, 45)
+    await pool.snapshot("a-data")
+    await pool.stores("a-data", 30, held=10)
+    assert await pool.blocked_at(0.95) == ["a-data"]
+
+
+async def test_no_write_waits_for_space_that_the_trash_will_give_up(pool: Pool) -> None:
+    await pool.create("b-trash", 30, 30)
+    await pool.delete("b-trash")
+    await pool.create("a-data", 30, 30)
+    await pool.create("b-data", 40, 0)
+    await pool.snapshot("a-data")
+    await pool.stores("a-data", 30, held=35)
+    assert await pool.blocked_at(0.95) == []
+    assert await pool.blocked_at(0.99) == ["a-data"]
+
+
+async def test_clone_in_the_trash_does_not_keep_its_source_blocked(pool: Pool) -> None:
+    pool.term.context.config = pool.term.context.config.model_copy(update={"over_provisioning": 2})
+    await pool.create("a-data", 30, 30)
+    await pool.create("b-data", 90, 60)
+    await pool.clone("a-data", 0, "a-copy")
+    await pool.stores("a-data", 30, held=5)
+    assert await pool.blocked_at(0.95) == ["a-data"]
+    await pool.delete("a-copy")
+    assert await pool.blocked_at(0.95) == []
+
+
+async def test_writes_resume_soon_on_large_disks(pool: Pool) -> None:
+    await pool.create("a-data", 90, 90)
+    snapshot = await pool.snapshot("a-data")
+    await pool.stores("a-data", 90, held=20)
+    pool.tables.chunks_on[pool.cluster.disks[0].id] += 15 * TiB // CHUNK_SIZE
+    assert await pool.blocked_at(0.95) == ["a-data"]
+    await pool.delete_snapshot(snapshot)
+    pool.cluster.usage[pool.id("a-data")] = VolumeUsage(90 * GiB, 90 * GiB)
+    await pool.cluster.beats(30)
+    assert await pool.blocked_at(0.95) == []
+
+
+@pytest.mark.parametrize(("cause", "left"), [("no quorum", ["a-new", "a-old"]), ("slow removal", ["a-new"])])
+async def test_full_disk_purges_no_more_while_that_cannot_help(pool: Pool, cause: str, left: list[str]) -> None:
+    for name in ("a-old", "a-new"):
+        await pool.create(name, 20, 20)
+        await pool.delete(name)
+    full, *others = pool.cluster.disks
+    full.state = replace(full.state, disk=DiskState.FULL)
+    for disk in others:
+        disk.up = cause != "no quorum"
+    for _ in range(3):
+        await pool.cluster.beats(10)
+        await pool.term.garbage_collector.relieve_full_disks()
+    assert await pool.trash() == left
 
 
 async def test_volumes_are_measured_early_when_a_disk_fills_quickly(pool: Pool) -> None:

@@ -17,6 +17,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.view import trash
 from curve_storage.mds.view.ledger import Need, tenant_of
 from curve_storage.mds.view.space_reserve import RESERVED_ABOVE, SpaceReserve, choose_volumes
 from curve_storage.telemetry.claims import CLAIM_LABEL
@@ -76,22 +77,36 @@ class SpaceMeter:
             is_complete = await self.measure_all()
             if is_complete or now - context.monitor.started >= _MEASURE_EVERY_SECONDS:
                 self._last_measurement = now
-        self._update_reserve({disk for disk, (size, used) in disks.items() if used > RESERVED_ABOVE * size})
+        self._update_reserve({disk: used / size for disk, (size, used) in disks.items() if size})
 
-    def _update_reserve(self, nearly_full: set[int]) -> None:
+    def _update_reserve(self, used_fractions: dict[int, float]) -> None:
         context, ledger = self._context, self._context.ledger
-        pools = (pool for pool in context.block_pools() if not nearly_full.isdisjoint(context.members_of_pool(pool)))
+        nearly_full: defaultdict[str, set[int]] = defaultdict(set)
+        for pool in context.block_pools():
+            for disk in context.members_of_pool(pool):
+                if used_fractions.get(disk, 0) > RESERVED_ABOVE:
+                    nearly_full[pool.poolset].add(disk)
         volumes: list[int] = []
-        for poolset in sorted({pool.poolset for pool in pools}):
-            totals = ledger.totals(poolset)
-            missing = totals.charged - totals.reclaimable - context.installed_capacity(poolset)
-            volumes += choose_volumes(ledger.excess_over_size(poolset), missing)
-        context.space_reserve = SpaceReserve(tuple(volumes), tuple(sorted(nearly_full)) if volumes else ())
+        reserved: set[int] = set()
+        for poolset, disks in sorted(nearly_full.items()):
+            capacity, charged = context.installed_capacity(poolset), ledger.totals(poolset).charged
+            if not 0 < capacity < charged or not (excess := ledger.excess_over_size(poolset)):
+                continue
+            # The trash that a full disk purges is as good as free space, but the tenants' shares are not.
+            _, purgeable = trash.choose_to_purge(ledger, poolset, capacity, charged)
+            limit = min(RESERVED_ABOVE + purgeable / capacity, 1 - trash.MIN_FREE_FRACTION)
+            short = {disk for disk in disks if used_fractions[disk] > limit}
+            if short and (chosen := choose_volumes(excess, charged - purgeable - capacity)):
+                volumes += chosen
+                reserved |= short
+        context.space_reserve = SpaceReserve(tuple(volumes), tuple(sorted(reserved)))
 
     def _interval(self) -> float:
         """Return the seconds between two measurements of all volumes."""
         context, tables = self._context, self._tables
-        if any(context.ledger.totals(pool.poolset).estimates for pool in context.block_pools()):
+        has_estimates = any(context.ledger.totals(pool.poolset).estimates for pool in context.block_pools())
+        # In both cases, requests may be waiting for the next measurement.
+        if has_estimates or context.space_reserve.volumes:
             return _MEASURE_EVERY_SECONDS
         on_one_disk = max(tables.chunks_on.values(), default=0) * CHUNK_SIZE / _BYTES_PER_DISK_AND_INTERVAL
         in_cluster = sum(tables.chunks_in.values()) * CHUNK_SIZE / _BYTES_PER_INTERVAL

@@ -42,7 +42,8 @@ class Account(NamedTuple):
         shared: What a volume that is not deleted reads from other volumes, by their IDs.
         limit: What a volume that is not deleted may hold.
         kept: What a deleted volume has been measured to store for snapshots and clones that are in use.
-        excess: By how much a volume that is not deleted and its snapshots store more than its size.
+        excess: By how much a volume that is not deleted and its snapshots store more than its size, not counting what
+            only the trash needs. It is negative if they store less.
         is_estimate: It is deleted and charged for all its segments, because its measurement is outstanding.
     """
 
@@ -146,9 +147,21 @@ class SpaceLedger:
         return {each: self._accounts[each] for each in self._reclaimable if self._accounts[each].poolset == poolset}
 
     def excess_over_size(self, poolset: str) -> dict[int, int]:
-        """Return by how many bytes volumes that are not deleted store more than their size, by volume ID."""
+        """Return by how many bytes volumes that are not deleted store more than their size, by volume ID.
+
+        A deleted volume counts with the tenant's clone that has taken its place, whose writes increase its charge.
+        """
         self.refresh()
-        return {each: excess for each, excess in self._excess.items() if self._accounts[each].poolset == poolset}
+        accounts = self._accounts
+        found = dict(self._excess)
+        for volume, readers in self._readers.items():
+            if (source := accounts.get(volume)) is not None and source.kept:
+                inherited, clone = max((size, each) for each, size in readers.items())
+                if accounts[clone].tenant == source.tenant and not self._awaits_measurement(
+                    self._tables.entries[clone]
+                ):
+                    found[clone] = found.get(clone, accounts[clone].excess) + inherited + source.kept
+        return {each: excess for each, excess in found.items() if excess > 0 and accounts[each].poolset == poolset}
 
     def purged_with(self, volume: int) -> set[int]:
         """Return the deleted volumes to purge in order to reclaim a volume's space: itself and its clones."""
@@ -238,7 +251,7 @@ class SpaceLedger:
             self._accounts[volume] = new
             if new.reclaimable and not new.is_estimate:
                 self._reclaimable.add(volume)
-            if new.excess:
+            if new.excess > 0:
                 self._excess[volume] = new.excess
             self._book(new, 1)
             for source, size in new.shared.items():
@@ -271,7 +284,7 @@ class SpaceLedger:
                 reclaimable = usage.held
             elif snapshot_need is Need.NONE and any(self._clones_of(entry.id)):
                 charged = entry.size
-            shared, excess = self._shared(entry), max(0, min(usage.stored, charged) - entry.size)
+            shared, excess = self._shared(entry), min(usage.stored, charged - reclaimable) - entry.size
         elif (restore_findings.TRASHED, entry.id) in self._tables.findings:
             charged = usage.stored
         elif snapshot_need is Need.IN_USE:

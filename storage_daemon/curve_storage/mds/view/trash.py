@@ -10,6 +10,8 @@ from curve_storage.mds.view.ledger import Need, SpaceLedger
 from curve_storage.snapshot_space import trash_share
 from curve_storage.units import TiB
 
+MIN_FREE_FRACTION = 0.02
+"""With less than this fraction of a disk free, the trash that exceeds the tenants' shares is purged."""
 _MIN_SEGMENTS_BYTES = TiB
 """The lowest limit on the total size of the segments in the trash of a poolset."""
 

@@ -31,7 +31,6 @@ CHUNKS_PER_CALL = 10_000
 FULL_DISK_INTERVAL = 10.0
 """Seconds between two purges for full disks, so that heartbeats report the freed space before the next one."""
 SEGMENT_LIMIT_INTERVAL = 30.0
-_MIN_FREE_FRACTION = 0.02
 
 
 class VolumeGarbageCollector:
@@ -64,8 +63,13 @@ class VolumeGarbageCollector:
             full = [disk for disk in context.members_of_pool(pool) if self._is_about_to_be_full(disk)]
             if not full:
                 continue
-            copysets = {key for disk in full for key in tables.copysets_of[disk]}
-            wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * _MIN_FREE_FRACTION)
+            # A copyset without a quorum cannot delete anything.
+            copysets = {key for disk in full for key in tables.copysets_of[disk] if self._is_available(key)}
+            # The disks do not show yet what the removals in progress will free.
+            removing = {each.id for each in tables.deleting() if tables.is_removable(each)} - self.blocked.keys()
+            if self._have_data_in(copysets, removing):
+                continue
+            wanted = int(sum(context.disk_usage(disk)[0] for disk in full) * trash.MIN_FREE_FRACTION)
             capacity, helps = context.installed_capacity(pool.poolset), partial(self._have_data_in, copysets)
             context.purge_early(
                 trash.choose_to_purge(context.ledger, pool.poolset, capacity, wanted, may_purge=helps)[0]
@@ -85,7 +89,13 @@ class VolumeGarbageCollector:
         state = context.monitor.servers.get(disk)
         if state is None or context.monitor.online(disk, context.clock.monotonic()) is not OnlineState.ONLINE:
             return False
-        return state.beat.disk is DiskState.FULL or state.beat.used > state.beat.capacity * (1 - _MIN_FREE_FRACTION)
+        return state.beat.disk is DiskState.FULL or state.beat.used > state.beat.capacity * (
+            1 - trash.MIN_FREE_FRACTION
+        )
+
+    def _is_available(self, key: CopysetKey) -> bool:
+        context = self._context
+        return context.monitor.is_available(context.tables.copysets[key], context.clock.monotonic())
 
     def _have_data_in(self, copysets: set[CopysetKey], volumes: set[int]) -> bool:
         return any(not copysets.isdisjoint(self._context.tables.segments_of(each).copysets()) for each in volumes)
