@@ -19,9 +19,10 @@ from curve_storage.fs.protocol.model import MAX_INT64, SpaceUsage
 from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.directories import Remove
+from curve_storage.fs.protocol.requests.sessions import RenewMaintenance
 from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginCapture, EndCapture
 from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, ReportStore
-from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash
+from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash, SetTrashRetention
 from curve_storage.fs.snapshots import capture, restore
 from curve_storage.fs.snapshots.restore import Target
 from curve_storage.telemetry.claims import labels_for
@@ -149,6 +150,13 @@ async def report_room(trees: Trees, percent: int) -> None:
     trees.files._budgets._budgets.clear()
 
 
+async def collect_deleted_files(trees: Trees) -> None:
+    for _ in range(trees.partitions()[0].state.retention_ms // 5000 + 20):
+        trees.world.wait(5)
+        await trees.worker.do(RenewMaintenance())
+    await trees.collect()
+
+
 async def refused(trees: Trees) -> list[int]:
     return [each.quota_dir for each in (await trees.worker.ask(GetSpace())).directories if each.refused]
 
@@ -164,6 +172,7 @@ async def test_nearly_full_store_refuses_only_the_claim_that_exceeds_its_size_wi
         await capture.create(trees.session, name, name)
     if change == "delete":
         await trees.metadata.execute(claim := await trees.ino("a"), Remove(claim, b"file", False, 1))
+        await collect_deleted_files(trees)
     await trees.write("a/file", BLOCK if change == "overwrite a part" else 2 * BLOCK)
     await report_room(trees, 16)
     assert not await refused(trees) and (await trees.worker.ask(GetWriteBudget(await trees.ino("a")))).bytes
@@ -184,6 +193,25 @@ async def test_nearly_full_store_refuses_only_the_claim_that_exceeds_its_size_wi
     await trees.delete_snapshot("a")
     await trees.collect()
     await report_room(trees, 5)
+    await trees.write("a/file")
+
+
+async def test_nearly_full_store_does_not_refuse_a_claim_for_deleted_files_that_no_snapshot_has(trees: Trees) -> None:
+    await trees.write("a/file")
+    await capture.create(trees.session, "s", "a")
+    await trees.write("a/scratch")
+    await trees.metadata.execute(claim := await trees.ino("a"), Remove(claim, b"scratch", False, 1))
+    await trees.write("a/scratch")
+    await report_room(trees, 14)
+    await trees.write("a/scratch")
+
+
+async def test_nearly_full_store_does_not_refuse_the_source_of_a_clone_that_has_no_snapshots(trees: Trees) -> None:
+    await trees.write("a/file", 2 * BLOCK)
+    await restore.clone(trees.session, "a", Target("clone"))
+    await trees.write("a/file")
+    await compact_and_collect(trees)
+    await report_room(trees, 14)
     await trees.write("a/file")
 
 
@@ -266,13 +294,14 @@ async def test_clones_in_the_trash_do_not_keep_data_that_nothing_can_read(trees:
     assert not trees.worker.objects()
 
 
-async def test_deleted_clones_use_up_a_share_only_with_data_that_purging_them_can_free(trees: Trees) -> None:
-    async def trash_in_a_full_store() -> list[bytes]:
-        await trees.collect()
-        await trees.worker.do(ReportStore(15 * BLOCK, 0, 15 * BLOCK))
-        await trees.worker.do(ExpireTrash())
-        return [each.name for each in (await trees.worker.ask(ListTrash())).entries]
+async def trash_in_a_full_store(trees: Trees) -> list[bytes]:
+    await trees.collect()
+    await trees.worker.do(ReportStore(15 * BLOCK, 0, 15 * BLOCK))
+    await trees.worker.do(ExpireTrash())
+    return [each.name for each in (await trees.worker.ask(ListTrash())).entries]
 
+
+async def test_deleted_clones_use_up_a_share_only_with_data_that_purging_them_can_free(trees: Trees) -> None:
     await add_claim(trees, "real")
     for path in ("a/file", "real/file"):
         await trees.write(path)
@@ -281,9 +310,34 @@ async def test_deleted_clones_use_up_a_share_only_with_data_that_purging_them_ca
         await restore.clone(trees.session, "a", Target(name))
         await set_labels(trees, name, labels_for("shop", name, name))
         await trees.delete_claim(name, to_trash=True)
-    assert await trash_in_a_full_store() == [b"real", b"b", b"c"]
+    assert await trash_in_a_full_store(trees) == [b"real", b"b", b"c"]
     await trees.truncate("a/file")
-    assert b"real" not in await trash_in_a_full_store()
+    assert b"real" not in await trash_in_a_full_store(trees)
+
+
+@pytest.mark.parametrize("deleted", [b"a", b"file"])
+async def test_trash_uses_up_no_share_with_data_that_a_snapshot_keeps(trees: Trees, deleted: bytes) -> None:
+    await trees.worker.do(SetTrashRetention(3600))
+    await add_claim(trees, "real")
+    await trees.write("real/file")
+    await trees.delete_claim("real", to_trash=True)
+    await trees.write("a/file", 2 * BLOCK)
+    await capture.create(trees.session, "s", "a")
+    if deleted == b"a":
+        await trees.delete_claim("a", to_trash=True)
+    else:
+        await trees.metadata.execute(claim := await trees.ino("a"), Remove(claim, deleted, False, 1))
+    assert await trash_in_a_full_store(trees) == [b"real", deleted]
+    await trees.delete_snapshot("s")
+    assert deleted not in await trash_in_a_full_store(trees)
+
+
+async def test_source_and_clone_that_are_both_in_the_trash_give_way(trees: Trees) -> None:
+    await trees.write("a/file", 2 * BLOCK)
+    await restore.clone(trees.session, "a", Target("clone"))
+    for name in ("a", "clone"):
+        await trees.delete_claim(name, to_trash=True)
+    assert [await trash_in_a_full_store(trees) for _ in range(2)] == [[b"clone"], []]
 
 
 async def test_snapshots_do_not_copy_small_files_and_hold_those_that_change(trees: Trees) -> None:

@@ -259,10 +259,12 @@ def small_file_limit(quota: int) -> int:
 
 def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, store_room: int) -> bool:
     """Return whether the store is nearly full, and a quota directory takes more than its quota because of snapshots."""
-    if not (usage.held or usage.shared) or store_room >= _room_when_nearly_full(_load(partition)):
+    # What a directory shares only with clones fits into the sizes of those.
+    if not usage.snapshot_metadata or store_room >= _room_when_nearly_full(_load(partition)):
         return False
-    # Overwritten and deleted data cannot be freed if it lies in shared slices.
-    unfreeable = min(usage.hidden + usage.unlinked + usage.trash, usage.shared + usage.borrowed)
+    # Overwritten data and trash cannot be freed if they lie in shared slices. Deleted files do not count, because the
+    # worker collects them before they take much of the free space, and then those that snapshots have are held.
+    unfreeable = min(usage.hidden + usage.trash, usage.shared + usage.borrowed)
     return 0 < _quota_of(partition, ino) < usage.live - usage.borrowed + usage.held + unfreeable
 
 

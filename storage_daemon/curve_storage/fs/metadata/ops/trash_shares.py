@@ -18,7 +18,7 @@ import msgspec
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import other_partitions, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
-from curve_storage.fs.protocol.model import METADATA_BYTES_PER_FILE, QuotaDirectory, TenantTrash, TrashEntry
+from curve_storage.fs.protocol.model import METADATA_BYTES_PER_FILE, QuotaDirectory, SpaceUsage, TenantTrash, TrashEntry
 from curve_storage.snapshot_space import trash_share
 from curve_storage.telemetry import claims
 from curve_storage.units import GiB
@@ -63,22 +63,32 @@ def tenant_of(ino: int, quota_dir: QuotaDirectory | None) -> str:
 
 
 def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
+    """Return each tenant's trash, without the data that is certain to remain when all trash is purged."""
     found: defaultdict[str, LocalTrash] = defaultdict(LocalTrash)
-    if partition.space().trash:
-        for key, value in partition.scan(keys.key(keys.SPACE, 0), keys.prefix_end(keys.SPACE)):
-            if size := decode_space(value).trash:
-                (ino,) = keys.unpack(key, 1)
-                trash = found[tenant_of(ino, partition.get_quota_dir(ino))]
-                trash.bytes += size
-                trash.with_files.append(ino)
-    lent = partition.space().lent
-    for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR):
+    total = partition.space()
+    deleted = [(each, partition.space(each.ino)) for each in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR)]
+    with_files = partition.scan(keys.key(keys.SPACE, 0), keys.prefix_end(keys.SPACE)) if total.trash else []
+    usages = [(key, decode_space(value)) for key, value in with_files]
+    borrowed = sum(usage.borrowed for _, usage in deleted) + sum(min(each.borrowed, each.trash) for _, each in usages)
+    for key, usage in usages:
+        if size := _freeable(usage.trash, usage, borrowed):
+            (ino,) = keys.unpack(key, 1)
+            trash = found[tenant_of(ino, partition.get_quota_dir(ino))]
+            trash.bytes += size
+            trash.with_files.append(ino)
+    for entry, usage in deleted:
         # Purging a clone frees nothing that its source still has. At most `lent` bytes are kept for clones alone.
-        if size := max(0, entry.size - max(0, partition.space(entry.ino).borrowed - lent)):
+        if size := max(0, _freeable(entry.size, usage, borrowed) - max(0, usage.borrowed - total.lent)):
             trash = found[tenant_of(entry.ino, partition.get_quota_dir(entry.ino))]
             trash.bytes += size
             trash.quota_dirs.append(msgspec.structs.replace(entry, size=size))
     return dict(found)
+
+
+def _freeable(size: int, usage: SpaceUsage, borrowed_by_trash: int) -> int:
+    """Return how many of `size` bytes in a quota directory's files may be in no snapshot or existing clone."""
+    in_files = usage.live + usage.hidden + usage.trash + usage.unlinked
+    return max(0, min(size, in_files - max(0, usage.shared - borrowed_by_trash)))
 
 
 def report(partition: Partition) -> dict[str, TenantTrash]:
