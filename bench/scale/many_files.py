@@ -64,7 +64,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def generate(database: KvStore, filesystem: int, files: int, objects: Path) -> None:
     """Add files to the empty quota directory `large`, and write their objects to the store's directory."""
-    checksums, inline = encode_checksums(_DATA), encode(Slice(0, len(_DATA), data=_DATA))
+    checksums, inline = encode_checksums(_DATA), Slice(0, len(_DATA), data=_DATA)
     for first in range(0, files, _FILES_PER_DIRECTORY):
         partition, count = Partition(database, filesystem, 0), min(_FILES_PER_DIRECTORY, files - first)
         top = get_by_name(partition, b"large").ino
@@ -76,12 +76,13 @@ def generate(database: KvStore, filesystem: int, files: int, objects: Path) -> N
             inode.ino, content = partition.allocate_ino(0), inline
             if not number % _FILES_PER_OBJECT:
                 stored = SliceObjects(1 + number // _FILES_PER_SESSION, number, checksums)
-                path, content = objects / stored.name(inode.ino, 0), encode(Slice(0, len(_DATA), stored))
+                path, content = objects / stored.name(inode.ino, 0), Slice(0, len(_DATA), stored)
                 if not number % _FILES_PER_SESSION:
                     path.parent.mkdir()
                 path.write_bytes(_DATA)
             partition.put(keys.key(keys.INODE, inode.ino), encode(inode))
-            partition.put(keys.key(keys.SLICE, inode.ino, 0, 1), content)
+            partition.put(keys.key(keys.SLICE, inode.ino, 0, 1), encode(content))
+            partition.space_change(top).slice_records += content.record_bytes
             partition.space_change(top).small += len(_DATA) if content is inline else 0
             directories.store_entry(partition, parent, b"file-%08x" % (number * 0x9E3779B1 % (1 << 32)), inode.ino)
         parent.entries = count

@@ -257,14 +257,14 @@ class MdsContext:
         """Return the bytes that are charged to the volumes of a poolset or reserved for requests in progress."""
         return self.ledger.totals(poolset).charged + self.reserved_bytes.get(poolset, 0)
 
-    def unprovisioned_bytes(self, poolset: str) -> int:
+    def unprovisioned_bytes(self, poolset: str, *, with_offline: bool = False) -> int:
         """Return the bytes that can still be provisioned if the trash gives way.
 
         Raises:
             FailedPrecondition: The poolset has no pool.
         """
         return capacity.unprovisioned_bytes(
-            capacity=self.poolset_capacity(poolset),
+            capacity=self.installed_capacity(poolset) if with_offline else self.poolset_capacity(poolset),
             provisioned=self.provisioned_bytes(poolset) - self.ledger.totals(poolset).reclaimable,
             over_provisioning=self.config.over_provisioning,
         )

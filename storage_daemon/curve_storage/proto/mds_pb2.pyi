@@ -1707,21 +1707,29 @@ class Poolset(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     LEFT_FIELD_NUMBER: _builtins.int
     LARGEST_VOLUME_FIELD_NUMBER: _builtins.int
+    OFFLINE_FIELD_NUMBER: _builtins.int
+    LEFT_WITH_OFFLINE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     left: _builtins.int
     """The bytes that can still be provisioned to volumes."""
     largest_volume: _builtins.int
     """The largest size of a new volume, or 0 if none can be created."""
+    offline: _builtins.int
+    """The usable capacity that is missing because disks are offline."""
+    left_with_offline: _builtins.int
+    """What `left` is once those disks are back."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         left: _builtins.int = ...,
         largest_volume: _builtins.int = ...,
+        offline: _builtins.int = ...,
+        left_with_offline: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["largest_volume", b"largest_volume", "left", b"left", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["largest_volume", b"largest_volume", "left", b"left", "left_with_offline", b"left_with_offline", "name", b"name", "offline", b"offline"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

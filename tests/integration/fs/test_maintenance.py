@@ -10,6 +10,7 @@ import sqlite3
 from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -68,7 +69,8 @@ def test_worker_frees_space_while_nothing_is_mounted(files: FsPlayground, mounte
         files.host("UnmountFilesystem", pb.UnmountRequest(path=str(path)))
     assert stored_bytes(mounted) > 30 * size
     files.heal()
-    until(lambda: files.on_cluster(lambda cluster: space.report(cluster, mounted.name)).usage == SpaceUsage(live=size))
+    expected = SpaceUsage(live=size, slice_records=ANY)
+    until(lambda: files.on_cluster(lambda cluster: space.report(cluster, mounted.name)).usage == expected)
     assert stored_bytes(mounted) == size
     assert files.worker_metric("curve_fs_rewritten_bytes_total", filesystem=mounted.name) == size
 

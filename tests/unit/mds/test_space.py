@@ -10,6 +10,7 @@ import pytest
 
 from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolsetFull, SnapshotSpaceFull, Unavailable
 from curve_storage.mds import health
+from curve_storage.mds.api import convert
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, SnapshotRecord
@@ -267,6 +268,17 @@ async def test_empty_clones_do_not_pile_up_in_the_trash(pool: Pool, monkeypatch:
         await pool.delete(f"a-{run}")
     await pool.term.garbage_collector.limit_trashed_segments()
     assert set(await pool.trash()) == {"a-real", "b-empty", *(f"a-{run}" for run in range(2, 200))}
+
+
+async def test_poolset_reports_the_space_that_returns_after_an_outage(pool: Pool) -> None:
+    await pool.create("a-data", 10, 1)
+    (before,) = convert.poolsets(pool.term.context)
+    for disk in pool.cluster.disks[1:]:
+        disk.up = False
+    await pool.cluster.beats(3600)
+    (during,) = convert.poolsets(pool.term.context)
+    assert (before.offline, during.offline) == (0, 100 * GiB)
+    assert (during.left, during.left_with_offline) == (0, before.left)
 
 
 @pytest.mark.parametrize("cause", ["segments", "full disk"])

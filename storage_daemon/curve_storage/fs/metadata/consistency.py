@@ -36,6 +36,7 @@ from curve_storage.fs.protocol.model import (
     Slice,
     SpaceUsage,
     is_valid_preallocation,
+    long_name_bytes,
     overlap,
 )
 
@@ -176,6 +177,8 @@ class _ConsistencyCheck:
             yield ino, f"the directory entry {name!r} is missing from the listing index"
         parent, child = _read_inode(self._partition, ino), _read_inode(self._partition, entry.ino)
         is_referral = ino == ROOT_INO and self._partition.is_referral(entry.ino)
+        if parent is not None and parent.quota_dir:
+            self._space[parent.quota_dir].metadata += long_name_bytes(name)
         if (above := self._index_of(ino)) is not None:
             self._entries[above] += 1
             self._directories[above] += is_referral or (child is not None and child.is_directory)
@@ -227,6 +230,7 @@ class _ConsistencyCheck:
         else:
             self._trash_links[entry.ino] += 1
             self._space[entry.quota_dir].trash_entries += 1
+            self._space[entry.quota_dir].metadata += long_name_bytes(entry.name) if entry.quota_dir else 0
         # The inodes of a deleted quota directory may be removed before their trash entries are.
         being_removed = entry.quota_dir and self._partition.get_quota_dir(entry.quota_dir) is None
         if self._index_of(entry.ino) is None and not being_removed:
@@ -308,10 +312,13 @@ class _ConsistencyCheck:
             yield keys.unpack(key, 1)[0], f"the inode number {ino} belongs to another inode or will be assigned again"
             return
         self._space[inode.quota_dir].add(inode.space)
+        being_removed = partition.is_in_deleted_quota_dir(inode)
         if not (inode.links or inode.trash_links) and ino not in self._unlinked:
             yield ino, "the inode has no links but is not queued for removal"
+        for _, encoded in iter_pairs(partition, keys.key(keys.SLICE, ino)) if being_removed else ():
+            self._space[inode.quota_dir].slice_records += slices.decode_slice(encoded).record_bytes
         # The counters of an inode are not maintained while its deleted quota directory is being removed.
-        if partition.is_in_deleted_quota_dir(inode):
+        if being_removed:
             if inode.links and not self._names[at] and partition.get(keys.key(keys.DELETED_DIR, ino)) is None:
                 yield ino, "the inode's quota directory was deleted, but the inode is not queued for removal"
             return
@@ -337,6 +344,7 @@ class _ConsistencyCheck:
         stored = in_preallocated = 0
         for place, encoded in iter_pairs(partition, keys.key(keys.SLICE, ino)):
             (_, chunk, seq), file_slice = keys.unpack(place, 3), slices.decode_slice(encoded)
+            self._space[inode.quota_dir].slice_records += file_slice.record_bytes
             if not file_slice.is_hole:
                 stored += file_slice.length
                 in_preallocated += overlap(inode.preallocated, file_slice.offset, file_slice.end)

@@ -32,7 +32,7 @@ IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.SNAPSHOT_PAGE: snapshot_pages.decode, keys.SHARED: sharing.decode, keys.RESTORE: restores.decode,
     keys.TRASH: trash_entries.decode, keys.TRASH_INDEX: bytes, keys.TRASHED_QUOTA_DIR: trash_entries.decode,
     keys.TRASH_NAME: bytes, keys.OLD_VERSION: bytes, keys.PURGED: trash_entries.decode,
-    keys.REMOVED_QUOTA_DIR: decode_quota_dir, keys.UNLINKED_INDEX: bytes,
+    keys.REMOVED_QUOTA_DIR: decode_quota_dir, keys.UNLINKED_INDEX: bytes, keys.CLONE: bytes,
 }  # fmt: skip
 """The kinds of keys that are imported, each with a decoder that validates its values.
 

@@ -25,6 +25,7 @@ its arguments:
     T                          the store table, unless the file system has only ever had one store
     q ino                      a quota directory
     O ino                      a quota directory that is gone, for as long as space is charged to it
+    K source clone             the index of the existing quota directories that were cloned or restored from another
     A partition position       in partition 0, the index of the referrals to other partitions: the name
     B name                     in another partition, the ticket of a referral that it has accepted
     C                          the totals of the other partitions
@@ -74,6 +75,7 @@ UNLINKED_INDEX: Final = b"W"
 GARBAGE: Final = b"g"
 QUOTA_DIR: Final = b"q"
 REMOVED_QUOTA_DIR: Final = b"O"
+CLONE: Final = b"K"
 REFERRAL: Final = b"A"
 ACCEPTED_NAME: Final = b"B"
 OTHER_PARTITIONS: Final = b"C"

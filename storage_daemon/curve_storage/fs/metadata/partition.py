@@ -21,6 +21,7 @@ from curve_storage.fs.protocol.model import (
     QuotaDirectory,
     QuotaUsage,
     SpaceUsage,
+    long_name_bytes,
 )
 from curve_storage.fs.protocol.requests.base import LeaseConflict, Reply, Request, RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import reply_type
@@ -353,9 +354,15 @@ class Partition:
         """Return what this request adds to the space usage of a quota directory, for the caller to modify."""
         return self.space_changes.setdefault(quota_dir, SpaceUsage())
 
+    def count_name(self, quota_dir: int, name: bytes, sign: int) -> None:
+        """Add a long name to the space usage of a quota directory, or subtract it if `sign` is -1."""
+        if quota_dir and (size := long_name_bytes(name)):
+            self.space_change(quota_dir).metadata += sign * size
+
     def _count_space(self, inode: Inode, *, deleted: bool) -> None:
         """Add the change in an inode's space usage to `space_changes`. A deleted inode uses no space."""
-        if inode.last_slice_seq or inode.xattr_bytes or inode.target or self.removes_xattrs:
+        has_content = inode.last_slice_seq > 0 or inode.version > 0 or len(inode.preallocated) > 0
+        if has_content or inode.xattr_bytes or inode.target or self.removes_xattrs:
             change = self.space_change(inode.quota_dir)
             if not deleted:
                 change.add(inode.space)

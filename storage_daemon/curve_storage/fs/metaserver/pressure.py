@@ -6,11 +6,13 @@ of their Raft frames.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
+from curve_storage.errors import CurveError
+from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops.trash_shares import metaserver_bytes
-from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.metadata.partition import KeyReader, Partition, decode_quota_dir
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.protocol.model import QuotaDirectory
 from curve_storage.fs.protocol.requests.attributes import SetXattr
@@ -22,6 +24,8 @@ from curve_storage.fs.protocol.requests.space import GetWriteBudget
 
 LACKS_HEADROOM: Final = 1
 """The lowest bit of a metaserver's notice. The bits above it are its `MetaStore.pressure`."""
+_MAX_EXAMINED: Final = 64
+"""A partition with this many quota directories counts as shared, even if they are in the trash."""
 
 
 def notice_of(store: MetaStore) -> int:
@@ -53,6 +57,40 @@ def find_exceeding(partition: Partition, request: object, limit: int) -> QuotaDi
         return None
     size = metaserver_bytes(partition, quota_dir) + partition.space(quota_dir.ino).snapshot_metadata
     return quota_dir if size > limit else None
+
+
+def is_fragmented(partition: Partition, quota_dir: int, limit: int) -> bool:
+    """Return whether the records of a directory's slices, to which every write adds, alone exceed `limit` bytes."""
+    return partition.space(quota_dir).slice_records > limit
+
+
+def has_neighbours(stores: Iterable[KeyReader], filesystem: int, quota_dir: int) -> bool:
+    """Return whether the replicas of a metaserver have any existing quota directory other than this one.
+
+    A replica that cannot be read, for example because it is being replaced, is assumed to have one.
+    """
+    try:
+        return _find_neighbour(stores, filesystem, quota_dir)
+    except CurveError:
+        return True
+
+
+def _find_neighbour(stores: Iterable[KeyReader], filesystem: int, quota_dir: int) -> bool:
+    for store in stores:
+        for prefix in _partition_prefixes(store):
+            found = store.scan(prefix + keys.QUOTA_DIR, prefix + keys.prefix_end(keys.QUOTA_DIR), _MAX_EXAMINED)
+            own = quota_dir if int.from_bytes(prefix[:4]) == filesystem else 0
+            directories = (decode_quota_dir(value) for _, value in found)
+            if len(found) == _MAX_EXAMINED or any(each.is_attached and each.ino != own for each in directories):
+                return True
+    return False
+
+
+def _partition_prefixes(store: KeyReader) -> Iterator[bytes]:
+    start = keys.prefix(1, 0)
+    while found := store.scan(start, b"\xff" * 9, 1):
+        yield (prefix := found[0][0][:8])
+        start = keys.prefix_end(prefix)
 
 
 def _growing_directory(partition: Partition, request: object) -> int:

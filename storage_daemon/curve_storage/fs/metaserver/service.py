@@ -161,7 +161,8 @@ class MetaService:
             return False
         limit = pressure.directory_limit(self._store.used, highest)
         found = self._machine(header.group).inspect(header, lambda each: pressure.find_exceeding(each, request, limit))
-        if found is None:
+        stores = (each.kv_store for each in self._groups.values())
+        if found is None or not pressure.has_neighbours(stores, header.filesystem, found.ino):
             return False
         if self._clock.monotonic() - self._warned_at > _WARNING_INTERVAL:
             self._warned, self._warned_at = set(), self._clock.monotonic()
@@ -176,6 +177,20 @@ class MetaService:
                 hint="Delete some of its files or snapshots, or free space on the disks of the metaservers",
             )
         return True
+
+    def _restrict_budget(self, header: RequestHeader, query: GetWriteBudget, reply: WriteBudgetReply) -> Reply:
+        """Return a write budget as far as the disks of the metaservers allow it."""
+        refusal = WriteBudgetReply(errno.ENOSPC, small_files=False)
+        if self._is_full(header.group):
+            return refusal
+        if self._exceeds_limit(header, query):
+            limit = pressure.directory_limit(self._store.used, self._pressure(header.group))
+            machine = self._machine(header.group)
+            if machine.inspect(header, lambda each: pressure.is_fragmented(each, query.quota_dir, limit)):
+                return refusal
+            # Its files stay writable, but their data must go to the object store.
+            reply.small_files, reply.inline_bytes = False, 0
+        return reply
 
     def _handle_command(self, request: Request) -> None:
         payload = bytes(request.payload)
@@ -247,11 +262,8 @@ class MetaService:
                 return
             if header.cached:
                 machine.cache_holders(header).on_answered(header, query, reply)
-            if isinstance(query, GetWriteBudget) and self._is_full(header.group):
-                reply = Reply(errno.ENOSPC)
-            if isinstance(reply, WriteBudgetReply) and self._exceeds_limit(header, query):
-                # Its files stay writable, but their data must go to the object store.
-                reply.small_files, reply.inline_bytes = False, 0
+            if isinstance(query, GetWriteBudget) and isinstance(reply, WriteBudgetReply):
+                reply = self._restrict_budget(header, query, reply)
             if isinstance(query, WatchLease):
                 self._watch(request, header, query)
                 return

@@ -15,6 +15,8 @@ from curve_storage.units import GiB
 
 GROW_BELOW_FREE: Final = 0.3
 """The share of free space below which the volume is extended."""
+_EXHAUSTED_BELOW_FREE: Final = 0.05
+"""The share of free space below which a store stops counting on disks that are offline."""
 _REFRESH_SECONDS: Final = 10.0
 """Seconds between queries for the poolset's free space, and between attempts after a failure."""
 _MDS_TIMEOUT: Final = 10.0
@@ -22,14 +24,27 @@ _MDS_TIMEOUT: Final = 10.0
 log = logs.get("objectserver")
 
 
-def reachable_size(size: int, max_size: int, poolset: str, pools: pb.ListPoolsReply) -> int:
-    """Return the size in bytes to which a volume of `size` bytes can be extended now."""
-    unprovisioned = sum(each.left for each in pools.poolsets if each.name == poolset)
+def reachable_size(
+    size: int, max_size: int, poolset: str, pools: pb.ListPoolsReply, *, with_offline: bool = False
+) -> int:
+    """Return the size in bytes to which a volume of `size` bytes can be extended now, or once all disks are online."""
+    found = next((each for each in pools.poolsets if each.name == poolset), pb.Poolset())
+    unprovisioned = max(found.left, found.left_with_offline) if with_offline else found.left
     # An over-provisioned poolset promises more than its disks hold, and writes to full disks block instead of failing.
     unused = sum(
         each.capacity - each.used for each in pools.pools if each.poolset == poolset and each.kind != pb.POOL_KIND_META
     )
+    unused += found.offline if with_offline else 0
     return size + max(0, min(max_size - size, unprovisioned, unused)) // GiB * GiB
+
+
+def reported_limit(size: int, max_size: int, poolset: str, pools: pb.ListPoolsReply, space: StoreSpace) -> int:
+    """Return the size in bytes from which the shares of the trash and the end of the store are calculated.
+
+    An outage does not lower it, unless the store is about to refuse objects, for which the trash must give way.
+    """
+    with_offline = space.free >= space.total * _EXHAUSTED_BELOW_FREE
+    return reachable_size(size, max_size, poolset, pools, with_offline=with_offline)
 
 
 def next_size(size: int, limit: int, space: StoreSpace) -> int:
@@ -46,6 +61,7 @@ class VolumeGrowth:
         self._cluster = cluster
         self._max_size = max_size // GiB * GiB
         self._refresh_at = 0.0
+        self._reachable = self._max_size
         self._extensions = metrics.counter(
             "curve_objectserver_extensions_total", "Times this server extended the volume"
         )
@@ -61,12 +77,13 @@ class VolumeGrowth:
         mds, now = self._cluster.mds, self._cluster.clock.monotonic()
         try:
             size, space = volume.size, await objects.usable_space()
-            if now < self._refresh_at and next_size(size, objects.growth_limit, space) == size:
+            if now < self._refresh_at and next_size(size, min(self._reachable, objects.growth_limit), space) == size:
                 return
             self._refresh_at = now + _REFRESH_SECONDS
             pools = await mds.topology.ListPools(pb.Empty(), timeout=_MDS_TIMEOUT)
-            limit = reachable_size(size, self._max_size, poolset, pools)
-            if (target := next_size(size, limit, space)) > size:
+            self._reachable = reachable_size(size, self._max_size, poolset, pools)
+            limit = reported_limit(size, self._max_size, poolset, pools, space)
+            if (target := next_size(size, self._reachable, space)) > size:
                 request = pb.ExtendVolumeRequest(volume=pb.VolumeRef(id=volume.volume_id), size=target)
                 await mds.namespace.ExtendVolume(request, timeout=_MDS_TIMEOUT)
                 await volume.refresh()

@@ -70,12 +70,21 @@ DELETED_BYTES_ALLOWANCE: Final = 16 << 30
 DELETED_FILES_ALLOWANCE: Final = 4_000_000
 """The number of deleted inodes, beyond its quota, that a quota directory may have awaiting garbage collection."""
 METADATA_BYTES_PER_FILE: Final = 256
-"""The typical size on a metaserver of an inode with its directory entry and the record of one slice."""
+"""The typical size on a metaserver of an inode with its directory entry, if the name is not long."""
+_SHORT_NAME_LENGTH: Final = 32
+_SLICE_RECORD_BYTES: Final = 44
+_OBJECTS_RECORD_BYTES: Final = 20
+_RANGE_BYTES: Final = 12
 
 
 def partition_ino_of(ino: int) -> int:
     """Return the inode number that stands for the partition of an inode. For partition 0, that is ROOT_INO."""
     return ino >> INO_BITS << INO_BITS | ROOT_INO
+
+
+def long_name_bytes(name: bytes) -> int:
+    """Return what a name adds to METADATA_BYTES_PER_FILE. It is stored twice, in a directory and in the trash alike."""
+    return 2 * max(0, len(name) - _SHORT_NAME_LENGTH)
 
 
 def overlap(ranges: Ranges, start: int = 0, end: int = MAX_INT64) -> int:
@@ -107,8 +116,10 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         borrowed: The part of the files' data that another directory owns.
         lent: Data that the owner's files no longer have, and that only clones refer to.
         small: The part of the data that stays on the metaservers: small files, and inline data that snapshots hold.
-        metadata: Extended attributes, the targets of symbolic links, and the records of data shared with clones.
+        metadata: Extended attributes, long names, the targets of symbolic links, preallocated ranges, and the records
+            of data shared with clones.
         snapshot_metadata: The pages of snapshots, and the records of the data that they refer to.
+        slice_records: The records of the files' slices, without inline data.
     """
 
     live: int = 0
@@ -125,6 +136,7 @@ class SpaceUsage(msgspec.Struct, array_like=True):
     small: int = 0
     metadata: int = 0
     snapshot_metadata: int = 0
+    slice_records: int = 0
 
     @property
     def pending(self) -> int:
@@ -147,8 +159,8 @@ class SpaceUsage(msgspec.Struct, array_like=True):
 
     def allocated_bytes(self, files: int) -> int:
         """Return all charged bytes other than `held_bytes`, including the metadata of this many files."""
-        charged = self.total + self.metadata + self.snapshot_metadata + files * METADATA_BYTES_PER_FILE
-        return charged - self.held_bytes
+        charged = self.total + self.metadata + self.slice_records + self.snapshot_metadata
+        return charged + files * METADATA_BYTES_PER_FILE - self.held_bytes
 
     def add(self, other: SpaceUsage, sign: int = 1) -> None:
         """Add another usage to this one, or subtract it if `sign` is -1."""
@@ -166,6 +178,7 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         self.small += sign * other.small
         self.metadata += sign * other.metadata
         self.snapshot_metadata += sign * other.snapshot_metadata
+        self.slice_records += sign * other.slice_records
 
 
 class Inode(msgspec.Struct, array_like=True):
@@ -277,7 +290,7 @@ class Inode(msgspec.Struct, array_like=True):
     @property
     def space(self) -> SpaceUsage:
         """What the inode contributes to the space usage, apart from the counters that depend on individual slices."""
-        used, metadata = self.used_bytes, self.xattr_bytes + len(self.target)
+        used, metadata = self.used_bytes, self.xattr_bytes + len(self.target) + _RANGE_BYTES * len(self.preallocated)
         if self.links or self.open_unlinked:
             return SpaceUsage(live=used, hidden=self.stored_bytes - used, metadata=metadata)
         if self.trash_links:
@@ -353,6 +366,13 @@ class Slice(msgspec.Struct, array_like=True, frozen=True):
     @property
     def is_hole(self) -> bool:
         return self.objects is None and not self.data
+
+    @property
+    def record_bytes(self) -> int:
+        """The typical size on a metaserver of the slice's record with its key, without inline data."""
+        if self.objects is None:
+            return _SLICE_RECORD_BYTES
+        return _SLICE_RECORD_BYTES + _OBJECTS_RECORD_BYTES + len(self.objects.checksums)
 
     @property
     def is_temporarily_inline(self) -> bool:
@@ -440,6 +460,8 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     """Identifies its PVC and sets the limit for its snapshots; see `telemetry.claims` and `snapshot_space`."""
     filled_at: int = 0
     """The wall-clock time at which a restore or a clone began to fill it, or 0. Its files keep their original times."""
+    sources: list[int] = []
+    """The quota directories that owned its data when it was restored or cloned; see `fs.metadata.ops.heirs`."""
 
     @property
     def is_attached(self) -> bool:

@@ -24,7 +24,8 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, fo
         return
     name = directory.labels.get(claims.CLAIM_LABEL) or f"{filesystem}/{os.fsdecode(directory.name)}"
     if directory.usage.max_bytes:
-        snapshot_space.check_limit(name, space.held, directory.usage.max_bytes, directory.labels, for_backup=for_backup)
+        held = space.held if for_backup else space.held + space.inherited
+        snapshot_space.check_limit(name, held, directory.usage.max_bytes, directory.labels, for_backup=for_backup)
     if for_backup:
         return
     # Without this limit, deleting and recreating a PVC would reset its held bytes while its snapshots remain.

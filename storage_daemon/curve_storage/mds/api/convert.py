@@ -165,7 +165,13 @@ def poolsets(context: MdsContext) -> list[pb.Poolset]:
         left = context.unprovisioned_bytes(name)
         largest = min(left, config.max_volume_size) // config.volume_granularity * config.volume_granularity
         found.append(
-            pb.Poolset(name=name, left=left, largest_volume=largest if largest >= config.min_volume_size else 0)
+            pb.Poolset(
+                name=name,
+                left=left,
+                largest_volume=largest if largest >= config.min_volume_size else 0,
+                offline=max(0, context.installed_capacity(name) - context.poolset_capacity(name)),
+                left_with_offline=context.unprovisioned_bytes(name, with_offline=True),
+            )
         )
     return found
 

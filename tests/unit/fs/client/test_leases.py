@@ -76,7 +76,7 @@ async def test_space_usage_includes_all_entries_of_a_batch_or_none(mount: Mount,
     one.link.up.set()
     await one.behind.release_leases()
     assert Partition(world.engine, 1, 0).space() == (
-        SpaceUsage() if rejected else SpaceUsage(live=5, unlinked=3, small=8)
+        SpaceUsage() if rejected else SpaceUsage(live=5, unlinked=3, small=8, slice_records=88)
     )
 
 

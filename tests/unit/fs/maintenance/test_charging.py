@@ -13,13 +13,14 @@ from curve_storage.errors import SnapshotSpaceFull
 from curve_storage.fs.admin import paths, quotas
 from curve_storage.fs.client import write_budget
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import snapshot_pages, space
+from curve_storage.fs.metadata.ops import snapshot_pages, space, trash_shares
 from curve_storage.fs.metadata.partition import fail
 from curve_storage.fs.protocol.model import MAX_INT64, SpaceUsage
 from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.codec import Command
-from curve_storage.fs.protocol.requests.directories import Remove
+from curve_storage.fs.protocol.requests.directories import Link, Remove, Rename
 from curve_storage.fs.protocol.requests.sessions import RenewMaintenance
+from curve_storage.fs.protocol.requests.slices import Allocate
 from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginCapture, EndCapture
 from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, ReportStore
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash, SetTrashRetention
@@ -213,6 +214,107 @@ async def test_nearly_full_store_does_not_refuse_the_source_of_a_clone_that_has_
     await compact_and_collect(trees)
     await report_room(trees, 14)
     await trees.write("a/file")
+
+
+async def clone_claim(trees: Trees, source: str, name: str, namespace: str = "shop") -> None:
+    await restore.clone(trees.session, source, Target(name))
+    await set_labels(trees, name, labels_for(namespace, name, name))
+
+
+@pytest.mark.parametrize("to_trash", [False, True])
+@pytest.mark.parametrize("snapshot_of", "ab")
+async def test_nearly_full_store_counts_a_deleted_claim_with_the_clone_that_takes_its_place(
+    trees: Trees, snapshot_of: str, to_trash: bool
+) -> None:
+    await trees.write("a/file", 2 * BLOCK)
+    await clone_claim(trees, "a", "foreign", "other")
+    for name in ("gone", "b", "c"):
+        await clone_claim(trees, "a", name)
+    await capture.create(trees.session, "s", snapshot_of)
+    for name in ("gone", "a"):
+        await trees.delete_claim(name, to_trash=to_trash)
+    await trees.collect()
+    await report_room(trees, 1)
+    assert not await refused(trees)
+    await report_room(trees, 50)
+    for name in ("foreign", "b", "c"):
+        await trees.write(f"{name}/file", 2 * BLOCK)
+    await trees.collect()
+    await report_room(trees, 1)
+    assert await refused(trees) == [await trees.ino("b")]
+    await trees.delete_claim("b")
+    await trees.collect()
+    assert await refused(trees) == [await trees.ino("c")]
+    await trees.delete_snapshot("s")
+    await trees.collect()
+    await report_room(trees, 1)
+    assert not await refused(trees)
+    if not to_trash:
+        for name in ("foreign", "c"):
+            await trees.delete_claim(name)
+        await trees.assert_empty()
+
+
+async def test_deleted_source_counts_towards_the_limit_of_its_clone(trees: Trees) -> None:
+    await add_claim(trees, "large", size=100 * BLOCK)
+    await trees.write("a/file", 2 * BLOCK)
+    await clone_claim(trees, "a", "b")
+    await set_labels(trees, "b", {snapshot_space.PARAMETER: "50"})
+    await capture.create(trees.session, "0", "b")
+    await trees.delete_claim("a")
+    await trees.collect()
+    await capture.create(trees.session, "1", "b")
+    await trees.write("b/file", 2 * BLOCK)
+    with pytest.raises(SnapshotSpaceFull, match="shop/b hold"):
+        await capture.create(trees.session, "2", "b")
+    await capture.create(trees.session, "backup", "b", for_backup=True)
+
+
+@pytest.mark.parametrize("kind", ["writes", "names", "names in the trash", "preallocation"])
+async def test_metadata_of_one_file_is_charged_and_returns(trees: Trees, kind: str) -> None:
+    def estimate() -> int:
+        partition = trees.partitions()[0]
+        return trash_shares.metaserver_bytes(partition, partition.get_quota_dir(claim))
+
+    await add_claim(trees, "b", size=1024 * MiB)
+    await trees.worker.do(SetTrashRetention(3600))
+    claim, ino = await trees.ino("b"), await trees.make("b/file")
+    stored, charged = metaserver_bytes(trees), estimate()
+    for number in range(100):
+        if kind == "writes":
+            await trees.write("b/file", 1, 200_000 + 2 * number)
+        elif kind == "preallocation":
+            await trees.metadata.execute(
+                ino,
+                Allocate(
+                    ino=ino, offset=number * MiB, length=1, time=1, preallocate=True, clear=False, keep_size=False
+                ),
+            )
+        else:
+            await trees.metadata.execute(ino, Link(ino, claim, b"short", 1))
+            await trees.metadata.execute(ino, Rename(claim, b"short", claim, name := b"%255d" % number, time=1))
+            if kind == "names in the trash":
+                await trees.metadata.execute(ino, Remove(claim, name, False, 1))
+    assert estimate() - charged == pytest.approx(metaserver_bytes(trees) - stored, rel=0.3)
+    assert not trees.worker.problems()
+    for each in "ab":
+        await trees.delete_claim(each)
+    await trees.worker.do(ExpireTrash())
+    await trees.assert_empty()
+
+
+@pytest.mark.parametrize("small_files", [False, True])
+async def test_refusal_keeps_the_limit_on_small_files(
+    trees: Trees, monkeypatch: pytest.MonkeyPatch, small_files: bool
+) -> None:
+    monkeypatch.setattr(space, "MIN_SMALL_FILE_BYTES", SMALL + small_files)
+    await trees.write("a/small", SMALL)
+    await trees.write("a/file", BLOCK)
+    await capture.create(trees.session, "s", "a")
+    await trees.write("a/file", BLOCK)
+    await report_room(trees, 1)
+    reply = await trees.metadata.query(claim := await trees.ino("a"), GetWriteBudget(claim), expected=(errno.ENOSPC,))
+    assert (reply.errno, reply.small_files) == (errno.ENOSPC, small_files)
 
 
 async def test_claim_that_exceeds_its_size_waits_for_trash_that_can_be_purged(trees: Trees) -> None:

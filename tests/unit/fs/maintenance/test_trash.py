@@ -63,7 +63,7 @@ async def restore(worker: Any, path: str, to: str = "", **options: Any) -> trash
 async def test_file_is_kept_outside_the_quota_until_it_expires(worker: Any, claim: int) -> None:
     await create(worker, claim, "a", remove=True)
     assert await maintain(worker, 90) == ["/claim/a"] and (await worker.ask(GetUsage(claim))).usage.bytes == 0
-    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=400, small=400, trash_entries=1)
+    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=400, small=400, trash_entries=1, slice_records=44)
     assert await maintain(worker, 10) == [] and (await worker.ask(GetSpace())).usage == SpaceUsage()
 
 
@@ -213,7 +213,7 @@ async def test_overwritten_data_does_not_push_a_file_out_of_the_trash(worker: An
     await worker.do(Remove(claim, b"database", False, 1))
     assert await maintain(worker) == ["/claim/database"]
     await worker.scanner().scan()
-    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=600, small=600, trash_entries=1)
+    assert (await worker.ask(GetSpace())).usage == SpaceUsage(trash=600, small=600, trash_entries=1, slice_records=44)
 
 
 async def test_purged_files_that_await_collection_do_not_empty_the_trash(

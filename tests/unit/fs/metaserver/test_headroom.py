@@ -210,6 +210,31 @@ async def test_nearly_full_disk_stops_the_claims_with_the_most_metadata_first(re
     assert growth_errors(large) == {0}
 
 
+def add_claim_with_file(replica: Any, name: bytes) -> tuple[int, int]:
+    replica.do(CreateQuotaDirectory(name, 0o777, 1, 0, 0))
+    claim = replica.ask(GetQuotaDirectory(name)).quota_dir.ino
+    return claim, replica.make(b"file", parent=claim)
+
+
+def test_only_claim_may_use_all_of_a_nearly_full_disk(replica: Any) -> None:
+    claim, ino = add_claim_with_file(replica, b"only")
+    replica.do(DeleteQuotaDirectory(add_claim_with_file(replica, b"deleted")[0], 1, to_trash=True))
+    call = serve(replica, SimpleNamespace(full=False, used=1000, pressure=99))
+    assert not call(1, SetXattr(ino, b"user.a", b"1", 1)).errno and call(0, GetWriteBudget(claim)).small_files
+    add_claim_with_file(replica, b"neighbour")
+    assert call(2, SetXattr(ino, b"user.b", b"1", 1)).errno == errno.ENOSPC
+
+
+def test_nearly_full_disk_stops_writes_whose_records_exceed_the_limit(replica: Any) -> None:
+    claim, ino = add_claim_with_file(replica, b"scattered")
+    neighbour, _ = add_claim_with_file(replica, b"neighbour")
+    call = serve(replica, store := SimpleNamespace(full=False, used=8000, pressure=1))
+    replica.do(Write(ino, [Slice(100_000 + 2 * number, 1, data=b"x") for number in range(100)], 1))
+    for store.full, expected in ((False, (0, True)), (True, (errno.ENOSPC, False))):
+        replies = [call(0, GetWriteBudget(each)) for each in (claim, neighbour)]
+        assert [(each.errno, each.small_files) for each in replies] == [(errno.ENOSPC, False), expected]
+
+
 def test_full_leader_never_makes_a_mount_wait_and_still_answers_retries(replica: Any) -> None:
     def send(number: int, message: Any) -> int:
         return int(call(number, message).errno)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from curve_storage.fs.objectserver.growth import next_size, reachable_size
+from curve_storage.fs.objectserver.growth import next_size, reachable_size, reported_limit
 from curve_storage.objectstore.api import StoreSpace
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import GiB
@@ -34,3 +34,15 @@ def test_limit_is_bounded_by_setting_poolset_and_disks(
         poolsets=[pb.Poolset(name="ssd", left=int(unprovisioned * GiB)), pb.Poolset(name="hdd", left=100 * GiB)],
     )
     assert reachable_size(10 * GiB, max_size * GiB, "ssd", pools) == expected * GiB
+
+
+@pytest.mark.parametrize(("free_percent", "expected"), [(20, 30), (5, 30), (4, 10)])
+def test_outage_lowers_the_reported_limit_only_if_the_store_is_about_to_refuse_objects(
+    free_percent: int, expected: int
+) -> None:
+    pools = pb.ListPoolsReply(
+        pools=[pb.Pool(poolset="ssd", capacity=75 * GiB, used=80 * GiB)],
+        poolsets=[pb.Poolset(name="ssd", left=0, offline=25 * GiB, left_with_offline=22 * GiB)],
+    )
+    assert reachable_size(10 * GiB, 50 * GiB, "ssd", pools) == 10 * GiB
+    assert reported_limit(10 * GiB, 50 * GiB, "ssd", pools, StoreSpace(100, free_percent, 100)) == expected * GiB

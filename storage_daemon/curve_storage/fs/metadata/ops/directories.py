@@ -253,6 +253,7 @@ def store_entry(partition: Partition, parent: Inode, name: bytes, ino: int, posi
     entry = DirEntry(ino, position)
     partition.put(keys.key(keys.ENTRY, parent.ino) + name, encode(entry))
     partition.put(keys.key(keys.POSITION, parent.ino, position), ino.to_bytes(8) + name)
+    partition.count_name(parent.quota_dir, name, 1)
     return entry
 
 
@@ -260,6 +261,7 @@ def delete_entry(partition: Partition, parent: Inode, name: bytes, entry: DirEnt
     """Delete the keys that `store_entry` has written."""
     partition.delete(keys.key(keys.ENTRY, parent.ino) + name)
     partition.delete(keys.key(keys.POSITION, parent.ino, entry.position))
+    partition.count_name(parent.quota_dir, name, -1)
 
 
 def _add_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int, position: int = 0) -> None:

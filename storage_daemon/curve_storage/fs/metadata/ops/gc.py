@@ -292,6 +292,7 @@ def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, b
                 return
             partition.delete(key)
             partition.delete(keys.key(keys.ENTRY, ino) + value[8:])
+            partition.count_name(inode.quota_dir, value[8:], -1)
             mark_deleted(partition, ino, keys.unpack(key, 2)[1])
             remaining, work = remaining - 1, work + _weight(inode)
         if not remaining:

@@ -288,6 +288,7 @@ def _mark_chunk_changed(partition: Partition, inode: Inode, chunk: int) -> None:
 def store_slice(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> None:
     """Store a slice under a sequence number that is not in use, and count its bytes."""
     partition.put(keys.key(keys.SLICE, inode.ino, file_slice.offset // CHUNK_SIZE, seq), encode(file_slice))
+    partition.space_change(inode.quota_dir).slice_records += file_slice.record_bytes
     if not file_slice.is_hole:
         inode.stored_bytes += file_slice.length
         inode.stored_in_preallocated += overlap(inode.preallocated, file_slice.offset, file_slice.end)
@@ -309,6 +310,7 @@ def _count_inline(partition: Partition, inode: Inode, file_slice: Slice, sign: i
 def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Slice) -> None:
     """Remove a slice and queue its objects for deletion, unless they are shared."""
     partition.delete(key)
+    partition.space_change(inode.quota_dir).slice_records -= file_slice.record_bytes
     if file_slice.is_hole:
         return
     inode.stored_bytes -= file_slice.length

@@ -22,8 +22,8 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import other_partitions, trash_entries, trash_shares
-from curve_storage.fs.metadata.partition import Partition, decode_space, fail
+from curve_storage.fs.metadata.ops import heirs, other_partitions, trash_entries, trash_shares
+from curve_storage.fs.metadata.partition import Partition, decode_space
 from curve_storage.fs.protocol.model import (
     DELETED_BYTES_ALLOWANCE,
     MAX_INT64,
@@ -259,13 +259,16 @@ def small_file_limit(quota: int) -> int:
 
 def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, store_room: int) -> bool:
     """Return whether the store is nearly full, and a quota directory takes more than its quota because of snapshots."""
+    if store_room >= _room_when_nearly_full(_load(partition)) or (quota_dir := partition.get_quota_dir(ino)) is None:
+        return False
+    inherited = heirs.inherited_bytes(partition, quota_dir)
     # What a directory shares only with clones fits into the sizes of those.
-    if not usage.snapshot_metadata or store_room >= _room_when_nearly_full(_load(partition)):
+    if not (usage.snapshot_metadata or inherited):
         return False
     # Overwritten data and trash cannot be freed if they lie in shared slices. Deleted files do not count, because the
     # worker collects them before they take much of the free space, and then those that snapshots have are held.
     unfreeable = min(usage.hidden + usage.trash, usage.shared + usage.borrowed)
-    return 0 < _quota_of(partition, ino) < usage.live - usage.borrowed + usage.held + unfreeable
+    return 0 < quota_dir.usage.max_bytes < usage.live - usage.borrowed + usage.held + inherited + unfreeable
 
 
 def _missing_room(partition: Partition, store_room: int) -> int:
@@ -282,13 +285,14 @@ def _stays_nearly_full(usage: SpaceUsage, missing_room: int) -> bool:
 def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
     """Return how much a mount may write to a quota directory before it asks again.
 
-    Fails with ENOSPC if the directory exceeds its quota because of snapshots, and the store will stay nearly full.
+    Replies with ENOSPC if the directory exceeds its quota because of snapshots, and the store will stay nearly full.
     """
     usage, free, store_room = partition.space(quota_dir), free_bytes(partition), room(partition)
     writable = _writable(usage, _excess_deleted(partition, quota_dir, usage, store_room), free, store_room)
+    small_files = usage.small < small_file_limit(_quota_of(partition, quota_dir))
     if store_room is not None and _takes_promised_space(partition, quota_dir, usage, store_room):
         if _stays_nearly_full(usage, _missing_room(partition, store_room)):
-            fail(errno.ENOSPC)
+            return WriteBudgetReply(errno.ENOSPC, small_files=small_files)
         # The worker frees space up to this reserve. The directory waits for it rather than use up more than half.
         reserve = min(AMPLE_FREE_BYTES, _room_when_nearly_full(_load(partition)))
         writable = min(writable, store_room - reserve // 2)
@@ -300,7 +304,7 @@ def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
         # Budgets are not recorded, so each mount gets only a small part of what is left.
         inline_bytes=max(0, min(inline_room // 16, _MAX_INLINE_BUDGET)),
         reclaimable=_reclaimable(usage),
-        small_files=usage.small < small_file_limit(_quota_of(partition, quota_dir)),
+        small_files=small_files,
     )
 
 

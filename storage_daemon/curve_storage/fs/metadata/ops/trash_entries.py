@@ -37,6 +37,7 @@ def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: in
     partition.put(keys.key(keys.TRASH, entry.id), encode(entry))
     partition.put(keys.key(keys.TRASH_INDEX, entry.quota_dir, entry.id), b"")
     partition.space_change(entry.quota_dir).trash_entries += 1
+    partition.count_name(entry.quota_dir, name, 1)
     inode.trash_links += 1
     if not entry.is_directory:
         if (older := partition.get(name_key := keys.key(keys.TRASH_NAME, parent.ino) + name)) is not None:
@@ -52,6 +53,7 @@ def remove(partition: Partition, entry: TrashEntry) -> None:
     partition.delete(keys.key(keys.TRASH, entry.id))
     partition.delete(keys.key(keys.TRASH_INDEX, entry.quota_dir, entry.id))
     partition.space_change(entry.quota_dir).trash_entries -= 1
+    partition.count_name(entry.quota_dir, entry.name, -1)
     if partition.get(name_key := keys.key(keys.TRASH_NAME, entry.parent) + entry.name) == entry.id.to_bytes(8):
         partition.delete(name_key)
     else:

@@ -31,7 +31,8 @@ class WriteBudgetReply(Reply):
         bytes: The bytes of writes. If it is 0, writes must wait for the maintenance worker.
         inline_bytes: How many of them may be stored inline.
         reclaimable: The bytes that the worker has yet to free in the directory.
-        small_files: Whether the data of small files may be stored inline, where it stays.
+        small_files: Whether the data of small files may be stored inline, where it stays. It is valid with ENOSPC
+            too, because accepted data and the pages of memory mappings are still stored.
     """
 
     bytes: int = 0
@@ -114,7 +115,8 @@ class RefuseGrowth(BaseCommand[Reply], tag=170):
 class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
     """Return how much a mount may write to a quota directory, or outside all of them if `quota_dir` is 0.
 
-    Fails with ENOSPC if a metaserver's disk is full, and as `DirectorySpace.refused` describes.
+    Fails with ENOSPC if a metaserver's disk is full, as `fs.metaserver.pressure` decides, and as
+    `DirectorySpace.refused` describes.
     """
 
     quota_dir: Number

@@ -1,0 +1,62 @@
+"""Count what snapshots keep of a deleted quota directory with the clone that has taken its place, its heir.
+
+Shared data stays charged to its source, which cannot be refused anything once it is deleted. The heir is the oldest
+existing clone that is not in another namespace. There is only one, so that the data counts once.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.partition import Partition, decode_quota_dir
+from curve_storage.fs.protocol.model import QuotaDirectory
+from curve_storage.telemetry.claims import claim_of
+
+_MAX_SOURCES: Final = 16
+"""How many sources a clone remembers. Its record is rewritten whenever one of its files grows."""
+_MAX_CANDIDATES: Final = 64
+
+
+def add_source(partition: Partition, clone: int, source: int) -> None:
+    """Record that a directory which is being restored shares data that `source` owns."""
+    quota_dir = partition.get_quota_dir(clone)
+    if quota_dir is not None and source not in quota_dir.sources:
+        quota_dir.sources = sorted([*quota_dir.sources, source])[-_MAX_SOURCES:]
+        partition.store_quota_dir(quota_dir)
+
+
+def register(partition: Partition, clone: QuotaDirectory) -> None:
+    """Make a directory that gets a name a possible heir of its sources."""
+    for source in clone.sources:
+        partition.put(keys.key(keys.CLONE, source, clone.ino), b"")
+
+
+def unregister(partition: Partition, clone: QuotaDirectory) -> None:
+    """Undo `register` for a directory that is deleted."""
+    for source in clone.sources:
+        partition.delete(keys.key(keys.CLONE, source, clone.ino))
+
+
+def inherited_bytes(partition: Partition, clone: QuotaDirectory) -> int:
+    """Return the data that snapshots keep of the deleted directories whose heir this one is."""
+    total = 0
+    for source in clone.sources:
+        usage = partition.space(source)
+        if usage.snapshot_metadata and _heir_of(partition, source) == clone.ino:
+            # What a directory in the trash shares with snapshots remains when it is purged.
+            total += usage.held + usage.shared
+    return total
+
+
+def _heir_of(partition: Partition, ino: int) -> int:
+    """Return the heir of a quota directory, or 0 if it has none or is not deleted."""
+    removed = partition.get(keys.key(keys.REMOVED_QUOTA_DIR, ino))
+    source = partition.get_quota_dir(ino) if removed is None else decode_quota_dir(removed)
+    if source is None or (removed is None and not source.in_trash):
+        return 0
+    for key, _ in partition.scan_prefix(keys.key(keys.CLONE, ino), _MAX_CANDIDATES):
+        clone = partition.get_quota_dir(keys.unpack(key, 2)[1])
+        if clone is not None and claim_of(clone.labels)[0] in ("", claim_of(source.labels)[0]):
+            return clone.ino
+    return 0
