@@ -53,7 +53,6 @@ class AnonymousConnections:
                 loop.call_soon_threadsafe(self._sweep)
 
     def _sweep(self) -> None:
-        descriptors: list[int] = []
         try:
             # If no descriptor is left for the listing, the next sweep tries again.
             with suppress(OSError):
@@ -61,8 +60,7 @@ class AnonymousConnections:
                 self._update({peer: each for each in descriptors if (peer := self._peer_of(each)) is not None})
                 self._evict()
         finally:
-            # This keeps the cost for each new connection constant, however many clients the process has.
-            self._until_sweep = max(self._limit // 2, (len(descriptors) - len(self._anonymous)) // 8)
+            self._until_sweep = self._limit // 2
             self._is_sweep_pending = False
 
     def _update(self, connections: dict[_Peer, int]) -> None:
