@@ -83,7 +83,7 @@ def package_chart(helm: Path, registry: str, output: Path, *, pin: bool = False)
 
 
 def _pin_images(chart: Path) -> None:
-    """Append a digest to each default tag. In the value `digest`, it would override a tag that a user sets."""
+    """Append a digest to each default tag. A default for the value `digest` would override a tag that a user sets."""
     values = chart / "values.yaml"
     text = values.read_text()
     for path, image in _find_images(yaml.safe_load(text)):

@@ -8,7 +8,7 @@ curve-{{ .Chart.Version | replace "+" "_" }}
 {{- $image.repository }}:{{ include "curve.tagAndDigest" (list ($image.tag | default .Chart.AppVersion) $image.digest) }}
 {{- end }}
 
-{{- /* Takes a tag and a digest, which may be empty. It replaces the digest that a released chart has in its tags. */ -}}
+{{- /* Joins a tag and an optional digest, which replaces the one that a released chart has in its tags. */ -}}
 {{- define "curve.tagAndDigest" -}}
 {{- if last . }}{{ first . | toString | splitList "@" | first }}@{{ last . }}{{ else }}{{ first . }}{{ end }}
 {{- end }}

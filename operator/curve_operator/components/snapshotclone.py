@@ -85,7 +85,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     )
     ready = count(context).ready
     if ready >= desired.count and not done:
-        # Whoever adds a bucket waits for this condition, so pods without that bucket must not satisfy it.
+        # Users wait for this condition after adding a bucket, so pods without that bucket must not make it true.
         plan.conditions.append(ConditionUpdate(CONDITION, None, "Updating", "the pods have the previous settings"))
         return Progress(True, False)
     secrets = " and ".join(filter(None, (desired.credentials_secret, desired.users_secret)))

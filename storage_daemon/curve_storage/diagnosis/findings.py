@@ -46,7 +46,7 @@ def examine(states: Sequence[ClusterState]) -> list[Finding]:
 def _check_completeness(state: ClusterState) -> Iterator[Finding]:
     parts: dict[str, list[str]] = {}
     for part, reason in (*state.unknown.items(), *(state.kubernetes.unknown.items() if state.kubernetes else ())):
-        # An unreachable MDS has its own finding, and the backup service is optional.
+        # An unreachable MDS has its own finding, and backups are optional.
         if reason not in (state.unknown.get("status"), NO_BACKUP_SERVICE):
             parts.setdefault(reason, []).append(part.replace("_", " "))
     for reason, names in parts.items():

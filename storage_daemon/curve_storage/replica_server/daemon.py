@@ -211,9 +211,9 @@ class ReplicaDaemon:
         await copysets.load(self.host)
 
     def start_heartbeats(self, copysets: Copysets[Any], store: ReplicaStore) -> HeartbeatSender:
-        """Start the background tasks for heartbeats to the MDS and for disk housekeeping, and return their sender.
+        """Start the background tasks for heartbeats to the MDS and for disk housekeeping, and return the sender.
 
-        The first heartbeat is sent when the caller next awaits.
+        The caller can set the sender's callbacks until it next awaits, because no heartbeat is sent before then.
         """
         assert self.host is not None
         self.heartbeat = HeartbeatSender(

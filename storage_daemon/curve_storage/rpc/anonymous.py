@@ -26,7 +26,10 @@ _Peer = tuple[str, int]
 
 
 class AnonymousConnections:
-    """Keeps the connections of a port with mutual TLS that have not made a call yet near `limit`."""
+    """Closes connections to a port with mutual TLS when more than `limit` of them have not made a call yet.
+
+    It checks after every `limit // 2` new connections, so their number can exceed the limit in between.
+    """
 
     def __init__(self, limit: int) -> None:
         self.port = 0
@@ -40,7 +43,7 @@ class AnonymousConnections:
         self._is_sweep_pending = False
 
     def on_call(self, context: Any) -> None:
-        """Exempt the connection of a call, whose client has therefore presented a valid certificate."""
+        """Mark the connection of a call as authenticated. Only a client with a valid certificate can make a call."""
         if self.port:
             self._authenticated.add(context.peer())
 

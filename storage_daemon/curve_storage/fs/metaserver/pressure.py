@@ -1,7 +1,7 @@
 """Keep the quota directories with the most metadata from filling a metaserver, which would stop all the others.
 
-The leader of a copyset applies these rules before it proposes a command. Its followers report their disks in the notice
-of their Raft frames.
+The leader of a copyset applies these rules before it proposes a command. Its followers report how full their disks are
+in the notice, a number that each of their Raft frames carries.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from curve_storage.fs.protocol.requests.space import GetWriteBudget
 LACKS_HEADROOM: Final = 1
 """The lowest bit of a metaserver's notice. The bits above it are its `MetaStore.pressure`."""
 _MAX_EXAMINED: Final = 64
-"""A partition with this many quota directories counts as shared, even if they are in the trash."""
+"""`has_neighbours` is true if a partition has this many quota directories, even if they are in the trash."""
 
 
 def notice_of(store: MetaStore) -> int:
@@ -51,7 +51,7 @@ def directory_limit(used: int, pressure: int) -> int:
 
 
 def find_exceeding(partition: Partition, request: object, limit: int) -> QuotaDirectory | None:
-    """Return the quota directory to which a request would add metadata, if that takes more than `limit` bytes."""
+    """Return the quota directory to which a request would add metadata, if it already exceeds `limit` bytes."""
     quota_dir = partition.get_quota_dir(_growing_directory(partition, request))
     if quota_dir is None:
         return None

@@ -179,7 +179,7 @@ class MetaService:
         return True
 
     def _restrict_budget(self, header: RequestHeader, query: GetWriteBudget, reply: WriteBudgetReply) -> Reply:
-        """Return a write budget as far as the disks of the metaservers allow it."""
+        """Reduce or refuse a write budget if the disks of the metaservers are short of space."""
         refusal = WriteBudgetReply(errno.ENOSPC, small_files=False)
         if self._is_full(header.group):
             return refusal

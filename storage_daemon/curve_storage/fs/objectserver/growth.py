@@ -16,7 +16,7 @@ from curve_storage.units import GiB
 GROW_BELOW_FREE: Final = 0.3
 """The share of free space below which the volume is extended."""
 _EXHAUSTED_BELOW_FREE: Final = 0.05
-"""The share of free space below which a store stops counting on disks that are offline."""
+"""The share of free space below which offline disks no longer count towards the size that a store can reach."""
 _REFRESH_SECONDS: Final = 10.0
 """Seconds between queries for the poolset's free space, and between attempts after a failure."""
 _MDS_TIMEOUT: Final = 10.0
@@ -39,9 +39,9 @@ def reachable_size(
 
 
 def reported_limit(size: int, max_size: int, poolset: str, pools: pb.ListPoolsReply, space: StoreSpace) -> int:
-    """Return the size in bytes from which the shares of the trash and the end of the store are calculated.
+    """Return the size in bytes from which the shares of the trash and the store's reserved space are calculated.
 
-    An outage does not lower it, unless the store is about to refuse objects, for which the trash must give way.
+    Offline disks do not lower it, unless the store is about to refuse objects, so that trash must be purged.
     """
     with_offline = space.free >= space.total * _EXHAUSTED_BELOW_FREE
     return reachable_size(size, max_size, poolset, pools, with_offline=with_offline)

@@ -83,7 +83,7 @@ def partition_ino_of(ino: int) -> int:
 
 
 def long_name_bytes(name: bytes) -> int:
-    """Return what a name adds to METADATA_BYTES_PER_FILE. It is stored twice, in a directory and in the trash alike."""
+    """Return what a name adds to METADATA_BYTES_PER_FILE. Both a directory and the trash store each name twice."""
     return 2 * max(0, len(name) - _SHORT_NAME_LENGTH)
 
 

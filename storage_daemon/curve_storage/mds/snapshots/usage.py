@@ -62,9 +62,9 @@ class SpaceMeter:
         self._used: dict[int, int] = {}
 
     async def run_once(self) -> None:
-        """Measure all volumes if that is due, and decide who is denied the last space of nearly full disks.
+        """Measure all volumes if that is due, and decide which volumes get no more space on nearly full disks.
 
-        A new leader measures again at once while the copysets are reporting in.
+        A new leader measures again immediately while the copysets are reporting in.
         """
         context = self._context
         now = context.clock.monotonic()
@@ -92,7 +92,7 @@ class SpaceMeter:
             capacity, charged = context.installed_capacity(poolset), ledger.totals(poolset).charged
             if not 0 < capacity < charged or not (excess := ledger.excess_over_size(poolset)):
                 continue
-            # The trash that a full disk purges is as good as free space, but the tenants' shares are not.
+            # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full.
             _, purgeable = trash.choose_to_purge(ledger, poolset, capacity, charged)
             limit = min(RESERVED_ABOVE + purgeable / capacity, 1 - trash.MIN_FREE_FRACTION)
             short = {disk for disk in disks if used_fractions[disk] > limit}

@@ -149,7 +149,8 @@ class SpaceLedger:
     def excess_over_size(self, poolset: str) -> dict[int, int]:
         """Return by how many bytes volumes that are not deleted store more than their size, by volume ID.
 
-        A deleted volume counts with the tenant's clone that has taken its place, whose writes increase its charge.
+        A deleted volume is added to the clone that reads the most from it, if both have the same tenant, because that
+        clone's writes increase the deleted volume's charge.
         """
         self.refresh()
         accounts = self._accounts

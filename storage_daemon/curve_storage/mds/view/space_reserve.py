@@ -1,7 +1,7 @@
 """Keep the last part of each disk for the volumes that store no more than their size. This module performs no I/O.
 
 A snapshot reserves nothing, so a volume that is overwritten afterwards can take space that has been promised to others.
-That is harmless while the disks have room. Once they run short, the volume's own writes are the ones that wait.
+That is harmless while the disks have room. Once they run short, only that volume's writes wait.
 """
 
 from __future__ import annotations

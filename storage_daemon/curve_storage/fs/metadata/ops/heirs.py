@@ -1,7 +1,7 @@
-"""Count what snapshots keep of a deleted quota directory with the clone that has taken its place, its heir.
+"""Find the heir of a deleted quota directory: the clone whose limits include what snapshots keep of that directory.
 
-Shared data stays charged to its source, which cannot be refused anything once it is deleted. The heir is the oldest
-existing clone that is not in another namespace. There is only one, so that the data counts once.
+Shared data stays charged to its source, but a deleted source makes no requests that a limit could refuse. The heir is
+the oldest existing clone that is not in another namespace. There is only one, so that the data counts once.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from curve_storage.telemetry.claims import claim_of
 _MAX_SOURCES: Final = 16
 """How many sources a clone remembers. Its record is rewritten whenever one of its files grows."""
 _MAX_CANDIDATES: Final = 64
+"""How many of a directory's oldest clones are examined to find its heir."""
 
 
 def add_source(partition: Partition, clone: int, source: int) -> None:
@@ -27,7 +28,7 @@ def add_source(partition: Partition, clone: int, source: int) -> None:
 
 
 def register(partition: Partition, clone: QuotaDirectory) -> None:
-    """Make a directory that gets a name a possible heir of its sources."""
+    """Make a clone a possible heir of its sources, when it is complete or is restored from the trash."""
     for source in clone.sources:
         partition.put(keys.key(keys.CLONE, source, clone.ino), b"")
 

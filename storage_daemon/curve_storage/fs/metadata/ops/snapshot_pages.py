@@ -31,7 +31,7 @@ MAX_FREEZE_MS: Final = 2000
 _MAX_LEASE_BAN_MS: Final = int(2 * LEASE_TTL * 1000)
 _REFERENCES_PER_STEP: Final = 256
 _DROPPED_TTL_MS: Final = 24 * 3600 * 1000
-"""How long a dropped snapshot is kept from starting. The maintenance worker ends an abandoned session much earlier."""
+"""How long the capture of a dropped snapshot is refused. The worker ends an abandoned session much earlier."""
 _DROPPED_PER_STEP: Final = 8
 
 

@@ -19,7 +19,7 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     own = partition.space(ino)
     unshared = max(0, own.live - own.shared - own.borrowed)
     reply = SnapshotSpaceReply(directory=directory, held=own.held_bytes, unshared=unshared)
-    # What it still reads from its deleted sources counts within its own size.
+    # What the directory still reads from its deleted sources counts within its own size.
     reply.inherited = max(0, heirs.inherited_bytes(partition, directory) - own.borrowed)
     if (room := space.room(partition)) is not None:
         # Adding up the recoverable space reads every quota directory, so it is done only if it can matter.

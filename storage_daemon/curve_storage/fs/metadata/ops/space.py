@@ -9,8 +9,8 @@ space for the others.
 Deleted files cannot be freed while a mount is out of contact. They count only beyond the directory's quota, or beyond
 the store's room if that is less.
 
-Snapshots reserve no space. The last 15% of the store is therefore kept from each directory that takes more than its
-quota because of its snapshots.
+Snapshots reserve no space. A directory that exceeds its quota because of its snapshots therefore cannot write to the
+last 15% of the store.
 """
 
 from __future__ import annotations
@@ -272,13 +272,13 @@ def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, sto
 
 
 def _missing_room(partition: Partition, store_room: int) -> int:
-    """Return the bytes by which the store stays nearly full if all is freed that can be. It is negative otherwise."""
+    """Return how many more bytes than can be recovered the store needs to stop being nearly full, or at most 0."""
     recoverable = recoverable_bytes(partition) + _bytes_in_deleted_quota_dirs(partition)
     return _room_when_nearly_full(_load(partition)) - store_room - recoverable
 
 
 def _stays_nearly_full(usage: SpaceUsage, missing_room: int) -> bool:
-    """Correct `_missing_room` for a directory's deleted files, which free nothing if its snapshots have them."""
+    """Return whether room is still missing, given that deleted files free nothing if the snapshots have them."""
     return missing_room + min(usage.unlinked, usage.shared) > 0
 
 
@@ -293,7 +293,7 @@ def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
     if store_room is not None and _takes_promised_space(partition, quota_dir, usage, store_room):
         if _stays_nearly_full(usage, _missing_room(partition, store_room)):
             return WriteBudgetReply(errno.ENOSPC, small_files=small_files)
-        # The worker frees space up to this reserve. The directory waits for it rather than use up more than half.
+        # The worker frees space until this reserve is free. The directory's writes wait once half of it is used.
         reserve = min(AMPLE_FREE_BYTES, _room_when_nearly_full(_load(partition)))
         writable = min(writable, store_room - reserve // 2)
     # Inline data moves to the store later, so the store must have room for it too.

@@ -115,8 +115,8 @@ class RefuseGrowth(BaseCommand[Reply], tag=170):
 class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
     """Return how much a mount may write to a quota directory, or outside all of them if `quota_dir` is 0.
 
-    Fails with ENOSPC if a metaserver's disk is full, as `fs.metaserver.pressure` decides, and as
-    `DirectorySpace.refused` describes.
+    Fails with ENOSPC if a metaserver's disk is full, if the directory's slice records take too much of a nearly full
+    one (see `fs.metaserver.pressure`), or if the directory is `DirectorySpace.refused`.
     """
 
     quota_dir: Number
