@@ -147,8 +147,8 @@ class KubeCluster:
     def exec_with_input(self, pod: str, command: Sequence[str], text: str) -> str:
         """Run a command in a pod with `text` as its standard input, and return its output, or raise CommandFailed.
 
-        The text travels as an argument, so it must be shorter than 128 KiB. `kubectl exec --stdin` occasionally
-        delivers no input (kubernetes/kubernetes#112834), after which most programs succeed without doing anything.
+        The text travels as an argument, so it must be shorter than 128 KiB. `kubectl exec --stdin` can lose it:
+        containerd ends the input as soon as the program closes its standard output, as `dd of=FILE` does at its start.
         """
         return self.kubectl("exec", pod, "--", "sh", "-c", 'printf %s "$0" | "$@"', text, *command)
 
