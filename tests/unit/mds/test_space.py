@@ -9,6 +9,8 @@ from dataclasses import replace
 import pytest
 
 from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, PoolsetFull, SnapshotSpaceFull, Unavailable
+from curve_storage.mds import health
+from curve_storage.mds.api import convert
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import DELETING, SnapshotRecord
 from curve_storage.mds.view import trash
@@ -66,6 +68,13 @@ class Pool:
     async def trash(self) -> list[str]:
         await self.term.garbage_collector.run_once()
         return sorted(each.original_path[1:] for each in self.tables.trashed() if each.status != DELETING)
+
+    async def blocked_at(self, full: float) -> list[str]:
+        """Fill this fraction of a disk, and return the volumes that get no more space on it."""
+        self.cluster.disks[0].used = int(self.cluster.disks[0].capacity * full)
+        await self.cluster.beats()
+        await self.term.meter.run_once()
+        return sorted(self.tables.entries[each].name for each in self.term.context.space_reserve.volumes)
 
     @property
     def charged(self) -> float:
@@ -260,6 +269,17 @@ async def test_empty_clones_do_not_pile_up_in_the_trash(pool: Pool, monkeypatch:
     assert set(await pool.trash()) == {"a-real", "b-empty", *(f"a-{run}" for run in range(2, 200))}
 
 
+async def test_poolset_reports_the_space_that_returns_after_an_outage(pool: Pool) -> None:
+    await pool.create("a-data", 10, 1)
+    (before,) = convert.poolsets(pool.term.context)
+    for disk in pool.cluster.disks[1:]:
+        disk.up = False
+    await pool.cluster.beats(3600)
+    (during,) = convert.poolsets(pool.term.context)
+    assert (before.offline, during.offline) == (0, 100 * GiB)
+    assert (during.left, during.left_with_offline) == (0, before.left)
+
+
 @pytest.mark.parametrize("cause", ["segments", "full disk"])
 async def test_outage_does_not_shrink_the_trash(pool: Pool, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
     monkeypatch.setattr(trash, "_MIN_SEGMENTS_BYTES", 0)
@@ -356,7 +376,7 @@ async def test_trash_is_not_purged_in_vain(pool: Pool) -> None:
     assert await pool.trash() == ["a-kept"]
 
 
-async def test_recovery_displaces_other_volumes_but_not_itself(pool: Pool) -> None:
+async def test_recovery_purges_other_volumes_but_not_itself(pool: Pool) -> None:
     for name, size in (("a-wanted", 70), ("a-other", 40)):
         await pool.create(name, size, 40)
         await pool.delete(name)
@@ -378,6 +398,113 @@ async def test_trash_beyond_the_shares_gives_way_to_a_full_disk(pool: Pool) -> N
         await pool.cluster.beats()
         await pool.term.garbage_collector.relieve_full_disks()
         assert await pool.trash() == left
+
+
+async def test_end_of_a_disk_is_denied_to_the_volumes_that_take_promised_space(pool: Pool) -> None:
+    for name, size in (("a-large", 30), ("b-small", 30), ("c-thin", 30)):
+        await pool.create(name, size)
+        await pool.snapshot(name)
+    await pool.stores("b-small", 30, held=1)
+    await pool.stores("c-thin", 2, held=4)
+    disk = pool.cluster.disks[0]
+    for held, full, expected in (
+        (20, 0.89, []),
+        (5, 0.95, []),
+        (20, 0.95, ["a-large"]),
+        (20, 0.5, []),
+    ):
+        await pool.stores("a-large", 30, held=held)
+        disk.used = int(disk.capacity * full)
+        await pool.cluster.beats()
+        await pool.term.meter.run_once()
+        reserve = (await pool.cluster.disks[1].beat()).reserve
+        assert reserve == (tuple(map(pool.id, expected)), (disk.id,) if expected else ())
+        reasons = [each for each in health.evaluate(pool.term.context) if each.code == "snapshots_block_writes"]
+        assert [each.volume_ids for each in reasons] == [reserve.volumes] * len(expected)
+
+
+async def test_clone_that_overwrites_its_deleted_source_is_blocked_instead_of_its_neighbour(pool: Pool) -> None:
+    for name, size in (("a-old", 60), ("b-data", 35)):
+        await pool.create(name, size, size)
+        await pool.snapshot(name)
+        await pool.stores(name, size)
+    await pool.stores("b-data", 35, held=1)
+    (snapshot,) = pool.term.snapshots.select([pool.id("a-old")])
+    await pool.delete("a-old")
+    await pool.clone("a-old", snapshot.sn, "a-new")
+    await pool.stores("a-new", 20, unshared=20, a_old=40)
+    assert await pool.blocked_at(0.95) == ["a-new"]
+
+
+async def test_protected_trash_does_not_hide_that_promised_space_is_taken(pool: Pool) -> None:
+    await pool.create("a-trash", 10, 10)
+    await pool.delete("a-trash")
+    await pool.create("a-data", 30, 30)
+    await pool.create("b-data", 60, 45)
+    await pool.snapshot("a-data")
+    await pool.stores("a-data", 30, held=10)
+    assert await pool.blocked_at(0.95) == ["a-data"]
+
+
+async def test_no_write_waits_for_space_that_the_trash_will_give_up(pool: Pool) -> None:
+    await pool.create("b-trash", 30, 30)
+    await pool.delete("b-trash")
+    await pool.create("a-data", 30, 30)
+    await pool.create("b-data", 40, 0)
+    await pool.snapshot("a-data")
+    await pool.stores("a-data", 30, held=35)
+    assert await pool.blocked_at(0.95) == []
+    assert await pool.blocked_at(0.99) == ["a-data"]
+
+
+async def test_clone_in_the_trash_does_not_keep_its_source_blocked(pool: Pool) -> None:
+    pool.term.context.config = pool.term.context.config.model_copy(update={"over_provisioning": 2})
+    await pool.create("a-data", 30, 30)
+    await pool.create("b-data", 90, 60)
+    await pool.clone("a-data", 0, "a-copy")
+    await pool.stores("a-data", 30, held=5)
+    assert await pool.blocked_at(0.95) == ["a-data"]
+    await pool.delete("a-copy")
+    assert await pool.blocked_at(0.95) == []
+
+
+async def test_writes_resume_soon_on_large_disks(pool: Pool) -> None:
+    await pool.create("a-data", 90, 90)
+    snapshot = await pool.snapshot("a-data")
+    await pool.stores("a-data", 90, held=20)
+    pool.tables.chunks_on[pool.cluster.disks[0].id] += 15 * TiB // CHUNK_SIZE
+    assert await pool.blocked_at(0.95) == ["a-data"]
+    await pool.delete_snapshot(snapshot)
+    pool.cluster.usage[pool.id("a-data")] = VolumeUsage(90 * GiB, 90 * GiB)
+    await pool.cluster.beats(30)
+    assert await pool.blocked_at(0.95) == []
+
+
+@pytest.mark.parametrize(("cause", "left"), [("no quorum", ["a-new", "a-old"]), ("slow removal", ["a-new"])])
+async def test_full_disk_purges_no_more_while_that_cannot_help(pool: Pool, cause: str, left: list[str]) -> None:
+    for name in ("a-old", "a-new"):
+        await pool.create(name, 20, 20)
+        await pool.delete(name)
+    full, *others = pool.cluster.disks
+    full.state = replace(full.state, disk=DiskState.FULL)
+    for disk in others:
+        disk.up = cause != "no quorum"
+    for _ in range(3):
+        await pool.cluster.beats(10)
+        await pool.term.garbage_collector.relieve_full_disks()
+    assert await pool.trash() == left
+
+
+async def test_volumes_are_measured_early_when_a_disk_fills_quickly(pool: Pool) -> None:
+    await pool.create("a-data", 10, 10)
+    await pool.snapshot("a-data")
+    await pool.term.meter.run_once()
+    pool.cluster.usage[pool.id("a-data")] = VolumeUsage(17 * GiB, 10 * GiB, 0)
+    for full, charged in ((0.01, 10), (0.03, 17)):
+        pool.cluster.disks[0].used = int(pool.cluster.disks[0].capacity * full)
+        await pool.cluster.beats()
+        await pool.term.meter.run_once()
+        assert pool.charged == charged
 
 
 async def test_figures_are_kept_while_a_copyset_does_not_answer(pool: Pool) -> None:

@@ -173,7 +173,13 @@ def poolsets(context: MdsContext) -> list[pb.Poolset]:
         left = context.unprovisioned_bytes(name)
         largest = min(left, config.max_volume_size) // config.volume_granularity * config.volume_granularity
         found.append(
-            pb.Poolset(name=name, left=left, largest_volume=largest if largest >= config.min_volume_size else 0)
+            pb.Poolset(
+                name=name,
+                left=left,
+                largest_volume=largest if largest >= config.min_volume_size else 0,
+                offline=max(0, context.installed_capacity(name) - context.poolset_capacity(name)),
+                left_with_offline=context.unprovisioned_bytes(name, with_offline=True),
+            )
         )
     return found
 
@@ -326,7 +332,7 @@ def mark(message: pb.MetadataMark) -> MetadataMark:
     return MetadataMark(message.cluster_id, message.term, message.stamp, message.chunkservers, message.pools)
 
 
-def heartbeat_reply(result: HeartbeatResult, deleted: list[int]) -> pb.HeartbeatReply:
+def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
     mark = result.mark
     return pb.HeartbeatReply(
         orders=[
@@ -344,7 +350,8 @@ def heartbeat_reply(result: HeartbeatResult, deleted: list[int]) -> pb.Heartbeat
         addresses=result.addresses,
         want_full=result.want_full,
         retired=result.retired,
-        deleted_volumes=deleted,
+        blocked_volumes=result.reserve.volumes,
+        nearly_full_disks=result.reserve.disks,
         quiet_ms=int(1000 * result.quiet),
         now_ms=result.now_ms,
         cluster_level=result.level,

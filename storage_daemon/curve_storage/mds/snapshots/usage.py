@@ -17,7 +17,9 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.view import trash
 from curve_storage.mds.view.ledger import Need, tenant_of
+from curve_storage.mds.view.space_reserve import RESERVED_ABOVE, SpaceReserve, choose_volumes
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import CHUNK_SIZE, TiB, format_size
 from curve_storage.wire.messages import MessageType, group_id
@@ -28,6 +30,8 @@ _MEASURE_EVERY_SECONDS = 30.0
 _BYTES_PER_DISK_AND_INTERVAL = TiB
 _BYTES_PER_INTERVAL = 64 * TiB
 """With more allocated on one disk or in the cluster, the interval grows so that the share of CPU time does not."""
+_GROWTH = 0.02
+"""All volumes are measured early once this fraction of a disk has been filled since the last measurement."""
 _TIMEOUT_SECONDS = 2.0
 _SECONDS_PER_CHUNK = 0.0005
 """How long a busy chunkserver may take to measure a chunk that has many layers."""
@@ -54,20 +58,55 @@ class SpaceMeter:
         # The volumes that the running `measure_all` has yet to record, as they were when it began.
         self._unrecorded: dict[int, EntryRecord] = {}
         self._last_measurement = -math.inf
+        # The used bytes of each disk when the last measurement began.
+        self._used: dict[int, int] = {}
 
     async def run_once(self) -> None:
-        """Measure all volumes if that is due. A new leader tries again at once while the copysets are reporting in."""
+        """Measure all volumes if that is due, and decide which volumes get no more space on nearly full disks.
+
+        A new leader measures again immediately while the copysets are reporting in.
+        """
         context = self._context
         now = context.clock.monotonic()
-        if now - self._last_measurement >= self._interval():
+        disks = {
+            disk: context.disk_usage(disk) for pool in context.block_pools() for disk in context.members_of_pool(pool)
+        }
+        has_grown = any(used - self._used.get(disk, used) > _GROWTH * size for disk, (size, used) in disks.items())
+        if has_grown or now - self._last_measurement >= self._interval():
+            self._used = {disk: used for disk, (_, used) in disks.items()}
             is_complete = await self.measure_all()
             if is_complete or now - context.monitor.started >= _MEASURE_EVERY_SECONDS:
                 self._last_measurement = now
+        self._update_reserve({disk: used / size for disk, (size, used) in disks.items() if size})
+
+    def _update_reserve(self, used_fractions: dict[int, float]) -> None:
+        context, ledger = self._context, self._context.ledger
+        nearly_full: defaultdict[str, set[int]] = defaultdict(set)
+        for pool in context.block_pools():
+            for disk in context.members_of_pool(pool):
+                if used_fractions.get(disk, 0) > RESERVED_ABOVE:
+                    nearly_full[pool.poolset].add(disk)
+        volumes: list[int] = []
+        reserved: set[int] = set()
+        for poolset, disks in sorted(nearly_full.items()):
+            capacity, charged = context.installed_capacity(poolset), ledger.totals(poolset).charged
+            if not 0 < capacity < charged or not (excess := ledger.excess_over_size(poolset)):
+                continue
+            # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full.
+            _, purgeable = trash.choose_to_purge(ledger, poolset, capacity, charged)
+            limit = min(RESERVED_ABOVE + purgeable / capacity, 1 - trash.MIN_FREE_FRACTION)
+            short = {disk for disk in disks if used_fractions[disk] > limit}
+            if short and (chosen := choose_volumes(excess, charged - purgeable - capacity)):
+                volumes += chosen
+                reserved |= short
+        context.space_reserve = SpaceReserve(tuple(volumes), tuple(sorted(reserved)))
 
     def _interval(self) -> float:
         """Return the seconds between two measurements of all volumes."""
         context, tables = self._context, self._tables
-        if any(context.ledger.totals(pool.poolset).estimates for pool in context.block_pools()):
+        has_estimates = any(context.ledger.totals(pool.poolset).estimates for pool in context.block_pools())
+        # In both cases, requests may be waiting for the next measurement.
+        if has_estimates or context.space_reserve.volumes:
             return _MEASURE_EVERY_SECONDS
         on_one_disk = max(tables.chunks_on.values(), default=0) * CHUNK_SIZE / _BYTES_PER_DISK_AND_INTERVAL
         in_cluster = sum(tables.chunks_in.values()) * CHUNK_SIZE / _BYTES_PER_INTERVAL
@@ -160,7 +199,7 @@ class SpaceMeter:
         # Otherwise a volume that is cloned and deleted again and again could keep any amount of data.
         held = own + ledger.held_by_deleted_sources(entry.id)
         if 2 * held >= limit:
-            self._displace_trashed_clones(entry)
+            self._purge_trashed_clones(entry)
         if own < limit <= held:
             await self._start_flattening(entry.id)
         claim = entry.labels.get(CLAIM_LABEL)
@@ -199,14 +238,14 @@ class SpaceMeter:
             if entry is not None and entry.sources and not entry.flattening:
                 await self._context.state.commit(replace(entry, flattening=True))
 
-    def _displace_trashed_clones(self, entry: EntryRecord) -> None:
+    def _purge_trashed_clones(self, entry: EntryRecord) -> None:
         ledger, tenant = self._context.ledger, tenant_of(entry.owner, entry.labels)
-        displaced: set[int] = set()
+        chosen: set[int] = set()
         for snapshot in self._tables.snapshots_of(entry.id):
             clones = self._tables.dependants_of(snapshot) if snapshot.hidden else []
             accounts = (ledger.account(clone.id) for clone in clones)
             if all(account is not None and account.need is not Need.IN_USE for account in accounts):
                 together = {each for clone in clones for each in ledger.purged_with(clone.id)}
                 if ledger.tenants_of(together) == {tenant}:
-                    displaced |= together
-        self._context.displace(sorted(displaced))
+                    chosen |= together
+        self._context.purge_early(sorted(chosen))

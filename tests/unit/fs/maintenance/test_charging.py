@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 import stat
 
@@ -10,14 +11,19 @@ import pytest
 from curve_storage import snapshot_space
 from curve_storage.errors import SnapshotSpaceFull
 from curve_storage.fs.admin import paths, quotas
+from curve_storage.fs.client import write_budget
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import space
+from curve_storage.fs.metadata.ops import snapshot_pages, space, trash_shares
+from curve_storage.fs.metadata.partition import fail
 from curve_storage.fs.protocol.model import MAX_INT64, SpaceUsage
 from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.codec import Command
-from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage
-from curve_storage.fs.protocol.requests.space import GetSpace, ReportStore
-from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash
+from curve_storage.fs.protocol.requests.directories import Link, Remove, Rename
+from curve_storage.fs.protocol.requests.sessions import RenewMaintenance
+from curve_storage.fs.protocol.requests.slices import Allocate
+from curve_storage.fs.protocol.requests.snapshots import AddSnapshotPage, BeginCapture, EndCapture
+from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, ReportStore
+from curve_storage.fs.protocol.requests.trash import ExpireTrash, ListTrash, SetTrashRetention
 from curve_storage.fs.snapshots import capture, restore
 from curve_storage.fs.snapshots.restore import Target
 from curve_storage.telemetry.claims import labels_for
@@ -113,6 +119,220 @@ async def test_claim_that_fills_most_of_the_store_can_have_snapshots(trees: Tree
         await capture.create(trees.session, name, "a")
 
 
+async def test_snapshot_that_a_metaserver_refuses_names_the_remedy_and_leaves_nothing(
+    trees: Trees, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await trees.write("a/file")
+    monkeypatch.setattr(snapshot_pages, "add_page", lambda *_: fail(errno.ENOSPC))
+    with pytest.raises(SnapshotSpaceFull, match="metaserver's disk is nearly full"):
+        await capture.create(trees.session, "s", "a")
+    await trees.delete_claim("a")
+    await trees.assert_empty()
+
+
+async def test_deleted_snapshots_do_not_accumulate_on_the_metaservers(
+    trees: Trees, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot_pages, "_DROPPED_TTL_MS", 5000)
+    rng = random.Random(1)
+    ids = [rng.getrandbits(63) for _ in range(100)]
+    for each in ids:
+        trees.world.wait(1)
+        await trees.worker.do(EndCapture(each, drop=True))
+    assert len(trees.partitions()[0].scan_prefix(keys.DROPPED_SNAPSHOT)) < 20
+    for each in ids[-5:]:
+        with pytest.raises(OSError, match="Stale"):
+            await trees.worker.do(BeginCapture(each, 0))
+
+
+async def report_room(trees: Trees, percent: int) -> None:
+    """Report a store of 100 blocks with this much free, and make the mount ask for a new write budget."""
+    await trees.worker.do(ReportStore(100 * BLOCK, percent * BLOCK))
+    trees.files._budgets._budgets.clear()
+
+
+async def collect_deleted_files(trees: Trees) -> None:
+    for _ in range(trees.partitions()[0].state.retention_ms // 5000 + 20):
+        trees.world.wait(5)
+        await trees.worker.do(RenewMaintenance())
+    await trees.collect()
+
+
+async def refused(trees: Trees) -> list[int]:
+    return [each.quota_dir for each in (await trees.worker.ask(GetSpace())).directories if each.refused]
+
+
+@pytest.mark.parametrize("change", ["overwrite", "overwrite a part", "delete"])
+async def test_nearly_full_store_refuses_only_the_claim_that_exceeds_its_size_with_snapshots(
+    trees: Trees, change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget, "_REFUSAL_SECONDS", 3600)
+    await add_claim(trees, "b")
+    for name in "ab":
+        await trees.write(f"{name}/file", 2 * BLOCK if name == "a" else BLOCK)
+        await capture.create(trees.session, name, name)
+    if change == "delete":
+        await trees.metadata.execute(claim := await trees.ino("a"), Remove(claim, b"file", False, 1))
+        await collect_deleted_files(trees)
+    await trees.write("a/file", BLOCK if change == "overwrite a part" else 2 * BLOCK)
+    await report_room(trees, 16)
+    assert not await refused(trees) and (await trees.worker.ask(GetWriteBudget(await trees.ino("a")))).bytes
+
+    await report_room(trees, 14)
+    expected = await trees.describe("a")
+    for _ in range(2):
+        with pytest.raises(OSError) as raised:
+            await trees.write("a/file")
+        assert raised.value.errno == errno.ENOSPC and await trees.describe("a") == expected
+    assert await refused(trees) == [await trees.ino("a")]
+    await trees.write("b/file")
+    # The pages of a memory mapping have been accepted already.
+    await trees.files.write(next(trees.world.numbers), ino := await trees.ino("a/file"), 0, memoryview(b"page"), 0)
+    assert bytes(await trees.files.read(ino, 0, 4, 0)) == b"page"
+    await trees.truncate("a/file", BLOCK)
+
+    await trees.delete_snapshot("a")
+    await trees.collect()
+    await report_room(trees, 5)
+    await trees.write("a/file")
+
+
+async def test_nearly_full_store_does_not_refuse_a_claim_for_deleted_files_that_no_snapshot_has(trees: Trees) -> None:
+    await trees.write("a/file")
+    await capture.create(trees.session, "s", "a")
+    await trees.write("a/scratch")
+    await trees.metadata.execute(claim := await trees.ino("a"), Remove(claim, b"scratch", False, 1))
+    await trees.write("a/scratch")
+    await report_room(trees, 14)
+    await trees.write("a/scratch")
+
+
+async def test_nearly_full_store_does_not_refuse_the_source_of_a_clone_that_has_no_snapshots(trees: Trees) -> None:
+    await trees.write("a/file", 2 * BLOCK)
+    await restore.clone(trees.session, "a", Target("clone"))
+    await trees.write("a/file")
+    await compact_and_collect(trees)
+    await report_room(trees, 14)
+    await trees.write("a/file")
+
+
+async def clone_claim(trees: Trees, source: str, name: str, namespace: str = "shop") -> None:
+    await restore.clone(trees.session, source, Target(name))
+    await set_labels(trees, name, labels_for(namespace, name, name))
+
+
+@pytest.mark.parametrize("to_trash", [False, True])
+@pytest.mark.parametrize("snapshot_of", "ab")
+async def test_nearly_full_store_counts_a_deleted_claim_with_the_clone_that_takes_its_place(
+    trees: Trees, snapshot_of: str, to_trash: bool
+) -> None:
+    await trees.write("a/file", 2 * BLOCK)
+    await clone_claim(trees, "a", "foreign", "other")
+    for name in ("gone", "b", "c"):
+        await clone_claim(trees, "a", name)
+    await capture.create(trees.session, "s", snapshot_of)
+    for name in ("gone", "a"):
+        await trees.delete_claim(name, to_trash=to_trash)
+    await trees.collect()
+    await report_room(trees, 1)
+    assert not await refused(trees)
+    await report_room(trees, 50)
+    for name in ("foreign", "b", "c"):
+        await trees.write(f"{name}/file", 2 * BLOCK)
+    await trees.collect()
+    await report_room(trees, 1)
+    assert await refused(trees) == [await trees.ino("b")]
+    await trees.delete_claim("b")
+    await trees.collect()
+    assert await refused(trees) == [await trees.ino("c")]
+    await trees.delete_snapshot("s")
+    await trees.collect()
+    await report_room(trees, 1)
+    assert not await refused(trees)
+    if not to_trash:
+        for name in ("foreign", "c"):
+            await trees.delete_claim(name)
+        await trees.assert_empty()
+
+
+async def test_deleted_source_counts_towards_the_limit_of_its_clone(trees: Trees) -> None:
+    await add_claim(trees, "large", size=100 * BLOCK)
+    await trees.write("a/file", 2 * BLOCK)
+    await clone_claim(trees, "a", "b")
+    await set_labels(trees, "b", {snapshot_space.PARAMETER: "50"})
+    await capture.create(trees.session, "0", "b")
+    await trees.delete_claim("a")
+    await trees.collect()
+    await capture.create(trees.session, "1", "b")
+    await trees.write("b/file", 2 * BLOCK)
+    with pytest.raises(SnapshotSpaceFull, match="shop/b hold"):
+        await capture.create(trees.session, "2", "b")
+    await capture.create(trees.session, "backup", "b", for_backup=True)
+
+
+@pytest.mark.parametrize("kind", ["writes", "names", "names in the trash", "preallocation"])
+async def test_metadata_of_one_file_is_charged_and_returns(trees: Trees, kind: str) -> None:
+    def estimate() -> int:
+        partition = trees.partitions()[0]
+        return trash_shares.metaserver_bytes(partition, partition.get_quota_dir(claim))
+
+    await add_claim(trees, "b", size=1024 * MiB)
+    await trees.worker.do(SetTrashRetention(3600))
+    claim, ino = await trees.ino("b"), await trees.make("b/file")
+    stored, charged = metaserver_bytes(trees), estimate()
+    for number in range(100):
+        if kind == "writes":
+            await trees.write("b/file", 1, 200_000 + 2 * number)
+        elif kind == "preallocation":
+            await trees.metadata.execute(
+                ino,
+                Allocate(
+                    ino=ino, offset=number * MiB, length=1, time=1, preallocate=True, clear=False, keep_size=False
+                ),
+            )
+        else:
+            await trees.metadata.execute(ino, Link(ino, claim, b"short", 1))
+            await trees.metadata.execute(ino, Rename(claim, b"short", claim, name := b"%255d" % number, time=1))
+            if kind == "names in the trash":
+                await trees.metadata.execute(ino, Remove(claim, name, False, 1))
+    assert estimate() - charged == pytest.approx(metaserver_bytes(trees) - stored, rel=0.3)
+    assert not trees.worker.problems()
+    for each in "ab":
+        await trees.delete_claim(each)
+    await trees.worker.do(ExpireTrash())
+    await trees.assert_empty()
+
+
+@pytest.mark.parametrize("small_files", [False, True])
+async def test_refusal_keeps_the_limit_on_small_files(
+    trees: Trees, monkeypatch: pytest.MonkeyPatch, small_files: bool
+) -> None:
+    monkeypatch.setattr(space, "MIN_SMALL_FILE_BYTES", SMALL + small_files)
+    await trees.write("a/small", SMALL)
+    await trees.write("a/file", BLOCK)
+    await capture.create(trees.session, "s", "a")
+    await trees.write("a/file", BLOCK)
+    await report_room(trees, 1)
+    reply = await trees.metadata.query(claim := await trees.ino("a"), GetWriteBudget(claim), expected=(errno.ENOSPC,))
+    assert (reply.errno, reply.small_files) == (errno.ENOSPC, small_files)
+
+
+async def test_claim_that_exceeds_its_size_waits_for_trash_that_can_be_purged(trees: Trees) -> None:
+    await add_claim(trees, "deleted", "other", 30 * BLOCK)
+    await trees.write("deleted/file", 30 * BLOCK)
+    await trees.delete_claim("deleted", to_trash=True)
+    await trees.write("a/file", 2 * BLOCK)
+    await capture.create(trees.session, "s", "a")
+    await trees.write("a/file", 2 * BLOCK)
+    await report_room(trees, 5)
+    budget = GetWriteBudget(await trees.ino("a"))
+    assert not (await trees.worker.ask(budget)).bytes
+    await trees.worker.do(ExpireTrash())
+    assert not (await trees.worker.ask(budget)).bytes
+    await trees.collect()
+    await trees.write("a/file")
+
+
 @pytest.mark.parametrize("to_trash", [False, True])
 async def test_recreating_a_claim_does_not_escape_the_limit(trees: Trees, to_trash: bool) -> None:
     await add_claim(trees, "neighbour", "other")
@@ -176,13 +396,14 @@ async def test_clones_in_the_trash_do_not_keep_data_that_nothing_can_read(trees:
     assert not trees.worker.objects()
 
 
-async def test_deleted_clones_use_up_a_share_only_with_data_that_purging_them_can_free(trees: Trees) -> None:
-    async def trash_in_a_full_store() -> list[bytes]:
-        await trees.collect()
-        await trees.worker.do(ReportStore(15 * BLOCK, 0, 15 * BLOCK))
-        await trees.worker.do(ExpireTrash())
-        return [each.name for each in (await trees.worker.ask(ListTrash())).entries]
+async def trash_in_a_full_store(trees: Trees) -> list[bytes]:
+    await trees.collect()
+    await trees.worker.do(ReportStore(15 * BLOCK, 0, 15 * BLOCK))
+    await trees.worker.do(ExpireTrash())
+    return [each.name for each in (await trees.worker.ask(ListTrash())).entries]
 
+
+async def test_deleted_clones_use_up_a_share_only_with_data_that_purging_them_can_free(trees: Trees) -> None:
     await add_claim(trees, "real")
     for path in ("a/file", "real/file"):
         await trees.write(path)
@@ -191,9 +412,34 @@ async def test_deleted_clones_use_up_a_share_only_with_data_that_purging_them_ca
         await restore.clone(trees.session, "a", Target(name))
         await set_labels(trees, name, labels_for("shop", name, name))
         await trees.delete_claim(name, to_trash=True)
-    assert await trash_in_a_full_store() == [b"real", b"b", b"c"]
+    assert await trash_in_a_full_store(trees) == [b"real", b"b", b"c"]
     await trees.truncate("a/file")
-    assert b"real" not in await trash_in_a_full_store()
+    assert b"real" not in await trash_in_a_full_store(trees)
+
+
+@pytest.mark.parametrize("deleted", [b"a", b"file"])
+async def test_trash_uses_up_no_share_with_data_that_a_snapshot_keeps(trees: Trees, deleted: bytes) -> None:
+    await trees.worker.do(SetTrashRetention(3600))
+    await add_claim(trees, "real")
+    await trees.write("real/file")
+    await trees.delete_claim("real", to_trash=True)
+    await trees.write("a/file", 2 * BLOCK)
+    await capture.create(trees.session, "s", "a")
+    if deleted == b"a":
+        await trees.delete_claim("a", to_trash=True)
+    else:
+        await trees.metadata.execute(claim := await trees.ino("a"), Remove(claim, deleted, False, 1))
+    assert await trash_in_a_full_store(trees) == [b"real", deleted]
+    await trees.delete_snapshot("s")
+    assert deleted not in await trash_in_a_full_store(trees)
+
+
+async def test_source_and_clone_that_are_both_in_the_trash_give_way(trees: Trees) -> None:
+    await trees.write("a/file", 2 * BLOCK)
+    await restore.clone(trees.session, "a", Target("clone"))
+    for name in ("a", "clone"):
+        await trees.delete_claim(name, to_trash=True)
+    assert [await trash_in_a_full_store(trees) for _ in range(2)] == [[b"clone"], []]
 
 
 async def test_snapshots_do_not_copy_small_files_and_hold_those_that_change(trees: Trees) -> None:

@@ -8,17 +8,21 @@ space for the others.
 
 Deleted files cannot be freed while a mount is out of contact. They count only beyond the directory's quota, or beyond
 the store's room if that is less.
+
+Snapshots reserve no space. A directory that exceeds its quota because of its snapshots therefore cannot write to the
+last 15% of the store.
 """
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Collection
 from typing import Final
 
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import other_partitions, trash_entries, trash_shares
+from curve_storage.fs.metadata.ops import heirs, other_partitions, trash_entries, trash_shares
 from curve_storage.fs.metadata.partition import Partition, decode_space
 from curve_storage.fs.protocol.model import (
     DELETED_BYTES_ALLOWANCE,
@@ -171,13 +175,17 @@ def is_nearly_full(partition: Partition) -> bool:
     return free is not None and 100 * (store.capacity - free) >= NEARLY_FULL_PERCENT * store.limit
 
 
+def _room_when_nearly_full(store: StoreState) -> int:
+    return store.limit * (100 - NEARLY_FULL_PERCENT) // 100
+
+
 def _shortfall(partition: Partition, *, with_reserve: bool) -> int:
     """Return the bytes by which the store will still be too full after compaction and garbage collection."""
     # The contents of a deleted quota directory count as live until they have been removed.
     if partition.scan_prefix(keys.DELETED_DIR, 1):
         return 0
     store, store_room = _load(partition), room(partition)
-    reserve = min(AMPLE_FREE_BYTES, store.limit * (100 - NEARLY_FULL_PERCENT) // 100)
+    reserve = min(AMPLE_FREE_BYTES, _room_when_nearly_full(store))
     needed = reserve - store_room if with_reserve and store_room is not None else 0
     usage = partition.space()
     elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
@@ -249,10 +257,45 @@ def small_file_limit(quota: int) -> int:
     return max(MIN_SMALL_FILE_BYTES, (quota or MAX_INT64) // _QUOTA_PER_SMALL_FILE_BYTE)
 
 
+def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, store_room: int) -> bool:
+    """Return whether the store is nearly full, and a quota directory takes more than its quota because of snapshots."""
+    if store_room >= _room_when_nearly_full(_load(partition)) or (quota_dir := partition.get_quota_dir(ino)) is None:
+        return False
+    inherited = heirs.inherited_bytes(partition, quota_dir)
+    # What a directory shares only with clones fits into the sizes of those.
+    if not (usage.snapshot_metadata or inherited):
+        return False
+    # Overwritten data and trash cannot be freed if they lie in shared slices. Deleted files do not count, because the
+    # worker collects them before they take much of the free space, and then those that snapshots have are held.
+    unfreeable = min(usage.hidden + usage.trash, usage.shared + usage.borrowed)
+    return 0 < quota_dir.usage.max_bytes < usage.live - usage.borrowed + usage.held + inherited + unfreeable
+
+
+def _missing_room(partition: Partition, store_room: int) -> int:
+    """Return how many more bytes than can be recovered the store needs to stop being nearly full, or at most 0."""
+    recoverable = recoverable_bytes(partition) + _bytes_in_deleted_quota_dirs(partition)
+    return _room_when_nearly_full(_load(partition)) - store_room - recoverable
+
+
+def _stays_nearly_full(usage: SpaceUsage, missing_room: int) -> bool:
+    """Return whether room is still missing, given that deleted files free nothing if the snapshots have them."""
+    return missing_room + min(usage.unlinked, usage.shared) > 0
+
+
 def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
-    """Return how much a mount may write to a quota directory before it asks again."""
+    """Return how much a mount may write to a quota directory before it asks again.
+
+    Replies with ENOSPC if the directory exceeds its quota because of snapshots, and the store will stay nearly full.
+    """
     usage, free, store_room = partition.space(quota_dir), free_bytes(partition), room(partition)
     writable = _writable(usage, _excess_deleted(partition, quota_dir, usage, store_room), free, store_room)
+    small_files = usage.small < small_file_limit(_quota_of(partition, quota_dir))
+    if store_room is not None and _takes_promised_space(partition, quota_dir, usage, store_room):
+        if _stays_nearly_full(usage, _missing_room(partition, store_room)):
+            return WriteBudgetReply(errno.ENOSPC, small_files=small_files)
+        # The worker frees space until this reserve is free. The directory's writes wait once half of it is used.
+        reserve = min(AMPLE_FREE_BYTES, _room_when_nearly_full(_load(partition)))
+        writable = min(writable, store_room - reserve // 2)
     # Inline data moves to the store later, so the store must have room for it too.
     inline_limit = MAX_INLINE_BYTES if free is None else min(MAX_INLINE_BYTES, free)
     inline_room = min(MAX_DIRECTORY_INLINE_BYTES - usage.inline, inline_limit - partition.space().inline)
@@ -261,7 +304,7 @@ def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
         # Budgets are not recorded, so each mount gets only a small part of what is left.
         inline_bytes=max(0, min(inline_room // 16, _MAX_INLINE_BUDGET)),
         reclaimable=_reclaimable(usage),
-        small_files=usage.small < small_file_limit(_quota_of(partition, quota_dir)),
+        small_files=small_files,
     )
 
 
@@ -395,6 +438,7 @@ def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> Space
     store_room = room(partition)
     found = partition.scan(keys.key(keys.SPACE, query.first), keys.prefix_end(keys.SPACE), MAX_PAGE_ITEMS)
     directories = []
+    missing_room: int | None = None
     for key, value in found:
         (ino,), usage = keys.unpack(key, 1), decode_space(value)
         excess_deleted = _excess_deleted(partition, ino, usage, store_room)
@@ -402,7 +446,11 @@ def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> Space
         is_urgent = _reclaimable(usage) > (0 if now < store.full_until else _allowance(usage, free) // 2)
         throttled = _writable(usage, excess_deleted, free, store_room) <= 0
         is_urgent = is_urgent or throttled or excess_deleted > _MAX_EXCESS_DELETED // 2
-        directories.append(DirectorySpace(ino, usage, is_urgent, throttled))
+        refused = False
+        if store_room is not None and _takes_promised_space(partition, ino, usage, store_room):
+            missing_room = _missing_room(partition, store_room) if missing_room is None else missing_room
+            refused = _stays_nearly_full(usage, missing_room)
+        directories.append(DirectorySpace(ino, usage, is_urgent, throttled, refused))
     return SpaceReply(
         usage=SpaceUsage() if query.first else _total_usage(partition),
         capacity=store.capacity,

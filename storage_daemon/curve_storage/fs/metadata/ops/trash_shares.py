@@ -18,12 +18,11 @@ import msgspec
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import other_partitions, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
-from curve_storage.fs.protocol.model import METADATA_BYTES_PER_FILE, QuotaDirectory, TenantTrash, TrashEntry
+from curve_storage.fs.protocol.model import METADATA_BYTES_PER_FILE, QuotaDirectory, SpaceUsage, TenantTrash, TrashEntry
+from curve_storage.snapshot_space import trash_share
 from curve_storage.telemetry import claims
 from curve_storage.units import GiB
 
-SHARED_PERCENT: Final = 10
-"""The part of the store that all shares have together."""
 METASERVER_SHARE: Final = GiB
 """The bytes that a tenant's deleted quota directories may keep on a metaserver whose disk is nearly full."""
 _MAX_REPORTED_TENANTS: Final = 64
@@ -64,22 +63,32 @@ def tenant_of(ino: int, quota_dir: QuotaDirectory | None) -> str:
 
 
 def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
+    """Return each tenant's trash, without the data that is certain to remain when all trash is purged."""
     found: defaultdict[str, LocalTrash] = defaultdict(LocalTrash)
-    if partition.space().trash:
-        for key, value in partition.scan(keys.key(keys.SPACE, 0), keys.prefix_end(keys.SPACE)):
-            if size := decode_space(value).trash:
-                (ino,) = keys.unpack(key, 1)
-                trash = found[tenant_of(ino, partition.get_quota_dir(ino))]
-                trash.bytes += size
-                trash.with_files.append(ino)
-    lent = partition.space().lent
-    for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR):
+    total = partition.space()
+    deleted = [(each, partition.space(each.ino)) for each in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR)]
+    with_files = partition.scan(keys.key(keys.SPACE, 0), keys.prefix_end(keys.SPACE)) if total.trash else []
+    usages = [(key, decode_space(value)) for key, value in with_files]
+    borrowed = sum(usage.borrowed for _, usage in deleted) + sum(min(each.borrowed, each.trash) for _, each in usages)
+    for key, usage in usages:
+        if size := _freeable(usage.trash, usage, borrowed):
+            (ino,) = keys.unpack(key, 1)
+            trash = found[tenant_of(ino, partition.get_quota_dir(ino))]
+            trash.bytes += size
+            trash.with_files.append(ino)
+    for entry, usage in deleted:
         # Purging a clone frees nothing that its source still has. At most `lent` bytes are kept for clones alone.
-        if size := max(0, entry.size - max(0, partition.space(entry.ino).borrowed - lent)):
+        if size := max(0, _freeable(entry.size, usage, borrowed) - max(0, usage.borrowed - total.lent)):
             trash = found[tenant_of(entry.ino, partition.get_quota_dir(entry.ino))]
             trash.bytes += size
             trash.quota_dirs.append(msgspec.structs.replace(entry, size=size))
     return dict(found)
+
+
+def _freeable(size: int, usage: SpaceUsage, borrowed_by_trash: int) -> int:
+    """Return how many of `size` bytes in a quota directory's files may be in no snapshot or existing clone."""
+    in_files = usage.live + usage.hidden + usage.trash + usage.unlinked
+    return max(0, min(size, in_files - max(0, usage.shared - borrowed_by_trash)))
 
 
 def report(partition: Partition) -> dict[str, TenantTrash]:
@@ -103,12 +112,19 @@ def find_excess(partition: Partition, store_size: int, refused: Collection[str])
         for tenant, trash in tenants.items():
             sizes[tenant] += trash.bytes
             first[tenant] = min(first.get(tenant, (trash.oldest, number)), (trash.oldest, number))
-    share = store_size * SHARED_PERCENT // 100 // max(1, len(sizes))
+    share = trash_share(store_size, len(sizes))
     return [
         Excess(excess, local[tenant] if first[tenant][1] == partition.number else None)
         for tenant in sorted(sizes, key=lambda tenant: (-sizes[tenant], first[tenant], tenant))
         if (excess := sizes[tenant] - (0 if tenant in refused else share)) > 0
     ]
+
+
+def metaserver_bytes(partition: Partition, quota_dir: QuotaDirectory) -> int:
+    """Estimate what a quota directory's files take on a metaserver, including the deleted ones that still exist."""
+    usage = partition.space(quota_dir.ino)
+    files = quota_dir.usage.files + max(quota_dir.deleted.files, usage.trash_entries)
+    return usage.small + usage.metadata + usage.slice_records + files * METADATA_BYTES_PER_FILE
 
 
 def find_excess_metadata(partition: Partition) -> TrashEntry | None:
@@ -120,8 +136,8 @@ def find_excess_metadata(partition: Partition) -> TrashEntry | None:
     entries: defaultdict[str, list[TrashEntry]] = defaultdict(list)
     for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR):
         if (quota_dir := partition.get_quota_dir(entry.ino)) is not None:
-            tenant, usage = tenant_of(entry.ino, quota_dir), partition.space(entry.ino)
-            sizes[tenant] += usage.small + usage.metadata + quota_dir.usage.files * METADATA_BYTES_PER_FILE
+            tenant = tenant_of(entry.ino, quota_dir)
+            sizes[tenant] += metaserver_bytes(partition, quota_dir)
             entries[tenant].append(entry)
     exceeding = (tenant for tenant, size in sizes.most_common() if size > METASERVER_SHARE)
     return next((entries[tenant][0] for tenant in exceeding if len(entries[tenant]) > 1), None)

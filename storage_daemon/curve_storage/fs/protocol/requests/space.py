@@ -14,12 +14,14 @@ class DirectorySpace(msgspec.Struct, array_like=True):
     Attributes:
         urgent: Whether its hidden and pending bytes must be freed now, before its writes have to wait.
         throttled: Whether its writes wait until those bytes have been freed.
+        refused: Whether its writes fail, because it exceeds its quota with its snapshots and the store is nearly full.
     """
 
     quota_dir: int
     usage: SpaceUsage
     urgent: bool
     throttled: bool
+    refused: bool = False
 
 
 class WriteBudgetReply(Reply):
@@ -29,7 +31,8 @@ class WriteBudgetReply(Reply):
         bytes: The bytes of writes. If it is 0, writes must wait for the maintenance worker.
         inline_bytes: How many of them may be stored inline.
         reclaimable: The bytes that the worker has yet to free in the directory.
-        small_files: Whether the data of small files may be stored inline, where it stays.
+        small_files: Whether the data of small files may be stored inline, where it stays. It is valid with ENOSPC
+            too, because accepted data and the pages of memory mappings are still stored.
     """
 
     bytes: int = 0
@@ -103,7 +106,7 @@ class RequestSpace(BaseCommand[RequestSpaceReply], tag=29):
 
 
 class RefuseGrowth(BaseCommand[Reply], tag=170):
-    """Fail with ENOSPC. A leader with a full disk proposes it in place of a command that adds metadata.
+    """Fail with ENOSPC. A leader that is short of disk space proposes it in place of a command that adds metadata.
 
     The refusal goes through the log so that the retry of a command that has already been applied gets its cached reply.
     """
@@ -112,7 +115,8 @@ class RefuseGrowth(BaseCommand[Reply], tag=170):
 class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
     """Return how much a mount may write to a quota directory, or outside all of them if `quota_dir` is 0.
 
-    Fails with ENOSPC if a metaserver's disk is full.
+    Fails with ENOSPC if a metaserver's disk is full, if the directory's slice records take too much of a nearly full
+    one (see `fs.metaserver.pressure`), or if the directory is `DirectorySpace.refused`.
     """
 
     quota_dir: Number
