@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "4e72e40d6ba87a2ad6f5ba72bd3f9ea47ee3fce0"
+PREVIOUS_COMMIT = "1189d0631cada1bc8f622eab6fc7a5143b963707"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
