@@ -351,7 +351,7 @@ class ChunkService:
         if not length or copyset.chunks.exists(file):
             self._host.submit(meta.group, header, request.payload, on_done)
         else:
-            self._submit_new({file}, copyset, header, request.payload, on_done)
+            self._submit_new({file}, copyset, meta.volume, header, request.payload, on_done)
 
     def unrestored(self, request: Request) -> None:
         """Report which blocks of some chunks are unrestored. This is a linearizable read."""
