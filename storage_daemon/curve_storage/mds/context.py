@@ -90,6 +90,8 @@ class MdsContext:
     # The volumes in the trash that have given their space to a request, and that the garbage collector must purge.
     early_purges: set[int] = field(default_factory=set)
     space_reserve: SpaceReserve = field(default_factory=SpaceReserve)
+    # The volumes that the reserve blocks or is about to block. Their backups give up their snapshots.
+    volumes_at_risk: tuple[int, ...] = ()
     # The (finished, total) chunks of each volume that is being flattened.
     flatten_progress: dict[int, tuple[int, int]] = field(default_factory=dict)
     # The percentage and the problem that each instant restore has last reported, by volume ID.

@@ -2069,6 +2069,7 @@ class PlacementReply(_message.Message):
     REPLICA_SETS_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
     FILESYSTEMS_FIELD_NUMBER: _builtins.int
+    VOLUMES_AT_RISK_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def replica_sets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaSet]: ...
     @_builtins.property
@@ -2077,16 +2078,21 @@ class PlacementReply(_message.Message):
     def filesystems(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """Only their metadata."""
 
+    @_builtins.property
+    def volumes_at_risk(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The volumes whose snapshots block their writes, or will once their disks are a little fuller."""
+
     def __init__(
         self,
         *,
         replica_sets: _abc.Iterable[Global___ReplicaSet] | None = ...,
         volumes: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         filesystems: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+        volumes_at_risk: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystems", b"filesystems", "replica_sets", b"replica_sets", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystems", b"filesystems", "replica_sets", b"replica_sets", "volumes", b"volumes", "volumes_at_risk", b"volumes_at_risk"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,6 +26,8 @@ ROUND_SECONDS = 5.0
 RESTORE_DEADLINE_FACTOR = 4
 """A restore holds no snapshot and has more to lose, so it may wait this many times as long."""
 NEARLY_FULL_DISK = 0.9
+_WATCHED_DISK = 0.8
+"""The MDS reports no volume as at risk while all disks are emptier than this."""
 NEARLY_FULL_STORE = 0.85
 FULL = 0.98
 _PATIENCE_SECONDS = 10.0
@@ -109,24 +111,23 @@ class Supervisor:
             return
         mds = self._context.mds
         listed = (await mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest())).chunkservers
-        disks = [each for each in listed if _used_fraction(each) > NEARLY_FULL_DISK]
+        disks = [each for each in listed if _used_fraction(each) > _WATCHED_DISK]
         if not disks:
             return
         placement, bitmaps = await mds.topology.GetPlacement(mds_pb2.Empty()), defaultdict[int, int](int)
         async for position, replica_set in cooperatively(enumerate(placement.replica_sets)):
             for member in replica_set.members:
                 bitmaps[member] |= 1 << position
-        reasons = (await mds.admin.GetStatus(mds_pb2.Empty())).reasons
-        are_writes_blocked = any(each.code == "snapshots_block_writes" for each in reasons)
+        at_risk = set(placement.volumes_at_risk)
         disks.sort(key=_used_fraction, reverse=True)
         async for run in cooperatively(runs):
             used = int.from_bytes(placement.volumes.get(run.task.source.volume_id, b""), "little")
             disk = next((each for each in disks if bitmaps[each.id] & used), None)
             if disk is None:
                 continue
-            is_full = _used_fraction(disk) > FULL
-            if self._is_failing(run) or (
-                (is_full or are_writes_blocked) and await self._takes_space(run.task, is_full=is_full)
+            is_full, is_at_risk = _used_fraction(disk) > FULL, run.task.source.volume_id in at_risk
+            if (self._is_failing(run) and _used_fraction(disk) > NEARLY_FULL_DISK) or (
+                (is_full or is_at_risk) and await self._takes_space(run.task, is_full=is_full)
             ):
                 await self._fail_for_space(run, f"chunkserver {disk.id}", _used_fraction(disk))
 
@@ -136,9 +137,7 @@ class Supervisor:
             volume = await self._context.get_volume(mds_pb2.VolumeRef(id=task.source.volume_id))
         except NotFound:
             return False
-        if is_full:
-            return bool(volume.open_sessions or volume.space.held)
-        return volume.space.allocated + volume.space.held > volume.size
+        return bool(volume.open_sessions or (is_full and volume.space.held))
 
     async def check_stores(self) -> None:
         """Fail the backups of shared files whose file system is running out of space."""

@@ -18,7 +18,7 @@ from curve_storage.snapshotclone import context
 from curve_storage.snapshotclone.format import PIECE_BYTES
 from curve_storage.snapshotclone.supervisor import Stall, Supervisor
 from curve_storage.snapshotclone.tasks import Task
-from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, GiB
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.scenarios.test_snapshot_operations import simulated
@@ -66,6 +66,36 @@ def test_backup_gives_way_when_its_disks_run_short(fault: str) -> None:
             await overwrite(volume, b"c")
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize(("neighbour_chunks", "is_early"), [(4, True), (7, False)])
+def test_backup_gives_way_when_its_snapshot_takes_promised_space(neighbour_chunks: int, is_early: bool) -> None:
+    """The disks are between 85% and 90% full, or already past the 90% at which the MDS blocks writes."""
+
+    async def scenario(admin: Administrator) -> None:
+        for path in ("/db", "/neighbour"):
+            await admin.call(admin.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path=path, size=GiB))
+        volume, neighbour = await admin.open("/db"), await admin.open("/neighbour")
+        for device, chunks in ((volume, CHUNKS_PER_SEGMENT), (neighbour, neighbour_chunks)):
+            for chunk in range(chunks):
+                await device.write(chunk * CHUNK_SIZE, b"a" * BLOCK_SIZE)
+        async with supervised(admin) as service:
+            service.manager.context.rate_limit = TokenBucket(1, admin.process.monotonic())
+            backup, other = await service.start_backup("/db"), await service.start_backup("/neighbour", "other")
+            await asyncio.sleep(40)
+            assert not service.runner.get(backup).ended, "a snapshot that holds nothing may stay"
+            await volume.write(0, b"b" * BLOCK_SIZE)
+            was_blocked = False
+            for _ in range(60):
+                await asyncio.sleep(1)
+                was_blocked |= bool(admin.world.term().context.space_reserve.volumes)
+            error = service.runner.get(backup).error
+            assert error and "to free its snapshot" in error.what
+            assert was_blocked != is_early
+            assert not service.runner.get(other).ended, "the neighbour stays within its size"
+            await asyncio.wait_for(volume.write(CHUNK_SIZE, b"c" * BLOCK_SIZE), 5)
+
+    run_scenario(scenario, pool_files=80)
 
 
 @asynccontextmanager

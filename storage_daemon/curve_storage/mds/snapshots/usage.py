@@ -19,7 +19,7 @@ from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view import trash
 from curve_storage.mds.view.ledger import Need, tenant_of
-from curve_storage.mds.view.space_reserve import RESERVED_ABOVE, SpaceReserve, choose_volumes
+from curve_storage.mds.view.space_reserve import RESERVED_ABOVE, WARNING_MARGIN, SpaceReserve, choose_volumes
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import CHUNK_SIZE, TiB, format_size
 from curve_storage.wire.messages import MessageType, group_id
@@ -77,9 +77,12 @@ class SpaceMeter:
             is_complete = await self.measure_all()
             if is_complete or now - context.monitor.started >= _MEASURE_EVERY_SECONDS:
                 self._last_measurement = now
-        self._update_reserve({disk: used / size for disk, (size, used) in disks.items() if size})
+        fractions = {disk: used / size for disk, (size, used) in disks.items() if size}
+        context.space_reserve = self._compute_reserve(fractions)
+        soon = {disk: fraction + WARNING_MARGIN for disk, fraction in fractions.items()}
+        context.volumes_at_risk = self._compute_reserve(soon).volumes
 
-    def _update_reserve(self, used_fractions: dict[int, float]) -> None:
+    def _compute_reserve(self, used_fractions: dict[int, float]) -> SpaceReserve:
         context, ledger = self._context, self._context.ledger
         nearly_full: defaultdict[str, set[int]] = defaultdict(set)
         for pool in context.block_pools():
@@ -99,7 +102,7 @@ class SpaceMeter:
             if short and (chosen := choose_volumes(excess, charged - purgeable - capacity)):
                 volumes += chosen
                 reserved |= short
-        context.space_reserve = SpaceReserve(tuple(volumes), tuple(sorted(reserved)))
+        return SpaceReserve(tuple(volumes), tuple(sorted(reserved)))
 
     def _interval(self) -> float:
         """Return the seconds between two measurements of all volumes."""

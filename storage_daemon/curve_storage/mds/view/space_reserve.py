@@ -13,6 +13,8 @@ from curve_storage.diagnosis.catalog import threshold
 
 RESERVED_ABOVE = threshold("snapshots_block_writes", "percent") / 100
 """The used fraction of a disk from which the rest is reserved."""
+WARNING_MARGIN = 0.05
+"""A volume is at risk if it would be blocked with this fraction of each disk used in addition."""
 
 
 class SpaceReserve(NamedTuple):
