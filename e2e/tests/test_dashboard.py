@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from curve_storage.diagnosis.bundle import read_bundle
-from curve_storage.diagnosis.model import NO_BACKUP_SERVICE
+from curve_storage.diagnosis.model import NO_BACKUP_STORE
 from e2e.smoke.install import NAMESPACE, Installation
 from e2e.smoke.workload import DEFAULT, Workload, claim
 from e2e.testcluster.cluster import KubeCluster
@@ -80,7 +80,7 @@ def test_viewer_sees_the_cluster_and_tenants_only_their_claims(box: KubeCluster,
             return False
         state = read_bundle(tmp_path / "bundle")[-1]
         assert state.kubernetes is not None
-        unknown = {*state.unknown.values(), *state.kubernetes.unknown.values()} - {NO_BACKUP_SERVICE}
+        unknown = {*state.unknown.values(), *state.kubernetes.unknown.values()} - {NO_BACKUP_STORE}
         scraped = {each.target.component for each in state.scrapes if each.series}
         print(f"{unknown=} {scraped=}")
         has_volume = any(each.claim == NAME and each.id for each in state.volumes)

@@ -12,7 +12,7 @@ from curve_storage.dashboard.history import RANGES, History, forecast
 from curve_storage.dashboard.monitor import CHARTED
 from curve_storage.dashboard.view import View
 from curve_storage.diagnosis.impact import assess_impact
-from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState, Volume
+from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState, Volume
 from curve_storage.diagnosis.report import INFO, SEVERITIES, Explanation, Impact, Load
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
 
@@ -43,7 +43,7 @@ class Page:
         if not view.state.time:
             raise Unavailable(view.outage, todo="The dashboard keeps trying")
         gaps = view.state.unknown | view.kubernetes.unknown
-        unknown = {part: reason for part, reason in gaps.items() if reason != NO_BACKUP_SERVICE}
+        unknown = {part: reason for part, reason in gaps.items() if reason != NO_BACKUP_STORE}
         return {
             "collected_at": view.state.time,
             "outage": view.outage,
@@ -215,7 +215,7 @@ def _protection(view: View, query: Query) -> Data:
     }
     return {
         **{name: _paginate(sorted(rows, key=lambda row: -row.created), query, name) for name, rows in lists.items()},
-        "has_backup_service": state.unknown.get("backups") != NO_BACKUP_SERVICE,
+        "has_backup_store": state.unknown.get("backups") != NO_BACKUP_STORE,
         "claim_names": {volume.path: volume.name for volume in state.volumes if volume.path},
         "metadata_backup": max(state.values("curve_metadata_backup_last_success_timestamp_seconds"), default=None),
         "scrub": min(state.values("curve_scrub_last_completed_timestamp_seconds"), default=None),

@@ -18,7 +18,7 @@ from curve_storage.dashboard.monitor import Monitor
 from curve_storage.diagnosis.catalog import restrict
 from curve_storage.diagnosis.explain import explain
 from curve_storage.diagnosis.kube import Kubernetes
-from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState, Volume
+from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState, Volume
 from curve_storage.diagnosis.report import Explanation, Finding, Load, Rates
 from curve_storage.errors import NotFound, PermissionDenied
 
@@ -102,7 +102,7 @@ def _restrict_state(state: ClusterState, namespaces: frozenset[str]) -> ClusterS
         volumes=volumes,
         snapshots=[snapshot for snapshot in state.snapshots if snapshot.path in paths],
         backups=[replace(each, error=each.error and _HIDDEN_REASON) for each in state.backups if each.path in paths],
-        unknown={part: why if why == NO_BACKUP_SERVICE else _HIDDEN_REASON for part, why in state.unknown.items()},
+        unknown={part: why if why == NO_BACKUP_STORE else _HIDDEN_REASON for part, why in state.unknown.items()},
         kubernetes=Kubernetes(
             events=[e for e in kubernetes.events if e.namespace in namespaces and e.kind == "PersistentVolumeClaim"],
             snapshots=[snapshot for snapshot in kubernetes.snapshots if snapshot.namespace in namespaces],

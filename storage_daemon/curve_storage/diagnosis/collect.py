@@ -16,7 +16,7 @@ from curve_storage.config import TlsFiles
 from curve_storage.diagnosis import convert
 from curve_storage.diagnosis.assemble import assemble, without_mds
 from curve_storage.diagnosis.kube import Kubernetes
-from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState
+from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState
 from curve_storage.diagnosis.samples import Scrape, Target, parse
 from curve_storage.errors import CurveError, NoBackupStore
 from curve_storage.proto import backups_pb2, filesystems_pb2, snapshots_pb2
@@ -29,6 +29,7 @@ TIMEOUT_SECONDS: Final = 3.0
 """The time limit of each request."""
 _BACKUPS_INTERVAL_SECONDS: Final = 20.0
 """Listing backups sends requests to an object store, which may charge for them."""
+_BACKUP_SERVICE: Final = "the snapshotclone service"
 _PAGE_ENTRIES: Final = 2000
 _PARSER: Final = ThreadPoolExecutor(1)
 """More threads would not parse faster, and would keep the interpreter lock from the dashboard's requests."""
@@ -77,14 +78,14 @@ async def _read_mds(mds: MdsClient | None, tls: TlsFiles | None, previous: Clust
     return state
 
 
-async def _ask(state: ClusterState, part: str, call: Awaitable[T], empty: T) -> T:
+async def _ask(state: ClusterState, part: str, call: Awaitable[T], empty: T, *, peer: str = "the MDS") -> T:
     """Return the result of a call. If it fails, record that `part` of the state is unknown, and return `empty`."""
     try:
         return await asyncio.wait_for(call, TIMEOUT_SECONDS)
     except NoBackupStore:
-        state.unknown[part], state.lacks_backup_store = NO_BACKUP_SERVICE, True
+        state.unknown[part], state.lacks_backup_store = NO_BACKUP_STORE, True
     except (CurveError, TimeoutError) as error:
-        state.unknown[part] = str(error) or f"there was no answer within {TIMEOUT_SECONDS:g} s"
+        state.unknown[part] = str(error) or f"{peer} does not answer within {TIMEOUT_SECONDS:g} s"
     return empty
 
 
@@ -140,7 +141,8 @@ async def _read_backups(
     state.backups_time = state.time
     located = await _ask(state, "backups", mds.backup_locator.Locate(pb.Empty()), backups_pb2.LocateReply())
     if located.addresses:
-        backups = await _ask(state, "backups", BackupClient(mds, tls).list_backups(), list[backups_pb2.Backup]())
+        listing = BackupClient(mds, tls).list_backups()
+        backups = await _ask(state, "backups", listing, list[backups_pb2.Backup](), peer=_BACKUP_SERVICE)
         state.backups = [convert.backup(each) async for each in cooperatively(backups)]
     else:
-        state.unknown.setdefault("backups", NO_BACKUP_SERVICE)
+        state.unknown.setdefault("backups", f"{_BACKUP_SERVICE} does not answer, because no instance is running")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from curve_storage.diagnosis.catalog import make_finding, merge, rank, restrict
-from curve_storage.diagnosis.model import NO_BACKUP_SERVICE, ClusterState
+from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState
 from curve_storage.diagnosis.report import SEVERITIES, Finding, format_names
 from curve_storage.diagnosis.rules.isolation import check_isolation
 from curve_storage.diagnosis.rules.kubernetes import check_kubernetes
@@ -49,7 +49,7 @@ def _check_completeness(state: ClusterState) -> Iterator[Finding]:
     parts: dict[str, list[str]] = {}
     for part, reason in (*state.unknown.items(), *(state.kubernetes.unknown.items() if state.kubernetes else ())):
         # An unreachable MDS has its own finding, and backups are optional.
-        if reason not in (state.unknown.get("status"), NO_BACKUP_SERVICE):
+        if reason not in (state.unknown.get("status"), NO_BACKUP_STORE):
             parts.setdefault(reason, []).append(part.replace("_", " "))
     for reason, names in parts.items():
         yield make_finding("incomplete", "cluster", f"{', '.join(names)}: {reason}")

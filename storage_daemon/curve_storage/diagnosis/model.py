@@ -15,8 +15,8 @@ from curve_storage.diagnosis.samples import Scrape, Series
 
 BLOCK: Final = "block"
 FILE: Final = "file"
-NO_BACKUP_SERVICE: Final = "no snapshotclone service with a store for backups is running"
-"""Why the backups are unknown in a cluster that may simply not use them."""
+NO_BACKUP_STORE: Final = "the snapshotclone service has no store for backups"
+"""Why the backups are unknown in a cluster that does not use them."""
 _UNINFORMED_REASONS: Final = ("collecting_reports", "metadata_lost", "metadata_outdated", "metadata_restoring")
 
 

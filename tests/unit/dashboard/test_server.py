@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import ClientResponse, ClientSession, DummyCookieJar
@@ -15,8 +16,11 @@ from curve_storage.dashboard.backend import Action, ActionKind, Scope, User
 from curve_storage.dashboard.pages import PAGE_SIZE, PAGES
 from curve_storage.dashboard.server import MONITOR, create_app, serving
 from curve_storage.dashboard.sessions import RECHECK_SECONDS, SESSION_SECONDS
+from curve_storage.diagnosis import collect
+from curve_storage.diagnosis.findings import examine
 from curve_storage.diagnosis.model import ClusterState, Volume
-from curve_storage.errors import Unavailable
+from curve_storage.errors import NoBackupStore, Unavailable
+from curve_storage.proto.backups_pb2 import LocateReply
 from curve_storage.system.listener import MAX_CONNECTIONS
 from curve_storage.units import GiB
 from tests.support.dashboard import HOSTILE, Environment, two_tenants
@@ -183,6 +187,25 @@ async def test_unreadable_cluster_is_not_shown_as_empty() -> None:
         await dashboard.refresh()
         for path in ("/", "/claims", "/nodes", "/filesystems", "/protection"):
             assert "This list could not be read" in (await dashboard.get("admin", path))[1], path
+
+
+@pytest.mark.parametrize("service", ["without a store", "stopped", "silent"])
+async def test_only_a_service_without_a_store_means_that_backups_are_not_set_up(
+    dashboard: Dashboard, service: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mds, client = AsyncMock(), AsyncMock()
+    mds.backup_locator.Locate.return_value = LocateReply(addresses=[] if service == "stopped" else ["service:5556"])
+    client.list_backups.side_effect = TimeoutError() if service == "silent" else NoBackupStore("no store")
+    monkeypatch.setattr(collect, "BackupClient", lambda *_: client)
+    dashboard.state.backups = []
+    await collect._read_backups(mds, None, dashboard.state, None)
+    await dashboard.refresh()
+    is_down = service != "without a store"
+    _, page = await dashboard.get("admin", "/protection")
+    assert ("the snapshotclone service does not answer" in page) == is_down
+    assert ("Backups are not set up" in page) != is_down
+    codes = {each.code for each in examine([dashboard.state])} & {"incomplete", "no_backup_target"}
+    assert codes == {"incomplete" if is_down else "no_backup_target"}
 
 
 async def test_claims_are_searched_sorted_and_paginated(dashboard: Dashboard) -> None:
