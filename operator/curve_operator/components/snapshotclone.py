@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from curve_operator import names
@@ -13,13 +14,13 @@ from curve_operator.components import mds
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
 from curve_operator.model.actions import ConditionUpdate, Delete, Plan
 from curve_operator.model.daemon_config import TLS, dump, merge
-from curve_operator.model.observed import component_of
+from curve_operator.model.observed import component_of, is_restarting
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, SnapshotCloneSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
-from curve_operator.planning.rollout import plan_rollout
+from curve_operator.planning.rollout import plan_rollout, template_hash
 from curve_storage import keyring
 from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
@@ -79,10 +80,11 @@ def objects(context: PlanContext) -> list[Manifest]:
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
     observed, desired = context.observed, context.settings.snapshotclone
     gate = "the other daemons must be updated first" if plan.updating or not earlier[mds.NAME].done else ""
+    workload = _workload(context, desired)
     done = plan_rollout(
         plan,
         "snapshotclone service",
-        [_workload(context, desired)],
+        [workload],
         context.workload,
         gate=gate,
         unknown_state=lambda _: gate,
@@ -91,13 +93,17 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     )
     _plan_replacement(context, plan)
     ready = count(context).ready
+    # Users wait for this condition after adding a bucket, so pods without that bucket must not make it true.
     if ready >= desired.count and not done:
-        # Users wait for this condition after adding a bucket, so pods without that bucket must not make it true.
         plan.conditions.append(ConditionUpdate(CONDITION, None, "Updating", "the pods have the previous settings"))
         return Progress(True, False)
     secrets = " and ".join(filter(None, (desired.credentials_secret, desired.keys_secret, desired.users_secret)))
     hint = f"if the pods do not start, check that Secret {secrets} exists" if secrets and not ready else ""
     report_readiness(plan, observed, CONDITION, NAME, "snapshotclone pods", ready, desired.count, ready > 0, hint)
+    live = context.workload(_name(context.settings))
+    if ready and live and (template_hash(live) != template_hash(workload) or is_restarting(live)):
+        # The reason and the message remain, because they tell why a pod with the new settings is not ready.
+        plan.conditions[-1] = replace(plan.conditions[-1], ok=None)
     return Progress(ready > 0, done)
 
 

@@ -48,6 +48,24 @@ def test_condition_is_not_true_until_the_pods_have_the_new_bucket(world: Any) ->
     assert condition(world).status == "True"
 
 
+def test_one_ready_pod_of_two_makes_the_condition_true_only_with_the_new_bucket(world: Any, tmp_path: Path) -> None:
+    def observe(**status: Any) -> tuple[str, str]:
+        world.objects["StatefulSet", NAME]["status"].update(readyReplicas=1, **status)
+        world.step()
+        assert "1/2" in condition(world).message
+        return condition(world).status, world.status().health
+
+    start(world, tmp_path, snapShotClone={"count": 2})
+    assert observe() == ("True", "Degraded")
+    world.resource["spec"]["backup"] = {"s3": S3}
+    assert observe()[0] == "Unknown", "the StatefulSet has the previous template"
+    generation = world.objects["StatefulSet", NAME]["metadata"]["generation"]
+    assert observe(observedGeneration=generation, updateRevision="new", updatedReplicas=1)[0] == "Unknown"
+    world.settle()
+    assert condition(world).status == "True"
+    assert observe() == ("True", "Degraded")
+
+
 def test_settings_reach_the_pods(world: Any, tmp_path: Path) -> None:
     section = {"count": 2, "bytesPerSecond": "1Mi", "restUsersSecret": "users"}
     config, secrets = start(world, tmp_path, snapShotClone=section, backup={"s3": S3, "metadata": {"keep": 7}})
