@@ -14,14 +14,11 @@ from e2e.testcluster.images import conda as conda
 from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
-_PACKAGE = conda.Package(
-    "seaweedfs-4.18-hfc2019e_0.conda", "9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288", ("weed",)
-)
 _MASTER, _FILER = "127.0.0.1:9333", "127.0.0.1:8888"
 
 
 def install() -> None:
-    conda.ensure(ClusterPaths.default(), Progress(), [_PACKAGE])
+    conda.ensure(ClusterPaths.default(), Progress(), [conda.PROGRAMS["weed"]])
 
 
 class Seaweed:

@@ -15,7 +15,7 @@ from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
 ALL = (*conda.PROGRAMS, *chain(*packages.UNPACKED.values()), *gobuild.PROGRAMS)
-ONLY_FOR_TESTS = ("actionlint", "csi-sanity", "prometheus", "promtool", "versitygw")
+ONLY_FOR_TESTS = ("actionlint", "csi-sanity", "prometheus", "promtool", "versitygw", "weed")
 FOR_CLUSTER = tuple(name for name in ALL if name not in ONLY_FOR_TESTS)
 
 

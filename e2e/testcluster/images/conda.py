@@ -84,6 +84,11 @@ PACKAGES = (
         "1fff5ee0d83045ef90104ca83f52b4c44feb4ab2036fc7903fe9733f50721209",
         ("actionlint",),
     ),
+    Package(
+        "seaweedfs-4.18-hfc2019e_0.conda",
+        "9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288",
+        ("weed",),
+    ),
 )
 OLDEST_KUBERNETES = (
     Package(

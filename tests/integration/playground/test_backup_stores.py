@@ -1,10 +1,9 @@
-"""Back up, restore and collect with real S3 servers: versitygw, and SeaweedFS if `weed` is in PATH."""
+"""Back up, restore and collect with real S3 servers: versitygw and SeaweedFS."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -21,6 +20,7 @@ from curve_storage.snapshotclone.format import series_of
 from curve_storage.snapshotclone.repository import PREFIX
 from tests.integration.fs.cluster import KEYS
 from tests.integration.playground.backup_harness import until
+from tests.support.control_plane import program
 from tests.support.ports import free_ports
 from tests.support.s3_server import s3_server
 from tests.unit.snapshotclone.rig import Service, Volume
@@ -33,7 +33,8 @@ def seaweedfs(directory: Path) -> Iterator[str]:
     names = ["s3.port", "s3.port.grpc", "s3.port.iceberg"]
     names += [f"{part}.port{kind}" for part in ("master", "volume", "filer") for kind in ("", ".grpc")]
     ports = dict(zip(names, free_ports(len(names)), strict=True))
-    command = ["weed", "-logtostderr", "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-dir={directory}", "-s3"]
+    command = [str(program("weed")), "-logtostderr", "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
+    command += [f"-dir={directory}", "-s3"]
     command += ["-master.volumeSizeLimitMB=256", "-volume.max=30", *(f"-{key}={port}" for key, port in ports.items())]
     with subprocess.Popen(command, stderr=subprocess.DEVNULL, cwd=directory, env=os.environ | KEYS) as server:
         try:
@@ -42,7 +43,7 @@ def seaweedfs(directory: Path) -> Iterator[str]:
             server.kill()
 
 
-@pytest.mark.parametrize("server", [s3_server, *([seaweedfs] if shutil.which("weed") else [])])
+@pytest.mark.parametrize("server", [s3_server, seaweedfs])
 async def test_backups_are_shared_listed_restored_and_collected(
     server: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
