@@ -161,7 +161,7 @@ def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) 
             "curvesnapshotschedules/status": ["patch"],
             "volumesnapshotclasses": ["get"],
             "volumesnapshotcontents": ["get", "patch"],
-            "volumesnapshots": ["list", "create", "delete"],
+            "volumesnapshots": ["list", "create", "patch", "delete"],
         }, "all that it may do outside of them"
 
 
