@@ -62,7 +62,7 @@ def check_tag(tag: str, repository: Path = REPOSITORY) -> None:
 
 
 def package_chart(helm: Path, registry: str, output: Path, *, pin: bool = False) -> Path:
-    """Package the chart with `registry` as the default registry of Curve's image, and return the archive.
+    """Package the Helm chart so that it pulls Curve's image from `registry` by default. Return the archive's path.
 
     With `pin`, each default image gets the digest that its registry reports, so Curve's image must be published.
     """

@@ -39,7 +39,7 @@ from curve_storage.system.listener import Listener, serve_protocol
 MONITOR = web.AppKey("monitor", Monitor)
 _LISTENERS = web.AppKey("listeners", list[Listener])
 _MAX_REQUEST_BYTES = 32 * 1024
-"""The limit for the headers and the form together. A connection carries one request."""
+"""The maximum size of an HTTP request, including its headers and body. A connection carries one request."""
 _RECEIVE_BYTES = 8 * 1024
 _VIEWER = web.RequestKey("viewer", Viewer)
 _HEADERS = {

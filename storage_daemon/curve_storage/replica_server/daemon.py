@@ -211,7 +211,7 @@ class ReplicaDaemon:
         await copysets.load(self.host)
 
     def start_heartbeats(self, copysets: Copysets[Any], store: ReplicaStore) -> HeartbeatSender:
-        """Start the background tasks for heartbeats to the MDS and for disk housekeeping, and return the sender.
+        """Start sending heartbeats to the MDS and checking the disk periodically. Return the `HeartbeatSender`.
 
         The caller can set the sender's callbacks until it next awaits, because no heartbeat is sent before then.
         """

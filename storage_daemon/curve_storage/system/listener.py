@@ -190,7 +190,7 @@ async def _connected(
 async def open_streams(
     accepted: socket.socket, limit: int, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Yield a reader and a writer for a socket, and abort it on exit.
+    """Wrap an accepted socket in asyncio streams. On exit, close the connection and discard any unsent data.
 
     `limit` is the most bytes that the reader searches for a separator. A client that sends more than twice as much in
     total is disconnected.

@@ -60,7 +60,10 @@ def find_exceeding(partition: Partition, request: object, limit: int) -> QuotaDi
 
 
 def is_fragmented(partition: Partition, quota_dir: int, limit: int) -> bool:
-    """Return whether the records of a directory's slices, to which every write adds, alone exceed `limit` bytes."""
+    """Return whether the metadata that locates a quota directory's written data takes more than `limit` bytes.
+
+    Each write adds a slice record, so many small writes can fill a metaserver without creating any file.
+    """
     return partition.space(quota_dir).slice_records > limit
 
 

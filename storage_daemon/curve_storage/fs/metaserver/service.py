@@ -91,7 +91,7 @@ _READ_ONLY_MOUNT_COMMANDS = (
 )
 """The commands that read-only mounts may send too."""
 _WARNING_INTERVAL = 600.0
-"""Seconds after which the refusal of a quota directory's growth is logged again."""
+"""The seconds between two warnings that the same quota directory may not add metadata."""
 
 log = logs.get("metaserver")
 

@@ -11,7 +11,7 @@ from curve_storage.snapshot_space import trash_share
 from curve_storage.units import TiB
 
 MIN_FREE_FRACTION = 0.02
-"""With less than this fraction of a disk free, the trash that exceeds the tenants' shares is purged."""
+"""The free fraction of a disk below which deleted volumes are purged early, except for each tenant's share."""
 _MIN_SEGMENTS_BYTES = TiB
 """The lowest limit on the total size of the segments in the trash of a poolset."""
 

@@ -121,7 +121,7 @@ def find_excess(partition: Partition, store_size: int, refused: Collection[str])
 
 
 def metaserver_bytes(partition: Partition, quota_dir: QuotaDirectory) -> int:
-    """Estimate what a quota directory's files take on a metaserver, including the deleted ones that still exist."""
+    """Estimate the bytes that a quota directory takes on a metaserver, including deleted files not yet removed."""
     usage = partition.space(quota_dir.ino)
     files = quota_dir.usage.files + max(quota_dir.deleted.files, usage.trash_entries)
     return usage.small + usage.metadata + usage.slice_records + files * METADATA_BYTES_PER_FILE
