@@ -461,7 +461,7 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     filled_at: int = 0
     """The wall-clock time at which a restore or a clone began to fill it, or 0. Its files keep their original times."""
     sources: list[int] = []
-    """The quota directories that owned its data when it was restored or cloned; see `fs.metadata.ops.heirs`."""
+    """The quota directories that owned its data when it was restored or cloned; see `fs.metadata.ops.successors`."""
 
     @property
     def is_attached(self) -> bool:

@@ -45,8 +45,8 @@ def test_leadership_transfers_never_oscillate(count: int) -> None:
         words = said(**{f"client{n}": members for n, members in enumerate(reached)})
         for start in VOTERS:
             leader, moves = start, 0
-            while heir := words.choose_successor(leader, VOTERS, {}):
-                leader, moves = heir, moves + 1
+            while successor := words.choose_successor(leader, VOTERS, {}):
+                leader, moves = successor, moves + 1
                 assert moves < len(VOTERS), (reached, start)
 
 

@@ -10,7 +10,7 @@ import errno
 import stat
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, gc, heirs, referrals, trash_entries
+from curve_storage.fs.metadata.ops import directories, gc, referrals, successors, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, QuotaDirectory, QuotaUsage, SpaceUsage
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply
@@ -72,7 +72,7 @@ def delete(partition: Partition, request: DeleteQuotaDirectory) -> Reply:
         partition.store_quota_dir(quota_dir)
     else:
         destroy(partition, quota_dir.ino)
-    heirs.unregister(partition, quota_dir)
+    successors.unregister(partition, quota_dir)
     directories.detach_from_root(partition, quota_dir.name, request.time)
     partition.charge_quota(root, -quota_dir.usage.bytes, -quota_dir.usage.files)
     return Reply()
@@ -97,7 +97,7 @@ def restore(partition: Partition, ino: int, name: bytes, time: int) -> None:
     partition.charge_quota(partition.inode(ROOT_INO), quota_dir.usage.bytes, quota_dir.usage.files)
     quota_dir.name, quota_dir.in_trash = name, False
     quota_dir.restores += 1
-    heirs.register(partition, quota_dir)
+    successors.register(partition, quota_dir)
     partition.store_quota_dir(quota_dir)
 
 

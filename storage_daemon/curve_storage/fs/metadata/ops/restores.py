@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from curve_storage.fs.metadata import keys, sessions
-from curve_storage.fs.metadata.ops import attributes, directories, heirs, quotas, sharing, slices
+from curve_storage.fs.metadata.ops import attributes, directories, quotas, sharing, slices, successors
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import (
     CHUNK_SIZE,
@@ -136,7 +136,7 @@ def finish(partition: Partition, request: FinishRestore) -> Reply:
     quota_dir.name, quota_dir.origin = request.name, request.origin
     quota_dir.usage.max_bytes, quota_dir.usage.max_files = request.max_bytes, request.max_files
     partition.store_quota_dir(quota_dir)
-    heirs.register(partition, quota_dir)
+    successors.register(partition, quota_dir)
     partition.delete(keys.key(keys.RESTORE, request.ino))
     return Reply()
 

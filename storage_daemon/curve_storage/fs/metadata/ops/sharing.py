@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import heirs
+from curve_storage.fs.metadata.ops import successors
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import CHUNK_SIZE, Inode, Slice, SliceObjects, SpaceUsage
 from curve_storage.fs.protocol.requests.base import encode
@@ -129,7 +129,7 @@ def borrow(partition: Partition, quota_dir: int, ino: int, objects: SliceObjects
     key = key_of(ino, objects)
     record = _take(partition, key) or fail(errno.ESTALE)
     _count_borrower(partition, record, quota_dir, 1)
-    heirs.add_source(partition, quota_dir, record.quota_dir)
+    successors.add_source(partition, quota_dir, record.quota_dir)
     _store(partition, key, record)
 
 

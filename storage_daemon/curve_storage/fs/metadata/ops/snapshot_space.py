@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import heirs, space, trash_entries
+from curve_storage.fs.metadata.ops import space, successors, trash_entries
 from curve_storage.fs.metadata.ops.trash_shares import tenant_of
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
 from curve_storage.fs.protocol.model import QuotaDirectory
@@ -20,7 +20,7 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     unshared = max(0, own.live - own.shared - own.borrowed)
     reply = SnapshotSpaceReply(directory=directory, held=own.held_bytes, unshared=unshared)
     # What the directory still reads from its deleted sources counts within its own size.
-    reply.inherited = max(0, heirs.inherited_bytes(partition, directory) - own.borrowed)
+    reply.inherited = max(0, successors.inherited_bytes(partition, directory) - own.borrowed)
     if (room := space.room(partition)) is not None:
         # Adding up the recoverable space reads every quota directory, so it is done only if it can matter.
         reply.store_room = room if 2 * reply.held <= room else room + space.recoverable_bytes(partition)

@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import heirs, other_partitions, trash_entries, trash_shares
+from curve_storage.fs.metadata.ops import other_partitions, successors, trash_entries, trash_shares
 from curve_storage.fs.metadata.partition import Partition, decode_space
 from curve_storage.fs.protocol.model import (
     DELETED_BYTES_ALLOWANCE,
@@ -261,7 +261,7 @@ def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, sto
     """Return whether the store is nearly full, and a quota directory takes more than its quota because of snapshots."""
     if store_room >= _room_when_nearly_full(_load(partition)) or (quota_dir := partition.get_quota_dir(ino)) is None:
         return False
-    inherited = heirs.inherited_bytes(partition, quota_dir)
+    inherited = successors.inherited_bytes(partition, quota_dir)
     # What a directory shares only with clones fits into the sizes of those.
     if not (usage.snapshot_metadata or inherited):
         return False

@@ -40,7 +40,7 @@ class SnapshotSpaceReply(Reply):
         held_by_deleted: What the snapshots of its tenant's deleted quota directories in the partition hold.
         deleted_limit: The limit for that, or None if there is none or this directory's own limit covers it.
         store_room: What the store accepts after it has grown and all recoverable space has been freed, if known.
-        inherited: What snapshots hold of the deleted directories whose heir it is, less the data that it still reads.
+        inherited: What snapshots hold of the deleted directories whose successor it is, less what it still reads.
     """
 
     directory: QuotaDirectory | None = None

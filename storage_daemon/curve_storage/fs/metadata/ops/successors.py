@@ -1,7 +1,7 @@
-"""Find the heir of a deleted quota directory: the clone whose limits include what snapshots keep of that directory.
+"""Find the successor of a deleted quota directory: the clone whose limits include what snapshots keep of it.
 
-Shared data stays charged to its source, but a deleted source makes no requests that a limit could refuse. The heir is
-the oldest existing clone that is not in another namespace. There is only one, so that the data counts once.
+Shared data stays charged to its source, but a deleted source makes no requests that a limit could refuse. The successor
+is the oldest existing clone that is not in another namespace. There is only one, so that the data counts once.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from curve_storage.telemetry.claims import claim_of
 _MAX_SOURCES: Final = 16
 """How many sources a clone remembers. Its record is rewritten whenever one of its files grows."""
 _MAX_CANDIDATES: Final = 64
-"""How many of a directory's oldest clones are examined to find its heir."""
+"""How many of a directory's oldest clones are examined to find its successor."""
 
 
 def add_source(partition: Partition, clone: int, source: int) -> None:
@@ -28,7 +28,7 @@ def add_source(partition: Partition, clone: int, source: int) -> None:
 
 
 def register(partition: Partition, clone: QuotaDirectory) -> None:
-    """Make a clone a possible heir of its sources, when it is complete or is restored from the trash."""
+    """Make a clone a possible successor of its sources, when it is complete or is restored from the trash."""
     for source in clone.sources:
         partition.put(keys.key(keys.CLONE, source, clone.ino), b"")
 
@@ -40,18 +40,18 @@ def unregister(partition: Partition, clone: QuotaDirectory) -> None:
 
 
 def inherited_bytes(partition: Partition, clone: QuotaDirectory) -> int:
-    """Return the data that snapshots keep of the deleted directories whose heir this one is."""
+    """Return the data that snapshots keep of the deleted directories whose successor this one is."""
     total = 0
     for source in clone.sources:
         usage = partition.space(source)
-        if usage.snapshot_metadata and _heir_of(partition, source) == clone.ino:
+        if usage.snapshot_metadata and _successor_of(partition, source) == clone.ino:
             # What a directory in the trash shares with snapshots remains when it is purged.
             total += usage.held + usage.shared
     return total
 
 
-def _heir_of(partition: Partition, ino: int) -> int:
-    """Return the heir of a quota directory, or 0 if it has none or is not deleted."""
+def _successor_of(partition: Partition, ino: int) -> int:
+    """Return the successor of a quota directory, or 0 if it has none or is not deleted."""
     removed = partition.get(keys.key(keys.REMOVED_QUOTA_DIR, ino))
     source = partition.get_quota_dir(ino) if removed is None else decode_quota_dir(removed)
     if source is None or (removed is None and not source.in_trash):
