@@ -14,10 +14,11 @@ from curve_storage.programs import raise_open_file_limit
 async def idle_connections(port: int, count: int, source: str = "127.0.0.2") -> AsyncIterator[list[socket.socket]]:
     """Hold connections from the address `source` to a local port, oldest first."""
     raise_open_file_limit()
+    server = ("::1" if ":" in source else "127.0.0.1", port)
     with ExitStack() as stack:
         held = []
         for _ in range(count):
-            held.append(stack.enter_context(socket.create_connection(("127.0.0.1", port), 30, (source, 0))))
+            held.append(stack.enter_context(socket.create_connection(server, 30, (source, 0))))
             held[-1].setblocking(False)
             await asyncio.sleep(0)
         yield held

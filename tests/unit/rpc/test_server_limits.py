@@ -83,6 +83,19 @@ async def test_anonymous_connections_give_way_to_clients(tmp_path: Path, host: s
                 assert not await is_closed(slow, 0.01)
 
 
+async def test_authenticated_ipv6_connection_is_kept(tmp_path: Path) -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("the loopback interface has no IPv6 address")
+    tls = write_certificate(tmp_path)
+    async with serving(4 * LIMIT, "[::1]", tls) as port, tcp_channel(f"[::1]:{port}", read_credentials(tls)) as channel:
+        peer = await peer_of(channel)
+        async with idle_connections(port, 3 * LIMIT, "::1") as held:
+            await wait_until_closed(held[0])
+            assert await peer_of(channel) == peer
+
+
 async def test_connections_beyond_the_limit_are_refused_until_others_end() -> None:
     async with serving(16) as port, tcp_channel(f"127.0.0.1:{port}") as channel:
         async with idle_connections(port, 20) as held:
