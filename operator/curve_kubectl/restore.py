@@ -200,8 +200,8 @@ def _follow(user: Kubectl, restore: Restore, claim: Mapping[str, Any] | None, me
     if message and message != restore.last_event:
         restore.last_event = message
         restore.report(message)
-    is_late = restore.storage_class.get("volumeBindingMode") == "WaitForFirstConsumer"
-    if is_late and SELECTED_NODE not in claim["metadata"].get("annotations", {}):
+    binds_late = restore.storage_class.get("volumeBindingMode") == "WaitForFirstConsumer"
+    if binds_late and SELECTED_NODE not in claim["metadata"].get("annotations", {}):
         if node := _choose_node(user, restore.storage_class):
             user.run("annotate", "--overwrite", "pvc", restore.backup.name, f"{SELECTED_NODE}={node}")
         else:

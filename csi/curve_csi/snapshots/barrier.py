@@ -17,9 +17,9 @@ from curve_storage.telemetry.claims import WAITING_FOR_SET
 
 WAIT_SECONDS = 15.0
 """How long one request waits for the others. This is well below the timeout of the sidecar."""
-PATIENCE_SECONDS = 120.0
+SET_TIMEOUT_SECONDS = 120.0
 """How long after the arrival of its latest member a set goes ahead without the missing ones."""
-FORGET_SECONDS = 600.0
+SET_EXPIRY_SECONDS = 600.0
 """How long a set survives without a request. This exceeds the longest default retry interval of the sidecar."""
 MAX_WAITING = 8
 """The requests that may wait at a time. The sidecar has ten workers, and incomplete sets must not occupy them all."""
@@ -32,7 +32,7 @@ Take = Callable[[Mapping[str, str]], Awaitable[None]]
 class _Set:
     members: dict[str, str] = field(default_factory=dict)
     arrived: float = 0.0
-    asked: float = 0.0
+    requested: float = 0.0
     taking: asyncio.Future[None] | None = None
     started: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -53,12 +53,12 @@ class Barrier:
             Aborted: Other members are still missing. The caller must repeat the request, or call `leave`.
         """
         now = self._clock.monotonic()
-        self._sets = {key: each for key, each in self._sets.items() if now - each.asked < FORGET_SECONDS}
+        self._sets = {key: each for key, each in self._sets.items() if now - each.requested < SET_EXPIRY_SECONDS}
         group = self._sets.setdefault(key, _Set())
-        group.asked = now
+        group.requested = now
         if name not in group.members:
             group.members[name], group.arrived = volume, now
-        if group.taking is None and (len(group.members) >= size or now - group.arrived >= PATIENCE_SECONDS):
+        if group.taking is None and (len(group.members) >= size or now - group.arrived >= SET_TIMEOUT_SECONDS):
             # It runs apart from the request, whose cancellation must not affect the other members.
             group.taking = asyncio.ensure_future(take(dict(group.members)))
             group.started.set()

@@ -58,15 +58,16 @@ async def upload(source: Source, run: TaskRun) -> None:
             if retired := await asyncio.to_thread(choose_packs_to_retire, index):
                 await uploader.write_checkpoint()
                 await source(
-                    run, second := Uploader(run, index, Index(index.header), retired, take_turn, records=False)
+                    run,
+                    second := Uploader(run, index, Index(index.header), retired, take_turn, stores_checkpoints=False),
                 )
                 index = await second.finish()
-            if await run.patiently(_find_unusable, run, index):
+            if await run.with_retries(_find_unusable, run, index):
                 await uploader.write_checkpoint()
                 raise _lost_upload(run)
             await run.save(has_index=True)  # A deposed instance stops here.
-            await run.patiently(repository.write_index, index)
-            if (index := await run.patiently(_read_own_index, run)) is None:
+            await run.with_retries(repository.write_index, index)
+            if (index := await run.with_retries(_read_own_index, run)) is None:
                 raise _lost_upload(run)
         await run.save(source=index.header)
 
@@ -133,7 +134,7 @@ async def _verify_sample(run: TaskRun, parent: Index, unusable: set[bytes]) -> s
         if left > 0:
             pack = packs.pop(secrets.randbits(32) % len(packs))
             left -= parent.packs[pack]
-            if not await run.patiently(run.context.repository.verify_pack, parent, pack):
+            if not await run.with_retries(run.context.repository.verify_pack, parent, pack):
                 damaged.add(pack)
     return damaged
 
@@ -211,13 +212,13 @@ async def verify(run: TaskRun) -> None:
             report(error)
 
     async def check_page(page: Page) -> None:
-        await run.patiently(check, [page.listing])
+        await run.with_retries(check, [page.listing])
         try:
-            pieces = await run.patiently(repository.read_page, index, page)
+            pieces = await run.with_retries(repository.read_page, index, page)
         except Corruption as error:
             return report(error)
         for batch in format.in_batches(pieces):
-            await run.patiently(check, batch)
+            await run.with_retries(check, batch)
 
     sizes = [page.size for page in index.pages]
     await run.save(done_bytes=sum(sizes[: run.task.cursor]), total_bytes=sum(sizes))

@@ -31,7 +31,7 @@ TASK_LABEL = "snapshotclone.task"
 RESERVATION_SECONDS = 3600.0
 """How long a reserved snapshot waits for its backup."""
 IO_TIMEOUT_SECONDS = 60.0
-CHECKPOINT_SECONDS = 1.0
+SAVE_INTERVAL_SECONDS = 1.0
 MAX_UPLOADS = 4
 """The number of backups that collect packs in memory at a time. They take turns."""
 MAX_LISTED_PROBLEMS = 500
@@ -135,7 +135,7 @@ class TaskRun:
     async def advance(self, done_bytes: int, **changes: Any) -> None:
         """Add to the task's progress, and store it now and then."""
         self.task, self.waiting = replace(self.task, done_bytes=self.task.done_bytes + done_bytes, **changes), None
-        if self.context.clock.monotonic() - self._saved_at >= CHECKPOINT_SECONDS:
+        if self.context.clock.monotonic() - self._saved_at >= SAVE_INTERVAL_SECONDS:
             await self.save()
 
     def report_problem(self, problem: str) -> None:
@@ -145,7 +145,7 @@ class TaskRun:
             problems = (*problems, problem[:300])[:MAX_LISTED_PROBLEMS]
             self.task = replace(self.task, problems=problems, problem_count=self.task.problem_count + 1)
 
-    async def patiently(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    async def with_retries(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Repeat a request to the backup store until it succeeds or fails for good, so that the step keeps its work."""
         backoff = Backoff(0.2, 30.0)
         while True:

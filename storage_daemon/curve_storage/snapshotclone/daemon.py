@@ -25,7 +25,7 @@ from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.manager import Manager
 from curve_storage.snapshotclone.metadata_schedule import MetadataSchedule
 from curve_storage.snapshotclone.metadata_store import MetadataStore
-from curve_storage.snapshotclone.metrics import BackupCollector
+from curve_storage.snapshotclone.metrics import BackupMetrics
 from curve_storage.snapshotclone.repository import PREFIX, Repository, within
 from curve_storage.snapshotclone.rest_server import RestServer
 from curve_storage.snapshotclone.service import BackupsService
@@ -132,7 +132,7 @@ class SnapshotCloneDaemon:
                 background.spawn(self._expire_tasks(manager))
                 background.spawn(Supervisor(context, manager.runner).run())
                 if self._repository is not None:
-                    background.spawn(BackupCollector(manager.catalog, context).run())
+                    background.spawn(BackupMetrics(manager.catalog, context).run())
                     background.spawn(Collector(context).run())
                     background.spawn(self._resume_restores(manager))
                 if schedule is not None:

@@ -109,7 +109,7 @@ def _hash(data: bytes) -> int:
     return int.from_bytes(hashlib.sha256(data).digest()[:8]) >> 1
 
 
-class _PageCollector:
+class _PageGrouper:
     """Groups the pieces of one kind into pages, which end at places that do not depend on earlier pieces."""
 
     def __init__(self, content: Content) -> None:
@@ -176,8 +176,8 @@ class Packer:
         self._parts: list[Part] = []
         self._identity = hashlib.sha256()
         self._data_bytes = self._data_key = 0
-        self._metadata_pages = _PageCollector(Content.FILE_METADATA)
-        self._data_pages = _PageCollector(Content.FILE_DATA)
+        self._metadata_pages = _PageGrouper(Content.FILE_METADATA)
+        self._data_pages = _PageGrouper(Content.FILE_DATA)
 
     def add(self, item: TreeItem) -> Iterator[SourcePage[Origin]]:
         """Add the next item of the tree, and yield the pages that it completes."""

@@ -20,7 +20,7 @@ from curve_storage.snapshotclone.context import TaskRun
 from curve_storage.snapshotclone.directory_format import BackupItem, Extent, ItemDecoder, PageBuilder, TreeTotals
 from curve_storage.snapshotclone.format import Content, Index, Page, Piece
 
-_Segment = tuple[int, bytes | Corruption]
+_Span = tuple[int, bytes | Corruption]
 """The size of some consecutive data, and its content or why it is lost."""
 
 
@@ -43,7 +43,7 @@ class DirectoryReader:
         self._declared = declared_tree(backup.index)
         self._downloads = TaskSet(ignore_exception)
         self._data = self._read(Content.FILE_DATA)
-        self._segment: _Segment = (0, b"")
+        self._span: _Span = (0, b"")
         self._taken = 0
         self._page = PageBuilder()
         self._directories: dict[int, TreeInode] = {}
@@ -107,9 +107,9 @@ class DirectoryReader:
         """Return the data of the next extent."""
         data, lost = bytearray(), dict[str, tuple[int, int]]()
         while len(data) < extent.length:
-            if self._taken == self._segment[0]:
-                self._segment, self._taken = await anext(self._data), 0
-            size, content = self._segment
+            if self._taken == self._span[0]:
+                self._span, self._taken = await anext(self._data), 0
+            size, content = self._span
             length = min(size - self._taken, extent.length - len(data))
             if not isinstance(content, Corruption):
                 data += memoryview(content)[self._taken : self._taken + length]
@@ -133,33 +133,33 @@ class DirectoryReader:
             inode = self._directories.get(inode.parent)
         return format.printable("/".join(reversed(names))) or f"file {extent.index}"
 
-    async def _read(self, content: Content) -> AsyncIterator[_Segment]:
+    async def _read(self, content: Content) -> AsyncIterator[_Span]:
         """Yield the pieces of one kind in order, and download the next ones in the meantime."""
-        ahead: deque[asyncio.Task[list[_Segment]]] = deque()
+        ahead: deque[asyncio.Task[list[_Span]]] = deque()
         async for download in self._plan(content):
             ahead.append(self._downloads.spawn(download))
             if len(ahead) > self._run.context.config.parallel_chunks:
-                for segment in await ahead.popleft():
-                    yield segment
+                for span in await ahead.popleft():
+                    yield span
         for task in ahead:
-            for segment in await task:
-                yield segment
+            for span in await task:
+                yield span
 
-    async def _plan(self, content: Content) -> AsyncIterator[Coroutine[Any, Any, list[_Segment]]]:
-        async def lose(page: Page, error: Corruption) -> list[_Segment]:
+    async def _plan(self, content: Content) -> AsyncIterator[Coroutine[Any, Any, list[_Span]]]:
+        async def lose(page: Page, error: Corruption) -> list[_Span]:
             return [(page.size, error)]
 
         # Repeating the whole step after an outage would discard everything that has been restored so far.
         for page in (each for each in self.backup.index.pages if each.content is content and each.size):
             try:
-                pieces = await self._run.patiently(self.backup.list_pieces, page)
+                pieces = await self._run.with_retries(self.backup.list_pieces, page)
             except Corruption as error:
                 yield lose(page, error)
                 continue
             for batch in format.in_batches(pieces, OBJECT_SIZE):
-                yield self._run.patiently(self._download, page, batch)
+                yield self._run.with_retries(self._download, page, batch)
 
-    async def _download(self, page: Page, pieces: Sequence[Piece]) -> list[_Segment]:
+    async def _download(self, page: Page, pieces: Sequence[Piece]) -> list[_Span]:
         async with self._run.within_limits(sum(piece.size for piece in pieces)):
             results = await self.backup.read_pieces(page, pieces)
         return [(piece.size, result) for piece, result in zip(pieces, results, strict=True)]

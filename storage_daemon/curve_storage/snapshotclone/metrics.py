@@ -22,7 +22,7 @@ _NEWEST = scraped.gauge(
 )
 
 
-class BackupCollector(ScrapeCollector):
+class BackupMetrics(ScrapeCollector):
     """Exports the number and the age of the backups of each volume and quota directory."""
 
     def __init__(self, catalog: Catalog, context: TermContext) -> None:

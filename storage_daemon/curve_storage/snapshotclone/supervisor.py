@@ -30,7 +30,7 @@ _WATCHED_DISK = 0.8
 """The MDS reports no volume as at risk while all disks are emptier than this."""
 NEARLY_FULL_STORE = 0.85
 FULL = 0.98
-_PATIENCE_SECONDS = 10.0
+_FAILING_GRACE_SECONDS = 10.0
 """How long a failing task may keep its snapshot on nearly full storage."""
 _CHECK_TIMEOUT_SECONDS = 30.0
 
@@ -165,7 +165,7 @@ class Supervisor:
 
     def _is_failing(self, run: TaskRun) -> bool:
         stall = self._stalls.get(run, Stall())
-        return (stall.has_failed or run.transfer_state.is_late) and stall.seconds >= _PATIENCE_SECONDS
+        return (stall.has_failed or run.transfer_state.is_late) and stall.seconds >= _FAILING_GRACE_SECONDS
 
     async def _fail_for_space(self, run: TaskRun, storage: str, used: float) -> None:
         if _holds_snapshot(task := run.task):

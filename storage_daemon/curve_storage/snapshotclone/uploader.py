@@ -30,7 +30,7 @@ PACK_BYTES = 16 * MiB
 """A pack is uploaded once it has this size."""
 CHECKPOINT_SECONDS = 60.0
 """How often a backup records what it has uploaded, and lets a waiting backup take its turn."""
-_REACH = {Content.VOLUME: 0, Content.FILE_METADATA: 2, Content.FILE_DATA: 16}
+_NEIGHBOUR_PAGES = {Content.VOLUME: 0, Content.FILE_METADATA: 2, Content.FILE_DATA: 16}
 """In how many of the parent's pages on each side to look for the pieces of a changed page. Files can move."""
 _MIN_USED_SHARE = 0.5
 _REWRITTEN_SHARE = 0.01
@@ -56,7 +56,7 @@ class _Neighbourhood:
     def __init__(self, parent: Index, content: Content) -> None:
         self._pages = [page for page in parent.pages if page.content is content]
         self._positions = {page.key: position for position, page in enumerate(self._pages)}
-        self._reach = _REACH[content]
+        self._reach = _NEIGHBOUR_PAGES[content]
         self._position = -1
 
     def advance(self, key: int) -> list[Page]:
@@ -92,7 +92,7 @@ class Uploader:
         checkpoint: What earlier attempts have uploaded.
         unusable: The packs of those two that the backup must not use.
         take_turn: Called after each checkpoint, when the uploader holds little memory.
-        records: Whether checkpoints are stored. They replace the earlier one.
+        stores_checkpoints: Whether checkpoints are stored. They replace the earlier one.
     """
 
     def __init__(
@@ -103,9 +103,9 @@ class Uploader:
         unusable: set[bytes],
         take_turn: Callable[[], Awaitable[None]],
         *,
-        records: bool = True,
+        stores_checkpoints: bool = True,
     ) -> None:
-        self._records = records
+        self._stores_checkpoints = stores_checkpoints
         self._run, self._repository = run, run.context.repository
         self._series = format.series_of(run.task.id)
         self._unusable, self._take_turn = unusable, take_turn
@@ -153,8 +153,8 @@ class Uploader:
                 source, pieces = self._current
                 pages.append(self._add_page(source, [pieces[each] for each in sorted(pieces)], is_complete=False))
             index = await self._flush(pages)
-            if self._records:
-                await self._run.patiently(self._repository.write_checkpoint, index)
+            if self._stores_checkpoints:
+                await self._run.with_retries(self._repository.write_checkpoint, index)
             self._recent = {}
 
     async def finish(self) -> Index:
@@ -173,7 +173,7 @@ class Uploader:
         loaded, known = {}, _Known({}, {})
         for page in pages:
             if (pieces := self._loaded.get(page.listing.digest)) is None:
-                pieces = await self._run.patiently(read, page)
+                pieces = await self._run.with_retries(read, page)
             loaded[page.listing.digest] = pieces
             known.by_lookup.update((format.lookup_in(piece.hint), piece) for piece in pieces)
             known.by_digest.update((piece.digest, piece) for piece in pieces)
@@ -257,7 +257,7 @@ class Uploader:
         while self._unsent:
             builder = self._unsent.pop(0)
             try:
-                await self._run.patiently(self._repository.write_pack, self._series, builder.id, builder.data)
+                await self._run.with_retries(self._repository.write_pack, self._series, builder.id, builder.data)
             except BaseException:
                 self._unsent.append(builder)
                 raise

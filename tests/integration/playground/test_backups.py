@@ -44,7 +44,7 @@ OPTIONS = PlaygroundOptions(chunkservers=1, pool_size=24 * GiB, sparse=True, vol
 
 @pytest.fixture
 async def site(playground: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr(context, "CHECKPOINT_SECONDS", 0.0)
+    monkeypatch.setattr(context, "SAVE_INTERVAL_SECONDS", 0.0)
     made = Site(playground, tmp_path)
     yield made
     await made.reset()

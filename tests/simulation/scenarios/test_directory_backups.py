@@ -52,7 +52,7 @@ def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(directory_format, "ITEMS_PER_PAGE", 4)
     monkeypatch.setattr(directory_reader, "OBJECT_SIZE", 40_000)
     monkeypatch.setattr(uploader, "PACK_BYTES", 40_000)
-    monkeypatch.setattr(context, "CHECKPOINT_SECONDS", 0.0)
+    monkeypatch.setattr(context, "SAVE_INTERVAL_SECONDS", 0.0)
 
 
 def simulated(scenario: Callable[[FilesAdministrator], Awaitable[None]]) -> Callable[[], None]:

@@ -107,7 +107,7 @@ def test_members_are_cut_together_even_if_their_requests_are_far_apart(kind: str
 
 
 def test_missing_or_refused_member_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(barrier, "PATIENCE_SECONDS", 1.0)
+    monkeypatch.setattr(barrier, "SET_TIMEOUT_SECONDS", 1.0)
 
     async def scenario(admin: Administrator) -> None:
         _, driver = await start(admin)

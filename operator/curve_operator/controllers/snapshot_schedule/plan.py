@@ -19,7 +19,7 @@ from curve_storage.telemetry.claims import MAX_SET_SIZE, SET_ANNOTATION
 LABEL_SCHEDULE = f"{names.GROUP}/snapshot-schedule"
 MAX_LOCAL_KEEP = 200
 """A block volume can have 250 snapshots, some of which backups, clones and other schedules need."""
-_LATE = timedelta(days=1)
+_MAX_RUN_DELAY = timedelta(days=1)
 """If a run is later than this, the clock may have jumped ahead."""
 
 Histories = Mapping[str, Sequence[ScheduledSnapshot]]
@@ -101,7 +101,7 @@ def plan_schedule(resource: Mapping[str, Any], observed: Observed, now: datetime
     ages = Ages(now, timestamp(now) if _has_clock_jumped(status, now) else status.ages_restart_time or "")
     # Snapshots of an earlier class are left alone, so that local snapshots never displace backups.
     histories: dict[str, list[ScheduledSnapshot]] = defaultdict(list)
-    for each in sorted(observed.snapshots, key=ages.position):
+    for each in sorted(observed.snapshots, key=ages.sort_key):
         if each.class_name in observed.classes:
             histories[each.volume].append(each)
     newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
@@ -138,7 +138,7 @@ def _has_clock_jumped(status: ScheduleStatus, now: datetime) -> bool:
         return True
     if status.next_schedule_time is None:
         return status.phase == "Suspended"
-    return status.next_schedule_time < timestamp(now - _LATE)
+    return status.next_schedule_time < timestamp(now - _MAX_RUN_DELAY)
 
 
 def _start_run(

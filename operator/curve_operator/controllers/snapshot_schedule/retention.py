@@ -63,7 +63,7 @@ class Ages:
         """Return whether at least `days` have passed since a time."""
         return not days or max(time, self.restarted) <= timestamp(self.now - timedelta(days=days))
 
-    def position(self, snapshot: ScheduledSnapshot) -> tuple[str, ScheduledSnapshot]:
+    def sort_key(self, snapshot: ScheduledSnapshot) -> tuple[str, ScheduledSnapshot]:
         """Return the key that orders a history. A run from the future was forged, or happened before the last jump."""
         return ("" if self.is_future(snapshot.run) else snapshot.run), snapshot
 
