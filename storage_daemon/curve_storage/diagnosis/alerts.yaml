@@ -347,7 +347,9 @@ CurveBackupStale:
   meaning: >-
     The last successful backup is more than ${backup_stale.hours} hours old. This applies to scheduled backups of the
     metadata, and to each existing volume or shared PVC that has at least two backups.
-  impact: A restore would lose everything that has changed since then.
+  impact: >-
+    A restore of data would lose everything that has changed since then. A restore of the metadata would revert newer
+    settings.
   diagnosis: For metadata, check the cluster's condition `BackedUp`. For data, run `curve backup tasks`.
   remedy: >-
     See [Backups fail](cluster.md#backups-fail) for metadata, and
