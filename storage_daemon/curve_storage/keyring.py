@@ -1,4 +1,7 @@
-"""The keyring, which holds the master keys that encrypt backups. `curve_storage.encryption` uses them."""
+"""The keyring, which holds the master keys that encrypt backups. `curve_storage.encryption` uses them.
+
+It is unrelated to `wire.token.Keyring`, whose keys sign access tokens.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,11 @@ def parse(data: bytes, where: str) -> Keyring:
             cause = "it does not contain its active key"
         else:
             return Keyring(file.active, file.keys)
-    raise ConfigError(f"cannot use the keyring: {cause}", where=where, todo="Create one with `curve key generate`")
+    raise ConfigError(
+        f"cannot use the keyring: {cause}",
+        where=where,
+        todo="Replace it with your copy. Only if no backup needs its keys, create a new one with `curve key generate`",
+    )
 
 
 def load(path: Path) -> Keyring:

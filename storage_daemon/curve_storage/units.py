@@ -1,8 +1,9 @@
-"""Byte sizes: constants, parsing of quantities such as "10Gi" or "512M", and formatting."""
+"""Constants for byte sizes, the parsing of quantities such as "10Gi", and the formatting of sizes and times."""
 
 from __future__ import annotations
 
 import re
+import time
 from typing import Final
 
 from curve_storage.errors import InvalidArgument
@@ -45,6 +46,11 @@ def format_quantity(size: int) -> str:
         if size and size % _SUFFIX[suffix] == 0:
             return f"{size // _SUFFIX[suffix]}{suffix}"
     return str(size)
+
+
+def format_time(milliseconds: int) -> str:
+    """Format a time in milliseconds since 1970 as Kubernetes does, such as "2027-01-31T12:00:00Z"."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(milliseconds // 1000))
 
 
 def format_size(size: float) -> str:

@@ -30,6 +30,8 @@ Take = Callable[[Mapping[str, str]], Awaitable[None]]
 
 @dataclass
 class _Set:
+    """The requests of one set so far. `arrived` and `requested` are the times of its last new and its last request."""
+
     members: dict[str, str] = field(default_factory=dict)
     arrived: float = 0.0
     requested: float = 0.0
@@ -59,7 +61,7 @@ class Barrier:
         if name not in group.members:
             group.members[name], group.arrived = volume, now
         if group.taking is None and (len(group.members) >= size or now - group.arrived >= SET_TIMEOUT_SECONDS):
-            # It runs apart from the request, whose cancellation must not affect the other members.
+            # It runs independently of the request, whose cancellation must not affect the other members.
             group.taking = asyncio.ensure_future(take(dict(group.members)))
             group.started.set()
         if group.taking is None and self._waiting < MAX_WAITING:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 from curve_operator.clients.mds import TIMEOUT, describe_error
 from curve_operator.model.observed import BackupView
 from curve_storage.client.backups import BackupClient, to_exception
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
+from curve_storage.units import format_time
 
 
 async def fetch_backup_view(cluster: Cluster) -> BackupView:
@@ -18,6 +17,5 @@ async def fetch_backup_view(cluster: Cluster) -> BackupView:
         status = await BackupClient(cluster.mds, cluster.config.tls, deadline=TIMEOUT).rpc.GetStatus(mds_pb2.Empty())
     except CurveError as error:
         return BackupView(unknown=describe_error(error))
-    last = datetime.fromtimestamp(status.metadata_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     error_text = str(to_exception(status.metadata_error)) if status.HasField("metadata_error") else ""
-    return BackupView(last=last if status.metadata_ms else "", error=error_text)
+    return BackupView(last=format_time(status.metadata_ms) if status.metadata_ms else "", error=error_text)

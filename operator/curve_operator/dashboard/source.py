@@ -55,7 +55,7 @@ class StateSource:
         self._state = await collect_state(self._mds, self._tls, self._targets, self._records, previous=self._state)
         for scrape in self._state.scrapes:
             if scrape.target.component == "operator":
-                # The operator reports the backups and certificates of all its clusters.
+                # The operator reports the phases and certificates of all its clusters.
                 own = f"{self._namespace}/"
                 scrape.series = [each for each in scrape.series if each.labels.get("curve_cluster", "").startswith(own)]
         return self._state

@@ -83,7 +83,7 @@ async def _ask(state: ClusterState, part: str, call: Awaitable[T], empty: T, *, 
     try:
         return await asyncio.wait_for(call, TIMEOUT_SECONDS)
     except NoBackupStore:
-        state.unknown[part], state.lacks_backup_store = NO_BACKUP_STORE, True
+        state.unknown[part] = NO_BACKUP_STORE
     except (CurveError, TimeoutError) as error:
         state.unknown[part] = str(error) or f"{peer} does not answer within {TIMEOUT_SECONDS:g} s"
     return empty
@@ -135,7 +135,6 @@ async def _read_backups(
 ) -> None:
     if previous and 0 <= state.time - previous.backups_time < _BACKUPS_INTERVAL_SECONDS:
         state.backups, state.backups_time = previous.backups, previous.backups_time
-        state.lacks_backup_store = previous.lacks_backup_store
         state.unknown |= {part: reason for part, reason in previous.unknown.items() if part == "backups"}
         return
     state.backups_time = state.time

@@ -40,7 +40,7 @@ def examine(states: Sequence[ClusterState]) -> list[Finding]:
     """
     state = states[-1]
     advice = list(check_isolation(state, state.kubernetes)) if state.kubernetes else []
-    if state.lacks_backup_store:
+    if state.unknown.get("backups") == NO_BACKUP_STORE:
         advice.insert(0, make_finding("no_backup_target", "cluster", "the snapshotclone service has no store"))
     return [*derive_findings(state, states[0]), *advice]
 

@@ -222,7 +222,6 @@ class ClusterState(Struct, kw_only=True):
         status: None if no MDS answered.
         largest_volume: The size of the largest volume that can be created, by poolset.
         backups_time: When the backups were listed, which happens less often than the rest.
-        lacks_backup_store: Whether the snapshotclone service has answered that it has no store.
         kubernetes: None outside Kubernetes.
         unknown: The names of the other fields that could not be read, each with the reason.
     """
@@ -239,7 +238,6 @@ class ClusterState(Struct, kw_only=True):
     snapshots: list[Snapshot] = []
     backups: list[Backup] = []
     backups_time: float = 0.0
-    lacks_backup_store: bool = False
     moves: list[Move] = []
     scrapes: list[Scrape] = []
     kubernetes: Kubernetes | None = None

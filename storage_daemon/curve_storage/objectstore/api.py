@@ -102,7 +102,7 @@ class ObjectStore(Protocol):
 
 
 class DirectoryListingStore(ObjectStore, Protocol):
-    """A store that can also list only the objects of one directory."""
+    """A store whose listing can be restricted to one directory."""
 
     async def listing(self, after: str, directory: str = "") -> list[tuple[str, int]]:
         """Return the next page of names that sort after `after`. With `directory`, they start with it and a slash."""

@@ -36,7 +36,10 @@ Source = Callable[[TaskRun, Uploader], Awaitable[None]]
 
 
 async def upload(source: Source, run: TaskRun) -> None:
-    """Upload what the store lacks, and then the index, which makes the backup visible."""
+    """Upload what the store lacks, and then the index, which makes the backup visible.
+
+    If the result would keep mostly unused packs alive, a second pass over the source uploads their pieces again.
+    """
     context, repository = run.context, run.context.repository
     # A backup that waits for the previous one of its volume can share that one's data.
     async with context.lock(format.series_of(run.task.id)), AsyncExitStack() as turn:
@@ -73,7 +76,7 @@ async def upload(source: Source, run: TaskRun) -> None:
 
 
 def _lost_upload(run: TaskRun) -> CurveError:
-    """Return the error for objects that the store has accepted but does not have. It repeats the step a few times."""
+    """Return the error for objects that the store has accepted but lost. It is retryable the first few times."""
     run.lost_uploads += 1
     return (Aborted if run.lost_uploads < _MAX_LOST_UPLOADS else Corruption)(
         "the store has lost or damaged objects of the backup during its upload",
@@ -95,6 +98,7 @@ async def _find_unusable(run: TaskRun, *indexes: Index) -> set[bytes]:
 
 
 async def _prepare(run: TaskRun, take_turn: Callable[[], Awaitable[None]]) -> Uploader:
+    """Return an uploader that continues from the task's checkpoint and shares the intact packs of its parent."""
     repository = run.context.repository
     empty = Index(replace(run.task.source, key=repository.sealer.active_key))
     checkpoint = await repository.read_checkpoint(run.task.id)
@@ -153,7 +157,7 @@ async def add_volume_pages(run: TaskRun, uploader: Uploader) -> None:
 
 
 def _identity_of(chunk: ChunkChange) -> bytes:
-    # A copyset without a stamp cannot vouch for its versions, so the chunk must be read.
+    # Without a stamp, equal versions may differ in content. A random identity makes the backup read the chunk.
     return _IDENTITY.pack(chunk.index, chunk.chunk_id, chunk.version) + (chunk.stamp or secrets.token_bytes(16))
 
 
@@ -187,7 +191,7 @@ async def clean_up(run: TaskRun) -> None:
 
 async def delete_if_failed(run: TaskRun) -> None:
     if run.task.error and run.task.has_index:
-        # An index that stays describes a complete backup.
+        # If the store refuses the deletion, the index that remains still describes a complete backup.
         with suppress(PermissionDenied):
             await delete(run)
 

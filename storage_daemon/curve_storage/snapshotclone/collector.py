@@ -2,10 +2,10 @@
 
 An object is deleted only if two consecutive passes have found it unused. The time between them is counted with the
 monotonic clock and stored in etcd, so neither a wrong clock nor a restart can shorten it. A pass handles one series at
-a time, and so needs memory only for the objects of one volume.
+a time, which is the set of objects that the backups of one volume share, and so needs memory only for those.
 
-Whatever is uncertain keeps data: an index that cannot be read, a backup that ran during both passes, or any change to
-a series that belongs to another cluster.
+Nothing is deleted from a series if one of its indexes cannot be read, if a backup ran during both passes, or if it
+belongs to another cluster and has changed.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class CollectorState(msgspec.Struct, frozen=True, kw_only=True):
         current: The ID of the pass in progress, if there is one.
         waited: The seconds that active instances have counted since the last pass ended.
         cursor: The last series that the current pass has handled.
-        position: Where the packs that this pass verifies begin, on a circle of length 1.
+        position: The start of the range of packs that this pass verifies. Their hashes are scaled to [0, 1).
         stored_bytes: The size of all series in the last pass.
         seen_bytes: The size of the series up to `cursor`.
     """
@@ -119,7 +119,7 @@ class _Usage:
 
 
 class Collector:
-    """Runs the passes of one term."""
+    """Deletes unused backup data and verifies the rest, for as long as this instance is active."""
 
     def __init__(self, context: TermContext) -> None:
         self._context = context

@@ -29,14 +29,14 @@ T = TypeVar("T")
 TASK_LABEL = "snapshotclone.task"
 """The label that marks a temporary snapshot. Its value is the ID of the task."""
 RESERVATION_SECONDS = 3600.0
-"""How long a reserved snapshot waits for its backup."""
+"""How long a snapshot that the CSI driver has taken in advance for a backup is kept if that backup never starts."""
 IO_TIMEOUT_SECONDS = 60.0
 SAVE_INTERVAL_SECONDS = 1.0
 MAX_UPLOADS = 4
-"""The number of backups that collect packs in memory at a time. They take turns."""
+"""The number of backups that may buffer packs in memory at a time. Each frees its slot after every checkpoint."""
 MAX_LISTED_PROBLEMS = 500
 MAX_FETCHES = 32
-"""The number of downloads for waiting reads at a time. They are exempt from the limit on the rate."""
+"""The number of concurrent downloads for reads that wait for an instant restore. They ignore the rate limit."""
 
 _transferred = metrics.counter(
     "curve_snapshotclone_transferred_bytes_total", "Data that tasks have transferred, uncompressed", ("kind",)
@@ -146,7 +146,7 @@ class TaskRun:
             self.task = replace(self.task, problems=problems, problem_count=self.task.problem_count + 1)
 
     async def with_retries(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
-        """Repeat a request to the backup store until it succeeds or fails for good, so that the step keeps its work."""
+        """Repeat a request to the backup store while its error is retryable, so that the step keeps its work."""
         backoff = Backoff(0.2, 30.0)
         while True:
             try:
@@ -164,7 +164,7 @@ class TaskRun:
 
     @asynccontextmanager
     async def upload_turn(self) -> AsyncIterator[None]:
-        """Wait until this backup may collect packs in memory. One that has had an error holds up no other."""
+        """Hold one of the MAX_UPLOADS slots. A backup that is waiting after an error gives up its slot if it can."""
         async with self.context.uploads.hold(lambda: self.waiting is not None) as self._leave_turn:
             try:
                 yield

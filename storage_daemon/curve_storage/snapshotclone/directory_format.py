@@ -324,6 +324,8 @@ class TreeTotals:
 class PageBuilder:
     """Turns a backup's items into pages that each fit into one command of a restore.
 
+    These are pages of tree items as in `fs.snapshots`, and unrelated to the pages of pieces in `format`.
+
     Attributes:
         items: The current page.
         objects: The data of its slices that are not inline, by `SliceObjects.number`.

@@ -29,7 +29,7 @@ from curve_storage.units import CHUNK_SIZE, GiB, KiB, MiB
 
 T = TypeVar("T")
 PIECE_BYTES: Final = 256 * KiB
-"""The size of a volume's pieces, and so the least that a changed block uploads."""
+"""The size of a volume's pieces. A changed block causes the upload of one whole piece."""
 MAX_PIECE_BYTES: Final = MiB
 VOLUME_PAGE_BYTES: Final = 256 * MiB
 """The part of a volume that one page describes."""
@@ -98,7 +98,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         number: In a volume, the piece's offset divided by PIECE_BYTES. Otherwise 0.
         digest: The SHA-256 of its content.
-        blobs: Its copies. Zeros have none, data has one, and what describes other data has two.
+        blobs: Its stored copies. Zeros have none, data has one, and pages and file metadata have two.
         hint: Lets the next backup recognize unchanged content without reading it (see `make_hint`).
     """
 
@@ -239,6 +239,7 @@ def uploader_of(backup_id: str) -> bytes:
 
 
 def attempt_of(pack: bytes) -> bytes:
+    """Return the ID of the upload attempt that wrote a pack. Each attempt has its own key."""
     return pack[1:13]
 
 
@@ -246,16 +247,17 @@ def attempt_of(pack: bytes) -> bytes:
 
 
 def lookup_of(identity: bytes) -> bytes:
-    """Return the `lookup_in` of the hints for `identity`."""
+    """Return the lookup value of an identity, by which a backup finds the stored hint for it."""
     return hashlib.sha256(b"lookup" + identity).digest()[:_LOOKUP_BYTES]
 
 
 def lookup_in(hint: bytes) -> bytes:
+    """Return the lookup value of the identity for which a hint was made."""
     return hint[:_LOOKUP_BYTES]
 
 
 def make_hint(identity: bytes, digest: bytes) -> bytes:
-    """Return the statement that the source with this identity has the content with this digest.
+    """Return a hint, which records that the source with this identity has the content with this digest.
 
     An identity is equal only for equal content. That of a chunk or an object contains random numbers that never leave
     the cluster, so whoever changes a plain backup cannot make later backups adopt other content for it.

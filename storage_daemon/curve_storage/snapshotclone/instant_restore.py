@@ -1,7 +1,7 @@
 """The steps of an instant restore, which creates a usable volume first and copies its data afterwards.
 
 The copysets know which blocks are unrestored (see `wire.restores`), so the task keeps no record of them, and whatever
-it repeats or sends late is harmless. The volume may be in use, so the copy never gives up: it waits out every error,
+it repeats or sends late is harmless. The volume may be in use, so the copy retries after every error,
 and ends only when it is complete or the volume is purged.
 """
 
@@ -98,7 +98,7 @@ async def fill(run: TaskRun) -> None:
 
 
 async def _report(run: TaskRun, *, finished: bool) -> pb.RestoreReportReply | None:
-    """Tell the MDS the progress, or return None if it does not answer. Raise Cancelled if the volume is purged."""
+    """Report the progress to the MDS. Return None if it does not answer. Raise Cancelled if the volume is purged."""
     problem = f"{run.waiting.what}. {run.waiting.todo}".strip() if run.waiting else ""
     report = pb.RestoreReport(
         volume_id=run.task.volume_id, percent=run.task.percent, problem=problem, finished=finished
@@ -136,7 +136,7 @@ class Restorer:
     # ---- Reads that wait
 
     async def fetch(self, offset: int, length: int) -> str:
-        """Restore a range of one chunk at once. Return "" if that is done, and otherwise what it waits for.
+        """Restore a range of one chunk ahead of the rest. Return "" if that is done, or else the cause of the delay.
 
         Raises:
             Corruption: Part of the range is lost.

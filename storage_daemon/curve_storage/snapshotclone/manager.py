@@ -51,6 +51,7 @@ class Manager:
         self.catalog = Catalog(context, self.runner)
 
     def describe(self) -> pb.BackupStatus:
+        """Return the location of the store and the state of the metadata backups."""
         if (store := self.context.config.store) is None or self._metadata is None:
             return pb.BackupStatus()
         newest, error = self._metadata.newest, self._metadata.error
@@ -164,7 +165,9 @@ class Manager:
         """
         source = _finished_header(await self.catalog.find(reference))
         if instant and source.filesystem:
-            raise InvalidArgument("only a block volume can be restored instantly", where=reference, todo="Leave it out")
+            raise InvalidArgument(
+                "only a block volume can be restored instantly", where=reference, todo="Omit --instant"
+            )
         for other in self.runner.list_tasks() if allow_loss else ():
             is_match = other.instant and not (other.ended or other.partial) and other.source.id == source.id
             if is_match and other.volume_id and other.volume_id == await self._find_volume_id(target.path):

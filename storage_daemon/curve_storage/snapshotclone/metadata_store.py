@@ -188,7 +188,9 @@ class MetadataStore:
         after = tag = _tag_of(cluster_id) if cluster_id else ""
         while after.startswith(tag) and (page := await within(self._timeout, self._store.listing(after), self.where)):
             if (last := max(name for name, _ in page)) <= after:
-                raise Unavailable("the store repeats a page of a listing", where=self.where, todo="Check the store")
+                raise Unavailable(
+                    "the store repeats a page of a listing", where=self.where, todo="Check the store and any proxy"
+                )
             found.update((name, size) for name, size in page if name.startswith(tag) and _OBJECT.fullmatch(name))
             after = last
         return found

@@ -206,6 +206,7 @@ class Repository:
         await self._write_index(_checkpoint_path(index.header.id), index)
 
     async def read_checkpoint(self, backup_id: str) -> Index | None:
+        """Return what earlier attempts of a backup have uploaded, or None if that record is missing or unreadable."""
         with suppress(NotFound, *UNREADABLE):
             return await self._read_index(_checkpoint_path(backup_id), backup_id)
         return None
@@ -342,6 +343,7 @@ class Repository:
             await self._limited(self._store.delete([_path(series, name) for name in batch]))
 
     async def write_sealed(self, series: str, name: str, message: bytes) -> None:
+        """Store a message as an object of a series, compressed and in an envelope that is bound to its name."""
         path, sealer = _path(series, name), self.sealer
         await self._put(path, await asyncio.to_thread(lambda: sealer.seal(format.compress(message), path.encode())))
 

@@ -78,7 +78,7 @@ def _steps_of(task: Task) -> Steps:
 
 
 def _changes_after_failure(task: Task, error: CurveError) -> dict[str, Any]:
-    """Return how a task's record changes when its current step fails for good."""
+    """Return how a task's record changes when its current step fails permanently."""
     if task.step == CLEAN_UP:
         # A complete backup or volume remains valid. `expire` tries the clean-up again.
         return {"step": ENDED}

@@ -17,10 +17,10 @@ _POLL_SECONDS = 0.05
 
 
 class Slots:
-    """A limit on concurrent work, with two further lanes for work that is stuck, so that it bounds memory too.
+    """A semaphore of `count` slots in which stuck work does not block other work.
 
-    Work that gets stuck moves to one of the `spare` slots. Work that was stuck before queues for one of the `retry`
-    slots, and so never stands in the way of the rest.
+    Work that gets stuck frees its slot by moving to one of the `spare` slots. Work that was stuck before queues for one
+    of the `retry` slots instead of a normal one. All three kinds are limited, which bounds the memory.
     """
 
     def __init__(self, count: int, *, spare: int, retry: int) -> None:
@@ -30,7 +30,11 @@ class Slots:
 
     @asynccontextmanager
     async def hold(self, was_stuck: Callable[[], bool]) -> AsyncIterator[Callable[[], bool]]:
-        """Hold a slot. The yielded function leaves the normal lane if there is room, and returns whether it is left."""
+        """Hold a slot, which is a retry slot if `was_stuck` returns true.
+
+        Call the yielded function when the work gets stuck. It moves the work to a spare slot if one is free, and
+        returns whether the work now holds no normal slot.
+        """
         lane: asyncio.Semaphore | None = None
 
         def step_aside() -> bool:
@@ -60,14 +64,19 @@ class Slots:
 
 @dataclass
 class TransferState:
-    """What `TransferSlots` knows about a task. `is_late` is whether its latest transfer has taken too long."""
+    """What `TransferSlots` knows about a task.
+
+    Attributes:
+        is_urgent: It creates a volume or directory, and so takes precedence over backups and verifications.
+        is_late: Its latest transfer has taken longer than LATE_SECONDS.
+    """
 
     is_urgent: bool
     is_late: bool = False
 
 
 class TransferSlots:
-    """The slots for the chunks in transfer.
+    """Limits the number of concurrent transfers, and gives urgent tasks precedence.
 
     Attributes:
         completed: The number of transfers that have succeeded.

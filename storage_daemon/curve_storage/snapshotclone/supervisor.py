@@ -1,4 +1,4 @@
-"""Fail the tasks that make no progress, and those whose temporary snapshot takes space that production needs.
+"""Fail the tasks that make no progress, and those whose temporary snapshot takes space that applications need.
 
 Time is counted in rounds of the supervisor, so neither a wrong clock nor a pause of the process ends a task.
 """
@@ -26,10 +26,13 @@ ROUND_SECONDS = 5.0
 RESTORE_DEADLINE_FACTOR = 4
 """A restore holds no snapshot and has more to lose, so it may wait this many times as long."""
 NEARLY_FULL_DISK = 0.9
+"""The used fraction of a disk above which a failing task must free its snapshot."""
 _WATCHED_DISK = 0.8
 """The MDS reports no volume as at risk while all disks are emptier than this."""
 NEARLY_FULL_STORE = 0.85
+"""The same as NEARLY_FULL_DISK, for a file system's object store."""
 FULL = 0.98
+"""The used fraction above which even a task that makes progress must free its snapshot."""
 _FAILING_GRACE_SECONDS = 10.0
 """How long a failing task may keep its snapshot on nearly full storage."""
 _CHECK_TIMEOUT_SECONDS = 30.0
@@ -42,7 +45,12 @@ log = logs.get("snapshotclone")
 
 @dataclass
 class Stall:
-    """For how long a task has not got further than before. A repeated step does the same work again."""
+    """How long a task has been without progress.
+
+    Attributes:
+        furthest: The highest `done_bytes` in the current step. Work that a retry repeats is not progress.
+        has_failed: The task has had an error since its last progress.
+    """
 
     step: str = ""
     furthest: int = 0
@@ -50,7 +58,7 @@ class Stall:
     has_failed: bool = False
 
     def update(self, task: Task, *, is_waiting: bool, others_move: bool) -> None:
-        """Account for one round. Queuing behind tasks that work is not held against a task that has had no error."""
+        """Count one round. Unless the task has had an error, waiting behind tasks that progress does not count."""
         if task.step != self.step or task.done_bytes > self.furthest:
             self.step, self.furthest, self.seconds, self.has_failed = task.step, task.done_bytes, 0.0, False
             return
@@ -65,7 +73,7 @@ def _holds_snapshot(task: Task) -> bool:
 
 
 class Supervisor:
-    """Watches the tasks of one term."""
+    """Checks the deadlines of the running tasks and the space that their snapshots take."""
 
     def __init__(self, context: TermContext, runner: TaskRunner) -> None:
         self._context = context

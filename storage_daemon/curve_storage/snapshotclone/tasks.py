@@ -64,15 +64,17 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         source: The backup that the task writes or reads. For a copy or clone, it describes only the source volume.
         step: The step to run next.
-        cursor: All chunks before this index have been transferred.
+        cursor: All chunks before this index have been transferred. A verification counts pages instead.
         temporary_snapshot: Whether the task takes a snapshot of its own.
         snapshot: The name of the existing file system snapshot that the task backs up, or of its reserved snapshot.
+        full: Whether the backup uploads everything, instead of sharing data with earlier ones.
         has_index: Whether the backup may have written its index.
         partial: Whether the restore writes zeros for lost data instead of failing.
         instant: Whether the restore creates a usable volume first, and copies the data afterwards.
         volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
         restored_ms: When the cluster's metadata had last been restored as the task began.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.
+        problems: The first of the `problem_count` damaged objects or lost ranges that the task has found.
     """
 
     id: str

@@ -33,6 +33,7 @@ CHECKPOINT_SECONDS = 60.0
 _NEIGHBOUR_PAGES = {Content.VOLUME: 0, Content.FILE_METADATA: 2, Content.FILE_DATA: 16}
 """In how many of the parent's pages on each side to look for the pieces of a changed page. Files can move."""
 _MIN_USED_SHARE = 0.5
+"""A pack counts as mostly unused if the backup uses less than this share of it."""
 _REWRITTEN_SHARE = 0.01
 _TOLERATED_WASTE = 0.25
 """The unused bytes in mostly unused packs, as a share of the used ones, that do not justify a second pass."""
@@ -85,14 +86,14 @@ def choose_packs_to_retire(index: Index) -> set[bytes]:
 
 
 class Uploader:
-    """One attempt to upload a backup. Its methods wait while the store fails.
+    """One attempt to upload a backup. Its methods retry requests to the store until they succeed or cannot.
 
     Args:
         parent: The backup with which to share packs. It may have no pages.
         checkpoint: What earlier attempts have uploaded.
         unusable: The packs of those two that the backup must not use.
-        take_turn: Called after each checkpoint, when the uploader holds little memory.
-        stores_checkpoints: Whether checkpoints are stored. They replace the earlier one.
+        take_turn: Frees the backup's slot and waits for another. It is called after each periodic checkpoint.
+        stores_checkpoints: Whether to store checkpoints, each of which replaces the previous one.
     """
 
     def __init__(
@@ -181,6 +182,7 @@ class Uploader:
         return known
 
     async def _build(self, source: SourcePage[Any], read: Read, known: _Known) -> Page:
+        """Return the stored form of a changed page, reading only the pieces for which `known` has no hint."""
         wanted, pieces = source.list_pieces(), dict[int, Piece]()
         changed: list[int] = []
         for position, each in enumerate(wanted):

@@ -10,13 +10,17 @@ PERSISTENT_VOLUME_LABEL = "csi.persistent-volume"
 SPEC_LABEL = "csi.persistent-volume-spec"
 """The label of a deleted volume that holds the spec of its PersistentVolume, as JSON."""
 NAMESPACE_LABEL = "csi.namespace"
+"""The label of a backup that holds the namespace of its PVC."""
 NAMESPACE_UID_LABEL = "csi.namespace-uid"
 """Tells the namespace of a backup from an earlier one of the same name, which may have belonged to another tenant."""
 MANIFEST_LABEL = "csi.claim-manifest"
 """The label of a backup that holds the parts of its PVC that are valid in another Kubernetes cluster, as JSON."""
 
 SET_ANNOTATION = "csi.curve.io/snapshot-set"
-"""KEY/SIZE on each of SIZE VolumeSnapshots of one namespace, whose block PVCs are to be cut at one instant."""
+"""Marks the VolumeSnapshots of one namespace that are to be taken at one instant, which form a *set*.
+
+Its value is KEY/SIZE, where KEY identifies the set and SIZE is the number of its members.
+"""
 MAX_SET_SIZE = 32
 WAITING_FOR_SET = "waiting for the other VolumeSnapshots that are taken at the same instant"
 """Kubernetes shows this as the error of a VolumeSnapshot until that is ready, although nothing has failed."""

@@ -1,7 +1,7 @@
 """The data-plane messages of an instant restore. Requests and replies are MessagePack.
 
 The chunks of such a volume are allocated with all blocks *unrestored*. Reading an unrestored block fails with
-NotRestored. A write, a discard or a fill ends that state for good, and a fill changes no other block. Requests can
+NotRestored. A write, a discard or a fill ends that state permanently, and a fill changes no other block. Requests can
 therefore be repeated and delayed, and need no fencing.
 """
 

@@ -149,8 +149,8 @@ class ChunkChanges(msgspec.Struct, array_like=True):
             contents in all snapshots in which it has the same version.
         changed: The blocks that differ from the base, including discarded ones.
         allocated: The blocks that have data. All others read as zeros.
-        stamp: The stamp of the cut that made this version final, or empty if it is unknown. After the disks are set
-            back to an earlier state, a version can come about again with other contents, but never with the same stamp.
+        stamp: The stamp of the cut that made this version final, or empty if it is unknown. After the disks are
+            reverted to an earlier state, a version can recur with other contents, but never with the same stamp.
     """
 
     chunk: int

@@ -13,7 +13,7 @@ from curve_storage.diagnosis.assemble import without_mds
 from curve_storage.diagnosis.catalog import entries, make_finding
 from curve_storage.diagnosis.explain import explain
 from curve_storage.diagnosis.findings import derive_findings, examine
-from curve_storage.diagnosis.model import Reason, Status, Volume
+from curve_storage.diagnosis.model import NO_BACKUP_STORE, Reason, Status, Volume
 from curve_storage.diagnosis.report import Link
 from curve_storage.errors import NotFound, Unavailable
 from tests.unit.diagnosis.states import cluster
@@ -126,7 +126,7 @@ def test_old_backup_and_expiring_certificate(name: str, days: int, codes: list[s
 def test_missing_backup_target_is_advice_and_not_a_problem() -> None:
     names = {"kind": "CurveCluster", "namespace": "own", "name": "c"}
     condition = kube.Condition(**names, type="BackedUp", status="False", reason="NoBackupTarget")
-    state = cluster(0, kubernetes=kube.Kubernetes(conditions=[condition]), lacks_backup_store=True)
+    state = cluster(0, kubernetes=kube.Kubernetes(conditions=[condition]), unknown={"backups": NO_BACKUP_STORE})
     assert not derive_findings(state)
     assert [(each.code, each.severity) for each in examine([state])] == [("no_backup_target", "info")]
 

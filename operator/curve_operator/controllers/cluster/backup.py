@@ -1,4 +1,4 @@
-"""Report whether the cluster has a backup target, and how its metadata backups are doing."""
+"""Report whether the cluster has a backup target, and whether its metadata backups succeed."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ class Claim:
 
 @dataclass(frozen=True)
 class Observed:
-    """The surroundings of a schedule. `bound` has all PersistentVolumes that have a PVC, whether selected or not."""
+    """The objects that a schedule concerns. `bound` names all PersistentVolumes that have a PVC, selected or not."""
 
     classes: Mapping[str, SnapshotClass]
     claims: Sequence[Claim]
@@ -220,7 +220,7 @@ def _keep(spec: ScheduleSpec, observed: Observed, claim: Claim) -> int:
 def _plan_expiry(
     spec: ScheduleSpec, observed: Observed, histories: Histories, ages: Ages
 ) -> tuple[list[str], dict[str, str | None]]:
-    """Return the fields `delete` and `mark` of the plan."""
+    """Return the VolumeSnapshots that have expired, and the changes to their marks (see `SchedulePlan`)."""
     expired: list[ScheduledSnapshot] = []
     mark: dict[str, str | None] = {}
     keep = {claim.volume: _keep(spec, observed, claim) for claim in observed.claims}

@@ -47,7 +47,7 @@ class ScheduledSnapshot:
 
 @dataclass(frozen=True)
 class Ages:
-    """Tells the age of a timestamp without trusting a clock that has jumped.
+    """Computes the age of timestamps without trusting a clock that has jumped.
 
     Attributes:
         restarted: The time of the last jump, or "". Nothing counts as older, so a jump never deletes anything early.
@@ -68,6 +68,7 @@ class Ages:
         return ("" if self.is_future(snapshot.run) else snapshot.run), snapshot
 
     def is_old_enough(self, snapshot: ScheduledSnapshot, days: int) -> bool:
+        """Return whether a VolumeSnapshot has reached the minimum age of `days`."""
         predates_jump = self.restarted and self.is_future(snapshot.run) and self.is_future(snapshot.created)
         return self.has_reached(self.restarted if predates_jump else snapshot.created, days)
 

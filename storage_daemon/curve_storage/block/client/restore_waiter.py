@@ -27,10 +27,18 @@ class RestoreWaiter:
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
 
     async def wait(self, chunk: int, offset: int, length: int, earlier: CurveError | None) -> CurveError:
-        """Wait until a range of a chunk should be read again, and return the error for a read that still fails.
+        """Wait until a range of a chunk is restored or known to be lost. The caller must then repeat its read.
 
-        The lost part of a piece may have been overwritten, so only a further read shows whether damage matters.
-        `earlier` is the previous result for the same read. If there is one, it is raised.
+        Even a loss may not matter, because the lost blocks may have been overwritten since.
+
+        Args:
+            earlier: What the previous call for the same read has returned, if there was one.
+
+        Returns:
+            The error to pass as `earlier` if the repeated read fails with NotRestored too.
+
+        Raises:
+            CurveError: `earlier`, unless that is None, or the error that has ended the session or the wait.
         """
         if earlier is not None:
             raise earlier
@@ -44,10 +52,14 @@ class RestoreWaiter:
                 await calls.pause(key, backoff.next(), deadline, f"data from the backup: {problem}", problem)
         finally:
             self._stall.done(key)
-        return Corruption("the restored data is missing", where=self._session.where, todo="See `curve backup tasks`")
+        return Corruption(
+            "cannot read blocks that the restore reports as copied",
+            where=self._session.where,
+            todo="See `curve backup tasks`",
+        )
 
     async def _fetch(self, request: backups_pb2.FetchRequest) -> CurveError | None:
-        """Ask once, and return why the blocks are not there. A session that has ended for good is a fatal error."""
+        """Request the blocks once, and return why they are still missing, or None. Raise if the session has ended."""
         async with self._slots:
             if self._calls.fatal_error is not None:
                 raise self._calls.fatal_error

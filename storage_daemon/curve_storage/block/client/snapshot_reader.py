@@ -35,8 +35,8 @@ class ChunkChange:
         version: If two snapshots of a volume have the same version at an index, they have the same data there.
         bitmap: Bit n is set if block n of the chunk is included.
         chunk_id: The ID of the chunk, or 0 if the snapshot has none at this index.
-        stamp: Unless it is empty, it tells equal versions apart that came about before and after the cluster's disks
-            were set back to an earlier state.
+        stamp: Random bytes that distinguish equal versions from before and after the cluster's disks were reverted to
+            an earlier state. It is empty if it is unknown.
     """
 
     index: int

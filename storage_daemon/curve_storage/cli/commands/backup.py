@@ -251,7 +251,7 @@ def restore(
         bool,
         typer.Option(
             "--partial",
-            help="If the backup is damaged, restore zeros for what is lost, list it, and exit with the status 8.",
+            help="If the backup is damaged, restore zeros for what is lost, list it, and exit with status 8.",
         ),
     ] = False,
     instant: Annotated[
@@ -296,7 +296,7 @@ def restore(
 def delete(
     backup: BackupArgument, wait: WaitOption = True, config: ConfigOption = None, output: OutputOption = Format.TABLE
 ) -> None:
-    """Delete a backup, in any order. The data that no other backup uses is deleted one to two days later."""
+    """Delete a backup. Others stay valid, and the data that none of them uses is deleted one to two days later."""
 
     async def work() -> None:
         async with _connect(config) as client:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import mmap
 import os
 import sys
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Any
 
@@ -33,7 +32,7 @@ from curve_storage.errors import Corruption, CurveError, InvalidArgument, NotFou
 from curve_storage.fs.admin import lifecycle
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import metadata_pb2 as pb
-from curve_storage.units import parse_size
+from curve_storage.units import format_time, parse_size
 
 if TYPE_CHECKING:
     from curve_storage.snapshotclone.metadata_store import MetadataStore
@@ -44,7 +43,7 @@ _TIMEOUT = 60.0
 """Seconds to wait for each MDS call during a backup or restore."""
 _BACKUP_TIMEOUT = 3600.0
 _SERVICE_CONFIG_HELP = (
-    "Configuration file of the snapshotclone service, which names the backup store and its keys. "
+    "Configuration file of the snapshotclone service, which names the backup target and its keys. "
     "The service need not be running."
 )
 
@@ -63,10 +62,6 @@ def _open_service_config(path: Path) -> tuple[MetadataStore, ClientConfig]:
         raise no_store_error()
     objects, sealer = open_store(config.store.location, PREFIX, config.store.read_options()), config.read_sealer()
     return MetadataStore(objects, config.store.timeout, lambda: sealer), ClientConfig(mds=config.mds, tls=config.tls)
-
-
-def _format_time(milliseconds: int) -> str:
-    return datetime.fromtimestamp(milliseconds / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _print_progress(text: str) -> None:
@@ -95,7 +90,7 @@ def _read_records(file: IO[bytes], prefix: str, where: str, *, checksum: bool = 
 @app.command("backup")
 def backup(
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help="A file, or - for standard output. Default: the backup store.")
+        str, typer.Argument(metavar="FILE", help="A file, or - for standard output. Default: the backup target.")
     ] = "",
     config: ConfigOption = None,
 ) -> None:
@@ -106,7 +101,7 @@ def backup(
             if not file:
                 service = BackupClient(client, load_client_config(config).tls)
                 state = await service.rpc.BackUpMetadata(mds_pb2.Empty(), timeout=_BACKUP_TIMEOUT)
-                _print_progress(f"{state.store}: the metadata of {_format_time(state.metadata_ms)} is backed up")
+                _print_progress(f"{state.store}: the metadata of {format_time(state.metadata_ms)} is backed up")
                 return
             with backup_file.scratch(file) as scratch:
                 prefix = (await client.metadata.GetState(pb.Empty())).prefix
@@ -123,7 +118,7 @@ def list_backups(
     service_config: Annotated[Path, typer.Option(metavar="FILE", help=_SERVICE_CONFIG_HELP)],
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """List the metadata backups in the backup store, newest first."""
+    """List the metadata backups in the backup target, newest first."""
 
     async def work() -> list[dict[str, Any]]:
         store, _ = _open_service_config(service_config)
@@ -132,7 +127,7 @@ def list_backups(
             if isinstance(found, CurveError):
                 rows.append({"name": name, "cluster": "", "created": "", "size": 0, "error": found.what})
             else:
-                created = _format_time(found.created_ms)
+                created = format_time(found.created_ms)
                 rows.append(
                     {"name": name, "cluster": found.cluster_id, "created": created, "size": found.size, "error": ""}
                 )
@@ -170,7 +165,7 @@ def restore(
     ] = False,
     whose: Annotated[
         str,
-        typer.Option("--cluster", metavar="ID", help="The cluster to restore, if the store has backups of several."),
+        typer.Option("--cluster", metavar="ID", help="The cluster to restore, if the target has backups of several."),
     ] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
@@ -187,7 +182,7 @@ def restore(
         else:
             manifest = await store.choose(whose, lambda error: _print_progress(f"warning: skipping a backup: {error}"))
         await store.download(manifest, scratch)
-        return f"{store.where}/{manifest.name} of {_format_time(manifest.created_ms)}"
+        return f"{store.where}/{manifest.name} of {format_time(manifest.created_ms)}"
 
     async def read(prefix: str, store: MetadataStore | None) -> dict[str, bytes]:
         with backup_file.scratch(where := file or "a temporary file") as scratch:

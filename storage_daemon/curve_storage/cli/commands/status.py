@@ -29,7 +29,7 @@ from curve_storage.client.config import ClientConfig, load_client_config
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.units import format_size
+from curve_storage.units import format_size, format_time
 
 _SERVICE_SECONDS = 2.0
 POOL_COLUMNS = (
@@ -84,7 +84,7 @@ async def _fetch_backups(client: MdsClient, config: ClientConfig) -> dict[str, A
         reply = await service.rpc.GetStatus(mds_pb2.Empty())
     except CurveError as error:
         return {"store": None, "metadata": None, "error": error.what}
-    last = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(reply.metadata_ms / 1000)) if reply.metadata_ms else None
+    last = format_time(reply.metadata_ms) if reply.metadata_ms else None
     return {"store": reply.store, "metadata": last, "error": reply.metadata_error.what}
 
 

@@ -48,7 +48,7 @@ def calling_node() -> str:
 
 
 async def record_facts(term: LeaderTerm, volumes: Iterable[int], context: Context[Any, Any]) -> None:
-    """Make the changes of volumes survive a loss of etcd before the caller relies on them, or raise Unavailable."""
+    """Record the facts of volumes in the copysets, so that their changes survive a loss of etcd. Raise Unavailable."""
     await term.run(gather_all([term.facts.record(volume, time_left(context)) for volume in volumes]))
 
 

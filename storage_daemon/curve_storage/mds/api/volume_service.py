@@ -19,7 +19,7 @@ from curve_storage.proto import mds_pb2_grpc as rpc
 from curve_storage.rpc import caller_identity
 
 _MAX_CLIENT_TEXT = 255
-"""The characters kept of a name that a node supplies. It becomes part of the facts, which volumes store together."""
+"""The length to which a name from a node is truncated, so that a node cannot inflate the facts of its volume."""
 
 
 def _restrict_server(term: LeaderTerm, path: str, volume: int) -> None:

@@ -49,7 +49,7 @@ class SegmentLayout:
     def __init__(
         self, tables: Tables, facts: VolumeFacts, traces: VolumeTraces, unreached: Collection[CopysetKey] | None
     ) -> None:
-        """`unreached` is None unless copysets or chunkservers were skipped."""
+        """Start with no changes. `unreached` is None unless copysets or chunkservers were skipped."""
         self._tables, self._entry, self._traces, self._unreached = tables, facts.entry, traces, unreached
         self._numbers = [each.sn for each in facts.snapshots]
         self._firsts = [each.first_serial for each in facts.snapshots]

@@ -20,7 +20,8 @@ from curve_storage.mds.volumes.facts import VolumeFacts
 def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipped: bool) -> VolumeFacts | None:
     """Return the facts of a volume, or None if nothing is left of it.
 
-    The backup stands in for facts whose homes are lost. If it lacks the volume too, the result has no path.
+    If the copysets with its facts are lost, they are taken from the backup. If that lacks the volume too, the
+    result has no path.
     """
     home = tables.homes.get(volume)
     if traces.facts and not (has_skipped and home and home.version > traces.version):
@@ -34,7 +35,7 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipp
 
 
 def must_have_traces(tables: Tables, entry: EntryRecord) -> bool:
-    """Return whether a volume in the backup does not exist unless some copyset knows it.
+    """Return whether a volume in the backup counts as deleted if no copyset knows it.
 
     Copysets forget a removed volume after thousands of further removals, and a clone begins by recording its facts.
     """
@@ -43,7 +44,7 @@ def must_have_traces(tables: Tables, entry: EntryRecord) -> bool:
 
 
 def settle_references(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) -> None:
-    """Update a clone with what the facts of its sources, which may have been recorded later, say about it."""
+    """Drop a clone's references to snapshots that are gone. The facts of its sources may be newer than its own."""
 
     def find(volume: int, sn: int) -> SnapshotRecord | None:
         return next((each for each in volumes[volume].snapshots if each.sn == sn), None) if volume in volumes else None

@@ -21,6 +21,7 @@ def has_skipped(tables: Tables) -> bool:
 
 
 def volume_found(volume: int, path: str) -> FindingRecord:
+    """Report a volume that was placed at `path` in /lost+found."""
     text = (
         f"volume {volume} is now {path}, because its path is taken, or was recorded only in copysets that were "
         f"skipped. To keep it: curve metadata adopt {volume} PATH --size SIZE. To remove it: curve volume delete "

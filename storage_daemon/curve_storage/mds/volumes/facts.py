@@ -1,7 +1,7 @@
 """Keep a copy of each volume's records in the copysets, from which a restore of the metadata rebuilds them.
 
 A volume's *facts* are its entry, its path, its snapshots and its writer's session. Its segments are not among them,
-because the copysets know their own chunks. The facts go to two copysets, the volume's *homes*, and another one steps in
+because the copysets know their own chunks. The facts go to two copysets, the volume's *homes*, and to a further one
 if neither answers. A restore asks all copysets and takes the highest version.
 
 The facts are recorded after the change in etcd, but before anything relies on it: before a cut or a clone reaches a
@@ -63,6 +63,7 @@ class VolumeFacts:
         return cls(entry, tables.path(entry), tables.snapshots_of(entry.id), writers)
 
     def encode(self) -> bytes:
+        """Return the compressed form that copysets store. Equal facts give equal bytes."""
         pairs = [(each.key, records.encode(each)) for each in (self.entry, *self.snapshots, *self.writers)]
         return zlib.compress(msgspec.msgpack.encode((self.path, pairs)), 1)
 

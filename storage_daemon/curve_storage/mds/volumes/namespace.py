@@ -143,7 +143,9 @@ class Namespace:
             existing = self._child(parent, names[-1])
             if existing is not None:
                 if existing.pending_restore != restore:
-                    raise AlreadyExists("a volume with another source has this path", where=path, todo="Choose another")
+                    raise AlreadyExists(
+                        "cannot create the volume: another one has this path", where=path, todo="Choose another path"
+                    )
                 return self._check_matches(existing, path, size=size, owner=owner, poolset=poolset)
             with self._context.reserve_space(poolset, size, tenant_of(owner, labels or {})):
                 entry = EntryRecord(

@@ -62,7 +62,7 @@ class Segments:
         return self.find(entry, offset)
 
     def find(self, entry: EntryRecord, offset: int) -> SegmentRecord | None:
-        """Do what `get` does, for a volume that may be in the trash, and without checking the caller."""
+        """Return the segment that contains `offset`, or None. Unlike `get`, this checks neither volume nor caller."""
         tables = self._context.tables
         segment = tables.segments_of(entry.id).get(offset // SEGMENT_SIZE)
         if segment is None and restore_findings.has_skipped(tables):
