@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError, DeadlineExceeded, NotFound, ResourceExhausted
+from curve_storage.fs.admin import space as space_usage
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.space import DirectorySpace
 from curve_storage.fs.protocol.requests.stores import GetStores
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.context import TaskRun, TermContext
@@ -31,6 +33,8 @@ _WATCHED_DISK = 0.8
 """The MDS reports no volume as at risk while all disks are emptier than this."""
 NEARLY_FULL_STORE = 0.85
 """The same as NEARLY_FULL_DISK, for a file system's object store."""
+_WATCHED_STORE = 0.83
+"""Leaves time to free a snapshot before the metaservers refuse writes, which they do from NEARLY_FULL_STORE on."""
 FULL = 0.98
 """The used fraction above which even a task that makes progress must free its snapshot."""
 _FAILING_GRACE_SECONDS = 10.0
@@ -163,12 +167,16 @@ class Supervisor:
                 stores = grant.stores(cluster)
                 stores.update((await metadata.query(ROOT_INO, GetStores())).stores)
                 space = await stores.space()
+                used = 1 - space.room / space.limit if space and space.limit else 0.0
+                directories = (await space_usage.report(cluster, name)).directories if used > _WATCHED_STORE else {}
         except (CurveError, OSError) as error:
             log.warning("cannot find out how full a file system is; will retry", filesystem=name, error=str(error))
             return
-        used = 1 - space.room / space.limit if space and space.limit else 0.0
         for run in runs:
-            if used > (NEARLY_FULL_STORE if self._is_failing(run) else FULL):
+            directory = directories.get(run.task.source.volume_path.partition("/")[2])
+            if (self._is_failing(run) and used > NEARLY_FULL_STORE) or (
+                directory and _is_in_the_way(directory, run.task.source.size, is_full=used > FULL)
+            ):
                 await self._fail_for_space(run, f"the object store of file system {name}", used)
 
     def _is_failing(self, run: TaskRun) -> bool:
@@ -189,6 +197,17 @@ class Supervisor:
         if await self._runner.stop(task, error):
             _stopped.labels(reason).inc()
             log.error("stopped a task", task=task.id, step=task.step, error=str(error))
+
+
+def _is_in_the_way(directory: DirectorySpace, quota: int, *, is_full: bool) -> bool:
+    """Return whether a backup's snapshot can cost a quota directory its writes. That of an idle one cannot."""
+    usage = directory.usage
+    in_snapshots = usage.shared + usage.borrowed
+    is_written = usage.live + usage.hidden + usage.trash + usage.unlinked > in_snapshots
+    if is_full:
+        return is_written or bool(usage.held_bytes > usage.snapshot_metadata)
+    kept = usage.live - usage.borrowed + usage.held + min(usage.hidden + usage.trash, in_snapshots)
+    return is_written and (directory.refused or 0 < quota < kept)
 
 
 def _used_fraction(disk: mds_pb2.ChunkServer) -> float:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.copyset_client import CopysetClient
+from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import (
     AlreadyExists,
@@ -343,6 +344,33 @@ async def test_waiting_backup_gives_way_when_the_object_store_runs_short(admin: 
     await asyncio.sleep(60)
     assert not admin.service.runner.get(backup).error
     store.headroom = GiB // 2
+    assert "to free its snapshot" in (await admin.service.finish(backup, check=False)).error.what
+    assert not await admin.snapshots()
+    await tasks.cancel_and_wait()
+
+
+@simulated
+async def test_working_backup_gives_way_before_its_snapshot_gets_writes_refused(admin: FilesAdministrator) -> None:
+    store, tasks, term = admin.world.store, TaskSet(), admin.service.manager.context
+    await quotas.set_quota(admin.connection, FILESYSTEM, CLAIM, max_bytes=150_000)
+    tasks.spawn(Supervisor(term, admin.service.runner).run())
+    term.rate_limit = TokenBucket(1, admin.process.monotonic())
+    backup = await admin.start_backup("one")
+
+    async def is_stopped_at(used: float) -> bool:
+        # The store can grow by an eighth of its headroom.
+        store.foreign_bytes, store.headroom = int(used * 100 * GiB), int((1 - used) * 100 * GiB / 1.125)
+        await asyncio.sleep(15)
+        return admin.service.runner.get(backup).error is not None
+
+    assert not await is_stopped_at(0.99), "the snapshot of an idle directory takes no space"
+    assert not await is_stopped_at(0.5)
+    await admin.write_files(small=100)
+    assert not await is_stopped_at(0.9), "the directory stays within its size"
+    assert not await is_stopped_at(0.8)
+    await admin.write_files(a=40_000, b=40_000)
+    assert not await is_stopped_at(0.8)
+    assert await is_stopped_at(0.84)
     assert "to free its snapshot" in (await admin.service.finish(backup, check=False)).error.what
     assert not await admin.snapshots()
     await tasks.cancel_and_wait()
