@@ -1,4 +1,4 @@
-"""Ask a cluster's snapshotclone service about its metadata backups."""
+"""Ask a cluster's snapshotclone service about its metadata backups, and the MDS about its instances."""
 
 from __future__ import annotations
 
@@ -19,3 +19,12 @@ async def fetch_backup_view(cluster: Cluster) -> BackupView:
         return BackupView(unknown=describe_error(error))
     error_text = str(to_exception(status.metadata_error)) if status.HasField("metadata_error") else ""
     return BackupView(last=format_time(status.metadata_ms) if status.metadata_ms else "", error=error_text)
+
+
+async def fetch_service_members(cluster: Cluster) -> frozenset[str] | None:
+    """Return the names of the service's pods that take part in its election, or None if that is unknown."""
+    try:
+        reply = await cluster.mds.backup_locator.Locate(mds_pb2.Empty(), timeout=TIMEOUT)
+    except CurveError:
+        return None
+    return frozenset(address.partition(".")[0] for address in reply.addresses)

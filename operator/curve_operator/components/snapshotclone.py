@@ -117,12 +117,16 @@ def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[s
 
 
 def _plan_replacement(context: PlanContext, plan: Plan) -> None:
-    """Remove the evicted pods of failed nodes, which a StatefulSet would wait for. The election fences them."""
-    observed = context.observed
-    for pod in observed.pods:
-        metadata, node = pod["metadata"], observed.nodes_by_name.get((pod.get("spec") or {}).get("nodeName", ""))
-        if component_of(pod) == NAME and metadata.get("deletionTimestamp") and node is not None and not node.ready:
-            why = f"{metadata['name']} cannot terminate, because node {node.name} is not ready"
+    """Remove the evicted pods of failed nodes, which a StatefulSet would wait for. The election fences them.
+
+    A pod that is still in the election stays, as when only its kubelet has failed. Its replacement would take over its
+    address but could not become active, so no request would be served.
+    """
+    members = context.observed.service_members
+    for pod in context.observed.stranded_pods(NAME):
+        metadata = pod["metadata"]
+        if members is not None and metadata["name"] not in members:
+            why = f"{metadata['name']} cannot terminate, because node {pod['spec']['nodeName']} is not ready"
             plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", ""), force=True))
 
 

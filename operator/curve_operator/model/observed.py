@@ -184,6 +184,8 @@ class ObservedCluster(ObservedResource):
         persistent_volumes: The PersistentVolumes in this cluster. Read only during a deletion.
         readiness_errors: The reply of /readyz for each unready MDS pod.
         path_conflicts: A message for each requested (node, path) that belongs to another cluster.
+        service_members: The snapshotclone pods in that service's election, or None if they are unknown. Read only
+            while there are `stranded_pods`.
         claims: The PVCs of the daemons, including former etcd members, except those being deleted.
         self_hosted_claims: The cluster's PVCs whose volumes are stored in the cluster itself.
     """
@@ -196,6 +198,7 @@ class ObservedCluster(ObservedResource):
     readiness_errors: Mapping[str, str] = field(default_factory=dict)
     path_conflicts: Mapping[tuple[str, str], str] = field(default_factory=dict)
     backups: BackupView = NO_BACKUP_VIEW
+    service_members: frozenset[str] | None = None
     claims: tuple[str, ...] = ()
     self_hosted_claims: frozenset[str] = frozenset()
     filesystems: tuple[FilesystemView, ...] = ()
@@ -308,6 +311,17 @@ class ObservedCluster(ObservedResource):
         """The paths of the object store volumes that are deleted together with their CurveFilesystems."""
         first = {names.store_volume(item.name) for item in self.filesystems}
         return {path for path in self.mds.store_volumes if names.parse_added_store(path)[0] in first}
+
+    def stranded_pods(self, component: str) -> list[Manifest]:
+        """Return the pods of a component that cannot finish terminating, because their node is not ready."""
+        failed = {node.name for node in self.nodes if not node.ready}
+        return [
+            pod
+            for pod in self.pods
+            if component_of(pod) == component
+            and pod["metadata"].get("deletionTimestamp")
+            and (pod.get("spec") or {}).get("nodeName") in failed
+        ]
 
     def pods_of(self, daemon: str) -> list[Manifest]:
         return self._pods_by_daemon.get(daemon, [])

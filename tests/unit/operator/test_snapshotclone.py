@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.model.actions import Delete
 from curve_storage.config import load
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
@@ -97,8 +98,9 @@ def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tm
 
 
 def test_evicted_pod_of_a_failed_node_is_removed_so_that_it_is_replaced(world: Any) -> None:
-    def deleted() -> list[tuple[str, bool]]:
-        return [(each.name, each.force) for each in world.plan().actions if isinstance(each, Delete)]
+    def deleted(members: frozenset[str] | None = frozenset()) -> list[tuple[str, bool]]:
+        plan, _ = make_plan(world.settings, replace(world.observed(), service_members=members), world.now)
+        return [(each.name, each.force) for each in plan.actions if isinstance(each, Delete)]
 
     world.settle()
     template, node = world.objects["StatefulSet", NAME]["spec"]["template"], world.nodes[0]
@@ -108,6 +110,7 @@ def test_evicted_pod_of_a_failed_node_is_removed_so_that_it_is_replaced(world: A
     assert deleted() == []
     world.nodes[0] = replace(node, ready=False)
     assert deleted() == [("evicted", True)]
+    assert deleted(frozenset({"evicted"})) == deleted(None) == [], "it may still be the active instance"
 
 
 def test_cluster_without_volumes_runs_the_service_under_the_given_account(make_world: Any, tmp_path: Path) -> None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from curve_operator import names
 from curve_operator.clients import etcd, readyz
-from curve_operator.clients.backups import fetch_backup_view
+from curve_operator.clients.backups import fetch_backup_view, fetch_service_members
 from curve_operator.clients.mds import MdsConnection, fetch_mds_view
 from curve_operator.controllers.cluster import path_conflicts
 from curve_operator.controllers.cluster.dependents import with_dependents
@@ -78,6 +79,10 @@ async def observe(
     if settings.snapshotclone.location and view.known and any(map(ready_since, service_pods)):
         cluster = await mds.cluster(settings, objects.get(("Secret", settings.client_secret)))
         observed = replace(observed, backups=await fetch_backup_view(cluster))
+    if view is not NO_MDS and observed.stranded_pods("snapshotclone"):
+        with suppress(CurveError):
+            cluster = await mds.cluster(settings, objects.get(("Secret", settings.client_secret)))
+            observed = replace(observed, service_members=await fetch_service_members(cluster))
     return await with_dependents(kube, settings, observed)
 
 
