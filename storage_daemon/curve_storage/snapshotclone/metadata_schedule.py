@@ -89,13 +89,12 @@ class MetadataSchedule(ScrapeCollector):
         context = self._context
         async with self._lock:
             cluster_id = await context.get_cluster_id()
-            newest = await self._find_newest(cluster_id)
+            serial = await self.store.next_serial(cluster_id, await self._find_newest(cluster_id))
             created_ms = int(context.clock.wall() * 1000)
             try:
                 with tempfile.TemporaryFile() as file:
                     await metadata_backup.fetch(context.mds, file)
                     await asyncio.to_thread(_verify, file)
-                    serial = newest.serial + 1 if newest else 1
                     self.newest, self.error = await self.store.upload(file, cluster_id, serial, created_ms), None
             except OSError as error:
                 raise Unavailable(

@@ -79,7 +79,8 @@ class Repository:
         self._timeout = timeout
         self._sealer = sealer or Sealer()
         self._prepared = False
-        self._headers: dict[str, BackupHeader] = {}
+        self._headers: dict[str, BackupHeader | tuple[str, str, str]] = {}
+        """By backup ID, its description or the fields of its WrongKey error."""
         self._ids: dict[str, set[str]] = {}
         self._deleted_during_listing: set[str] = set()
         self._listing: asyncio.Task[None] | None = None
@@ -147,20 +148,30 @@ class Repository:
     async def read_header(self, backup_id: str) -> BackupHeader:
         """Return a backup's description, from a cache if possible. Raise NotFound or one of UNREADABLE."""
         if (header := self._headers.get(backup_id)) is None:
-            with self._naming(name := f"index/{backup_id}"):
-                header = format.decode_header(await self._get(name, 0, format.MAX_HEADER_BYTES), backup_id, self.sealer)
+            try:
+                with self._naming(name := f"index/{backup_id}"):
+                    data = await self._get(name, 0, format.MAX_HEADER_BYTES)
+                    header = format.decode_header(data, backup_id, self.sealer)
+            except WrongKey as error:
+                # A missing key affects all earlier backups, which each new one would otherwise read again.
+                header = error.what, error.where, error.todo
             if backup_id in self._ids.get(format.series_of(backup_id), ()):
                 self._headers[backup_id] = header
+        if isinstance(header, tuple):
+            raise WrongKey(header[0], where=header[1], todo=header[2])
         return header
 
     async def read_index(self, backup_id: str) -> Index:
         """Return a backup's index. Raise NotFound or one of UNREADABLE."""
         try:
-            return await self._read_index(f"index/{backup_id}", backup_id)
+            index = await self._read_index(f"index/{backup_id}", backup_id)
         except Corruption as error:
             self._headers.pop(backup_id, None)
             _report(error)
             raise
+        if isinstance(self._headers.get(backup_id), tuple):
+            del self._headers[backup_id]
+        return index
 
     async def _read_index(self, name: str, backup_id: str) -> Index:
         with self._naming(name):

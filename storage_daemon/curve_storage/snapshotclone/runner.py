@@ -24,6 +24,7 @@ from curve_storage.snapshotclone.tasks import CLEAN_UP, DELETE_SNAPSHOT, ENDED, 
 from curve_storage.telemetry import logs, metrics
 
 MAX_TASKS = 10_000
+"""The limit on the records of tasks. Restores may exceed it by as many again, so that backups cannot keep them out."""
 Steps = Mapping[str, Callable[[TaskRun], Awaitable[None]]]
 STEPS: Mapping[Kind, Steps] = {
     "backup": {
@@ -142,13 +143,26 @@ class TaskRunner:
         return task.error or (self._running[task.id][0].waiting if task.id in self._running else None)
 
     async def submit(self, task: Task) -> Task:
-        """Store a new task and start it."""
-        if len(self._table.tasks) >= MAX_TASKS:
-            raise Overloaded(f"the snapshotclone service has {MAX_TASKS} tasks", todo="Retry when some have expired")
+        """Store a new task and start it. Raise Overloaded if there is no room for its record."""
+        count, limit = len(self._table.tasks), MAX_TASKS * (2 if task.kind == "restore" else 1)
+        if count >= MAX_TASKS and not await self._make_room() and count >= limit:
+            raise Overloaded(f"the snapshotclone service has {count} tasks", todo="Retry when some have ended")
         created_ms = int(self._context.clock.wall() * 1000)
         await self._table.put(replace(task, step=task.step or next(iter(_steps_of(task))), created_ms=created_ms))
         self._spawn(task.id)
         return self.get(task.id)
+
+    async def _make_room(self) -> bool:
+        """Forget the oldest task whose result the store shows too, and return whether there was one.
+
+        `expire` deletes any snapshot that such a task has left.
+        """
+        async with self._context.lock("room for tasks"):
+            for task in list(self._table.tasks.values()):
+                if task.kind in ("backup", "delete") and task.ended and not task.error:
+                    await self._remove(task)
+                    return True
+        return False
 
     async def redirect(self, task_id: str, **changes: Any) -> Task:
         """Interrupt a task, change its record and continue from there."""
@@ -232,7 +246,7 @@ class TaskRunner:
                     await self.forget(task)
                 except NotLeader:
                     raise
-                except CurveError as error:
+                except (CurveError, OSError) as error:
                     log.warning("cannot clean up after an expired task; will retry", task=task.id, error=str(error))
         for snapshot in (await self._context.mds.snapshots.List(snapshots_pb2.ListRequest())).snapshots:
             if await self._context.is_orphaned(snapshot.labels) or await self._context.is_abandoned(snapshot):
@@ -251,6 +265,9 @@ class TaskRunner:
                 if _is_temporary(error):
                     raise
                 log.error("cannot clean up after a task, which is forgotten", task=task.id, error=str(error))
+        await self._remove(task)
+
+    async def _remove(self, task: Task) -> None:
         async with self._context.lock(task.id):
             if self._table.tasks.get(task.id) == task:
                 await self._table.remove(task.id)

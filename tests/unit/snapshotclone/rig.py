@@ -80,6 +80,9 @@ class Table:
     async def put(self, task: Task) -> None:
         self.tasks[task.id] = task
 
+    async def remove(self, task_id: str) -> None:
+        del self.tasks[task_id]
+
     async def read_state(self, name: str, kind: type) -> Any:
         return self.states.get(name)
 

@@ -112,11 +112,25 @@ async def test_forged_backups_are_not_restored_and_displace_none(sealer: Sealer)
     for serial in (100, 101):
         forged = await forger.store.upload(io.BytesIO(forger.snapshot), "own", serial, 0)
     bucket.objects[first.name.replace("-00000001-", "-00000102-")] = bucket.objects[first.name]
-    await site.back_up()
-    assert first.name in bucket.objects
     assert await site.restore() == site.snapshot
     assert [type(each) for each in site.skipped] == [Corruption, WrongKey, WrongKey]
     assert site.skipped[1].where.endswith(forged.name)
+    await forger.store.upload(io.BytesIO(forger.snapshot), "own", 10**18 - 1, 0)
+    await site.back_up()
+    assert first.name in bucket.objects
+    assert await site.restore() == site.snapshot
+
+
+async def test_backups_that_the_keyring_cannot_read_expire_and_never_count_as_newer() -> None:
+    bucket = MemoryBucket()
+    plain, site = Site(bucket, sealer=Sealer()), Site(bucket)
+    for _ in range(5):
+        last_plain = await plain.back_up()
+    await site.back_up()
+    assert last_plain.name in bucket.objects
+    assert await Site(bucket, sealer=Sealer(KEYRING, allow_plain=True)).restore() == site.snapshot
+    await site.back_up()
+    assert not bucket.names(last_plain.name)
 
 
 @pytest.mark.parametrize("damage", ["flip", "delete", "exchange"])

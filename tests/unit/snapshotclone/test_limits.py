@@ -1,0 +1,73 @@
+"""Tests that the number of earlier tasks and of unreadable backups does not keep new work out."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from curve_storage.encryption import Sealer
+from curve_storage.errors import Overloaded
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.snapshotclone import directory_steps, runner
+from curve_storage.snapshotclone.catalog import Catalog
+from curve_storage.snapshotclone.format import BackupHeader
+from curve_storage.snapshotclone.runner import TaskRunner
+from curve_storage.snapshotclone.tasks import ENDED, Kind, Task, TaskError
+from tests.unit.snapshotclone.rig import KEYRING, Service, Volume
+
+
+def task(name: str, kind: Kind, step: str = "", error: TaskError | None = None) -> Task:
+    return Task(id=name, kind=kind, source=BackupHeader(id=name), step=step, error=error)
+
+
+async def test_finished_backups_make_room_and_unfinished_ones_keep_no_restore_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(runner, "MAX_TASKS", 4)
+    monkeypatch.setattr(TaskRunner, "_spawn", lambda *_: None)
+    service = Service()
+    tasks = TaskRunner(service.context)
+    failed = task("failed", "backup", ENDED, TaskError("internal", "failed", "", ""))
+    for each in (task("restored", "restore", ENDED), failed, task("a", "backup", ENDED), task("b", "delete", ENDED)):
+        await service.table.put(each)
+    for name in ("first", "second"):
+        await tasks.submit(task(name, "backup"))
+    with pytest.raises(Overloaded):
+        await tasks.submit(task("third", "backup"))
+    await tasks.submit(task("urgent", "restore"))
+    assert list(service.table.tasks) == ["restored", "failed", "first", "second", "urgent"]
+
+
+async def test_error_of_a_file_system_does_not_stop_the_expiry_of_other_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(directory_steps, "delete_temporary_snapshot", AsyncMock(side_effect=OSError(5, "I/O error")))
+    monkeypatch.setattr(directory_steps, "delete_orphaned_snapshots", AsyncMock())
+    service = Service()
+    service.context.mds.snapshots = Mock(List=AsyncMock(return_value=Mock(snapshots=[])))
+    await service.table.put(Task(id="files", kind="backup", source=BackupHeader(id="", filesystem="fs"), step=ENDED))
+    await service.table.put(task("volume", "backup", ENDED))
+    await TaskRunner(service.context).expire(0)
+    assert list(service.table.tasks) == ["files"]
+
+
+async def test_backup_with_a_missing_key_is_read_once_until_the_keyring_or_the_object_changes() -> None:
+    plain = Service(sealer=Sealer())
+    backup = await plain.back_up(Volume())
+    service = Service(plain.bucket)
+    catalog = Catalog(service.context, TaskRunner(service.context))
+
+    async def state() -> int:
+        return (await catalog.list_backups())[0].state
+
+    assert await state() == pb.STATE_FAILED
+    service.bucket.requests.clear()
+    assert "not encrypted" in (await catalog.find(backup.id)).error.what and not service.bucket.requests["get"]
+    service.repository.sealer = Sealer(KEYRING, allow_plain=True)
+    assert await state() == pb.STATE_DONE
+
+    plain.repository.sealer = Sealer(KEYRING, allow_plain=True)
+    index, service.repository.sealer = await plain.repository.read_index(backup.id), Sealer(KEYRING)
+    assert await state() == pb.STATE_FAILED
+    await plain.repository.write_index(index)
+    await service.repository.read_index(backup.id)
+    assert await state() == pb.STATE_DONE
