@@ -249,7 +249,7 @@ def chart_objects() -> dict[str, set[str]]:
 PROGRAMS_IN_PODS = {"curve", "curve-csi", "cat", "cp", "dd", "df", "mariadb", "patronictl", "psql", "python3", "sh"}
 VERBS = {
     "get", "describe", "logs", "wait", "exec", "annotate", "label", "create", "delete", "drain", "uncordon", "taint",
-    "apply", "edit", "explain", "patch", "rollout",
+    "apply", "edit", "explain", "patch", "replace", "rollout",
 }  # fmt: skip
 
 
@@ -257,7 +257,9 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="kubectl", exit_on_error=False)
     parser.add_argument("-n", "--namespace")
     parser.add_argument("-A", action="store_true")
-    parser.add_argument("-o", "--output", choices=["wide", "yaml", "json"])
+    formats = ["wide", "yaml", "json", "jsonpath"]
+    parser.add_argument("-o", "--output", type=lambda text: text.partition("=")[0], choices=formats)
+    parser.add_argument("--dry-run", choices=["client", "server"])
     parser.add_argument("-l", "--selector")
     parser.add_argument("--show-labels", action="store_true")
     parser.add_argument("-c", "--container")
@@ -296,8 +298,8 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         if rest[0] == "curve":
             check_curve(rest[1:])
     for file in filter(None, (options.f, options.patch_file)):
-        # The reader generates this one.
-        assert (ROOT / file).is_file() or file == "rbac.yaml"
+        # The reader generates these.
+        assert (ROOT / file).is_file() or file in ("rbac.yaml", "-")
     objects = chart_objects()
     for word in options.rest:
         kind, slash, name = word.partition("/")
