@@ -9,6 +9,7 @@ from pydantic import ConfigDict, Field
 from curve_operator.api.base import CRON_SCHEDULE, ApiModel, rule, rules
 from curve_operator.api.cluster_status import Condition
 
+DEFAULT_KEEP_DELETED_DAYS = 30
 _LabelValue = Annotated[str, Field(max_length=63)]
 
 
@@ -62,7 +63,10 @@ class ScheduleSpec(ApiModel):
         "age of their class are kept too",
     )
     keep_deleted_days: int = Field(
-        default=30, ge=1, le=36500, description="Days for which the VolumeSnapshots of a deleted PVC are kept"
+        default=DEFAULT_KEEP_DELETED_DAYS,
+        ge=1,
+        le=36500,
+        description="Days for which the VolumeSnapshots of a deleted PVC are kept",
     )
     suspend: bool = Field(default=False, description="Neither create nor delete VolumeSnapshots")
 

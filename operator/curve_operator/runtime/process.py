@@ -128,6 +128,7 @@ class OperatorProcess:
         }
         if self.snapshot_schedules:
             tasks["schedules"] = asyncio.create_task(schedules.serve(kube, clock))
+            tasks["sweep"] = asyncio.create_task(schedules.keep_sweeping(kube, clock))
         if watched:
             tasks["scope"] = asyncio.create_task(
                 scope.monitor_namespaces(publisher_for("Lease"), operator_id, self.namespaces, watched)

@@ -274,3 +274,16 @@ def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
         assert [each["metadata"]["labels"] for each in new.get("pvc")["items"]] == [{"backup": "nightly"}]
         assert not new.get("volumesnapshots,volumesnapshotcontents")["items"]
     assert len(listed(channel)) == 2
+
+    async def sweep(days: range) -> None:
+        async with connect() as kube:
+            for day in days:
+                await reconcile.sweep(kube, now + timedelta(days=day))
+
+    monkeypatch.setenv("KUBECONFIG", site.kubeconfig("curve-operator"))
+    asyncio.run(sweep(range(30)))
+    assert all("deletionTimestamp" not in each["metadata"] for each in site.get("volumesnapshotcontents")["items"])
+    assert len(listed(channel)) == 2
+    asyncio.run(sweep(range(30, 31)))
+    site.until("the abandoned backups are deleted", lambda: not site.get("volumesnapshotcontents")["items"])
+    assert not listed(channel)

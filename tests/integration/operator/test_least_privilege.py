@@ -105,7 +105,7 @@ def test_operator_has_minimal_permissions_outside_its_namespace_by_default(kuber
         *(("list", each) for each in ("curvesnapshotschedules", "persistentvolumeclaims")),
         ("patch", "curvesnapshotschedules/status"),
         ("get", "volumesnapshotclasses"),
-        *((verb, "volumesnapshotcontents") for verb in ("get", "patch")),
+        *((verb, "volumesnapshotcontents") for verb in ("get", "list", "patch", "delete")),
         *((verb, "volumesnapshots") for verb in ("list", "create", "patch", "delete")),
         ("list", "curveclusters"),
         *((verb, "certificatesigningrequests") for verb in ("get", "watch")),

@@ -291,6 +291,16 @@ def test_interrupted_request_is_completed_under_its_first_time() -> None:
     assert len({each["metadata"]["annotations"][SET_ANNOTATION] for each in site.items.values()}) == 1
 
 
+def test_sets_do_not_separate_the_claims_of_one_application() -> None:
+    claims = [Claim(f"cache-{number}", f"cache-{number}", "c", True) for number in range(31)]
+    claims += [Claim(name, name, "c", True, "mysql") for name in ("data-mysql-replica-0", "data-mysql-source-0")]
+    resource = Site().resource
+    result = plan.plan_schedule(resource, Observed({"c": SnapshotClass()}, claims, [], []), at(night(2)))
+    keys = {each.volume: each.set_key for each in map(parse_snapshot, result.create)}
+    assert keys["data-mysql-replica-0"] == keys["data-mysql-source-0"] != keys["cache-0"]
+    assert sorted(Counter(keys.values()).values()) == [2, 31]
+
+
 def test_block_claims_of_a_run_form_sets_and_different_instants_are_reported() -> None:
     site = Site()
     site.pvcs = {name: name for name in ("shared", *(f"pvc{number:02}" for number in range(35)))}

@@ -83,10 +83,10 @@ rules:
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
   verbs: [list, create, patch, delete]
-# The deletion policy of an expired backup changes from Retain to Delete.
+# The deletion policy of an expired backup changes from Retain to Delete. A deleted namespace leaves only the contents.
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshotcontents]
-  verbs: [get, patch]
+  verbs: [get, list, patch, delete]
 {{- end }}
 {{- if $served }}
 # All namespaces share the nodes' disks, so the operator must see which disks other clusters use.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
@@ -33,23 +33,27 @@ class SnapshotClass:
     Attributes:
         minimum_days: The age before which a ready VolumeSnapshot never expires.
         local: Whether its snapshots are stored with their volume.
+        delete_expired: Whether expiry deletes the data despite the policy Retain.
     """
 
     minimum_days: int = 0
     local: bool = False
+    delete_expired: bool = False
 
 
 @dataclass(frozen=True, order=True)
 class Claim:
     """A selected PVC, its PersistentVolume, and the class of its VolumeSnapshots.
 
-    `block` means that it is one of Curve's block volumes, several of which can be cut at one instant.
+    `block` means that it is one of Curve's block volumes, several of which can be cut at one instant. Those
+    with the same `application` are kept in one set if not all fit into one.
     """
 
     name: str
     volume: str
     class_name: str
     block: bool
+    application: str = ""
 
 
 @dataclass(frozen=True)
@@ -156,15 +160,30 @@ def _start_run(
     missing = sorted(claim for claim in observed.claims if claim not in existing and claim.volume not in busy)
 
     # Those that an interrupted round has created are waiting for the rest of their set.
-    together = sorted(claim for claim in (*existing, *missing) if claim.block)
     sets = {}
-    for start in range(0, len(together), MAX_SET_SIZE):
-        if len(members := together[start : start + MAX_SET_SIZE]) > 1:
-            sets.update(dict.fromkeys(members, f"{_digest(schedule['name'], str(start), key)}/{len(members)}"))
+    for number, members in enumerate(_form_sets(claim for claim in (*existing, *missing) if claim.block)):
+        if len(members) > 1:
+            sets.update(dict.fromkeys(members, f"{_digest(schedule['name'], str(number), key)}/{len(members)}"))
     return run, [
         _manifest(schedule, claim, f"{time:%Y%m%d-%H%M}-{digests[claim]}", run, sets.get(claim, ""))
         for claim in missing
     ]
+
+
+def _form_sets(claims: Iterable[Claim]) -> list[list[Claim]]:
+    """Divide PVCs into sets of at most MAX_SET_SIZE, splitting only the applications that have more than that."""
+    applications: dict[str, list[Claim]] = defaultdict(list)
+    for claim in sorted(claims):
+        # The PVCs of a StatefulSet differ only in their number.
+        applications[claim.application or claim.name.rstrip("0123456789")].append(claim)
+    sets: list[list[Claim]] = [[]]
+    for members in applications.values():
+        for start in range(0, len(members), MAX_SET_SIZE):
+            part = members[start : start + MAX_SET_SIZE]
+            if len(sets[-1]) + len(part) > MAX_SET_SIZE:
+                sets.append([])
+            sets[-1] += part
+    return sets
 
 
 def _digest(*parts: str) -> str:

@@ -20,7 +20,7 @@ from curve_kube.client import Manifest
 from curve_operator import names
 from curve_operator.api.cluster_status import Condition, ConditionStatus
 from curve_operator.api.snapshot_schedule import ScheduleSpec, ScheduleStatus
-from curve_operator.controllers.snapshot_schedule import plan, retention
+from curve_operator.controllers.snapshot_schedule import abandoned, plan, retention
 from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import EXPIRED_SNAPSHOTS, FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
 from curve_storage.aio.pacing import cooperatively
@@ -31,6 +31,7 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_operator.snapshot_schedule")
 
 POLL_SECONDS = 20.0
+SWEEP_SECONDS = 300.0
 SECONDS_PER_NAMESPACE = 10.0
 """The time after which a round leaves the remaining schedules of a namespace to later rounds."""
 ANNOTATION_DELETE_EXPIRED = f"{names.GROUP}/delete-expired"
@@ -43,6 +44,8 @@ DEFAULT_MINIMUM_DAYS = 7
 """The minimum age in a class that lets schedules delete retained data."""
 _BLOCK_HANDLE = re.compile(r"1\.[\w-]+\.[\w-]+\.[0-9a-f]+")
 _MAX_MESSAGE_LENGTH = 2000
+_BEING_DELETED = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted"
+"""The sidecar deletes a content only if it has this annotation, which is missing if finalizers were removed by hand."""
 
 
 async def serve(kube: KubeClient, clock: Clock) -> None:
@@ -53,6 +56,76 @@ async def serve(kube: KubeClient, clock: Clock) -> None:
         except CurveError as error:
             log.warning("failed to read the snapshot schedules; retrying", reason=str(error))
         await asyncio.sleep(POLL_SECONDS - clock.wall() % POLL_SECONDS)
+
+
+async def keep_sweeping(kube: KubeClient, clock: Clock) -> None:
+    """Expire abandoned snapshots periodically, until cancelled."""
+    while True:
+        try:
+            await sweep(kube, datetime.fromtimestamp(clock.wall(), UTC))
+        # A resource in any namespace must not be able to stop the operator.
+        except Exception as error:
+            log.warning("failed to expire abandoned snapshots; retrying", reason=str(error))
+        await asyncio.sleep(SWEEP_SECONDS)
+
+
+async def sweep(kube: KubeClient, now: datetime) -> None:
+    """Age the snapshots whose schedule or namespace is gone, and delete the expired ones. Raises the first error."""
+    try:
+        items = await kube.list(
+            names.SNAPSHOT_API, "VolumeSnapshotContent", keep=lambda item: {"content": abandoned.parse_content(item)}
+        )
+    except NotFound:
+        return
+    if not (contents := [each["content"] for each in items if each["content"]]):
+        return
+    observed = await _observe_all(kube, contents)
+    planned = await asyncio.to_thread(abandoned.plan_sweep, observed, now)
+    changes = [partial(_annotate_content, kube, *each) for each in planned.annotate.items()]
+    changes += [partial(_expire_abandoned, kube, each, each.uid in observed.labels) for each in planned.expired]
+    if failure := await _attempt_all(changes):
+        raise failure
+
+
+async def _observe_all(kube: KubeClient, contents: Sequence[abandoned.Content]) -> abandoned.Observed:
+    def summarize(item: Manifest) -> Manifest:
+        metadata = item["metadata"]
+        return {"uid": metadata["uid"], "label": (metadata.get("labels") or {}).get(plan.LABEL_SCHEDULE, "")}
+
+    snapshots = await kube.list(names.SNAPSHOT_API, "VolumeSnapshot", keep=summarize)
+    classes: dict[str, plan.SnapshotClass] = {}
+    managed: dict[str, list[str]] = {}
+    for name in {each.class_name for each in contents}:
+        # The snapshots of a class that is missing or invalid are kept.
+        with suppress(NotFound, InvalidArgument):
+            found, missing = await _get_classes(kube, name)
+            classes[name], managed[name] = _parse_class(found[name]), [*found, missing]
+    owners = {}
+    for resource in await kube.list_custom(names.SCHEDULE_KIND):
+        metadata, spec = resource["metadata"], ScheduleSpec.model_validate(resource["spec"])
+        own = None if spec.suspend else managed.get(spec.volume_snapshot_class_name)
+        owners[metadata["namespace"], metadata["name"]] = abandoned.Owner(spec.keep_deleted_days, own)
+    bound = {each["handle"] for each in (await _list_bound_volumes(kube)).values()}
+    return abandoned.Observed(contents, {each["uid"]: each["label"] for each in snapshots}, owners, classes, bound)
+
+
+async def _annotate_content(kube: KubeClient, name: str, annotations: dict[str, str | None]) -> None:
+    with suppress(NotFound):
+        await kube.patch(
+            names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", {"metadata": {"annotations": annotations}}
+        )
+
+
+async def _expire_abandoned(kube: KubeClient, content: abandoned.Content, has_snapshot: bool) -> None:
+    """Delete the VolumeSnapshot. If that is gone and has left its content, delete the content and its data."""
+    if has_snapshot:
+        await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", content.snapshot, content.namespace)
+        EXPIRED_SNAPSHOTS.inc()
+    else:
+        change = {"metadata": {"annotations": {_BEING_DELETED: "yes"}}, "spec": {"deletionPolicy": "Delete"}}
+        await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name, "", change)
+        await kube.delete(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name)
+    log.info("deleted an abandoned snapshot", snapshot=f"{content.namespace}/{content.snapshot}", content=content.name)
 
 
 async def reconcile_all(kube: KubeClient, now: datetime) -> None:
@@ -108,7 +181,13 @@ async def _reconcile(
         # The schedule's own class takes precedence over a companion of the same driver.
         by_driver = {each["driver"]: class_name for class_name, each in reversed(classes.items())}
         claims = [
-            plan.Claim(claim["metadata"]["name"], volume["name"], by_driver[volume["driver"]], _is_block(volume))
+            plan.Claim(
+                claim["metadata"]["name"],
+                volume["name"],
+                by_driver[volume["driver"]],
+                _is_block(volume),
+                (claim["metadata"].get("labels") or {}).get(names.LABEL_INSTANCE, ""),
+            )
             for claim in await kube.list("v1", "PersistentVolumeClaim", namespace, plan.selector_query(spec.selector))
             if claim["status"].get("phase") == "Bound"
             and not claim["metadata"].get("deletionTimestamp")
@@ -166,15 +245,16 @@ def _is_block(volume: Manifest) -> bool:
 def _parse_class(snapshot_class: Manifest) -> plan.SnapshotClass:
     """Summarize a VolumeSnapshotClass. Raises InvalidArgument if its minimum age is not a number."""
     annotations = snapshot_class["metadata"].get("annotations") or {}
-    default = DEFAULT_MINIMUM_DAYS if annotations.get(ANNOTATION_DELETE_EXPIRED) == "true" else 0
-    days = annotations.get(ANNOTATION_MINIMUM_DAYS, str(default))
+    delete_expired = annotations.get(ANNOTATION_DELETE_EXPIRED) == "true"
+    days = annotations.get(ANNOTATION_MINIMUM_DAYS, str(DEFAULT_MINIMUM_DAYS if delete_expired else 0))
     if not re.fullmatch("[0-9]{1,5}", days):
         raise InvalidArgument(
             f"the annotation {ANNOTATION_MINIMUM_DAYS} is {days!r}",
             where=f"VolumeSnapshotClass {snapshot_class['metadata']['name']}",
             todo="Set it to a whole number of days",
         )
-    return plan.SnapshotClass(int(days), local=(snapshot_class.get("parameters") or {}).get("type") != "backup")
+    is_local = (snapshot_class.get("parameters") or {}).get("type") != "backup"
+    return plan.SnapshotClass(int(days), is_local, delete_expired)
 
 
 async def _attempt_all(changes: Sequence[Callable[[], Awaitable[None]]]) -> CurveError | None:
