@@ -55,10 +55,12 @@ class Restore:
 
     `result` is "planned" before the PVC is created, "pending" until it is bound, and then "restored". It is "exists"
     if another PVC has the name, "needs a pod" if only a pod can choose its zone, and otherwise "failed".
+    `history` has all backups of the PVC that match the request.
     """
 
     backup: ClaimBackup
     namespace: str
+    history: Sequence[ClaimBackup] = ()
     storage_class: Mapping[str, Any] = field(default_factory=dict)
     result: str = "planned"
     last_event: str = ""
@@ -106,7 +108,9 @@ def select(curve: Curve, request: Request) -> list[Restore]:
     for namespace, candidates in sorted(by_namespace.items()):
         chosen, warnings = claim_backups.choose(candidates)
         _warn(warnings)
-        restores += [Restore(each, request.to or namespace) for each in chosen]
+        for each in chosen:
+            history = [other for other in candidates if other.name == each.name]
+            restores.append(Restore(each, request.to or namespace, history))
     missing = sorted(set(request.names) - {each.backup.name for each in restores})
     if missing or not restores:
         raise NotFound(
@@ -122,9 +126,13 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
     classes = {each["metadata"]["name"]: each for each in kubectl.get("storageclasses")}
     claims = {namespace: _list_claims(user) for namespace, user in _clients(kubectl, restores).items()}
     for each in restores:
+        claim = claims[each.namespace].get(each.backup.name)
+        if claim and claim["status"].get("phase") != "Bound":
+            # A schedule may have made a later backup since an interrupted command created the PVC.
+            sources = {claim_backups.source_name(backup, each.namespace): backup for backup in each.history}
+            each.backup = sources.get(_source_of(claim), each.backup)
         name = request.classes.get(each.backup.storage_class, each.backup.storage_class)
         each.storage_class = classes.get(name, {})
-        claim = claims[each.namespace].get(each.backup.name)
         if claim and "deletionTimestamp" in claim["metadata"]:
             each.fail("a PVC of this name is still being deleted. Repeat the command when it is gone")
         elif claim and not each.is_source_of(claim):

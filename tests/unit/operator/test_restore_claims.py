@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -47,6 +48,15 @@ def built(row: dict[str, Any]) -> list[dict[str, Any]]:
 
 def at(second: int) -> datetime:
     return datetime.fromtimestamp(second, UTC)
+
+
+def test_repeated_command_waits_for_its_claim_although_there_is_a_later_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+    rows, request = [backup("a/db", 1), backup("a/db", 2)], restore.Request("a", to="copy")
+    pending = built(rows[0])[-1] | {"status": {"phase": "Pending"}}
+    monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": pending})
+    kubectl: Any = SimpleNamespace(options=(), get=lambda _: [{"metadata": {"name": "fast"}, "provisioner": "block"}])
+    (found,) = restore.run(kubectl, lambda *_: rows, {"block": False}, request, 0, dry_run=True)
+    assert (found.result, found.backup.id) == ("pending", "a-db1")
 
 
 def test_each_claim_is_restored_from_its_latest_complete_backup(capsys: pytest.CaptureFixture[str]) -> None:
