@@ -337,6 +337,26 @@ async def test_backup_that_is_newer_than_the_disks_gives_the_volumes_on_the_disk
     assert tables.entries[later.entry.id].status == DELETING
 
 
+async def test_segment_that_only_a_newer_backup_has_freed_keeps_its_data(scene: RestoreHarness) -> None:
+    segment = await scene.write(await scene.opened("/a"), 0, 0)
+    await scene.term.context.state.commit(segment.as_freed(), delete=[segment])
+    await scene.restore(dict(scene.cluster.pairs))
+    tables = scene.term.context.tables
+    assert (tables.segments_of(segment.volume), tables.freed) == ({0: segment}, {})
+
+
+async def test_search_for_a_home_is_short_while_a_large_pool_is_unavailable(
+    scene: RestoreHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context, examined = scene.term.context, list[CopysetRecord]()
+    volume = (await scene.term.namespace.create_volume("/a", GiB)).id
+    for number in range(10, 8000):
+        context.tables.put(CopysetRecord(pool=1, id=number, members=(1, 2, 3)))
+    monkeypatch.setattr(type(context.monitor), "is_available", lambda _, record, now: examined.append(record))
+    await scene.term.facts.try_to_record(volume)
+    assert 0 < len(examined) <= 100
+
+
 @pytest.mark.parametrize("lost_homes", [1, 2])
 async def test_skipped_copysets_fence_writers_and_cost_a_volume_its_path_only_with_both_homes(
     scene: RestoreHarness, lost_homes: int
@@ -348,12 +368,14 @@ async def test_skipped_copysets_fence_writers_and_cost_a_volume_its_path_only_wi
     await scene.restore(backup, skip=True)
     entry = scene.term.namespace.find_volume("/a" if lost_homes == 1 else f"/lost+found/{volume}", 0)
     assert entry.size == (3 if lost_homes == 1 else 2) * GiB and entry.epoch > opened.entry.epoch
-    assert scene.found == [("copysets_skipped", 1), *[("volume_found", volume)] * (lost_homes == 2)]
+    found = [("copysets_skipped", 1), ("data_skipped", volume), ("volume_found", volume)]
+    assert scene.found == found[: 1 + lost_homes]
+    for offset in (0, GiB):
+        with pytest.raises(Unavailable, match="skipped"):
+            scene.term.segments.get(volume, offset)
+    await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())
     kept = {each for each in segment.chunks() if (1, each[1]) not in scene.silent}
     assert kept < set(scene.term.segments.get(volume, GiB).chunks())
-    with pytest.raises(Unavailable, match="skipped"):
-        scene.term.segments.get(volume, 0)
-    await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())
     assert scene.term.segments.get(volume, 0) is None
 
 
@@ -361,7 +383,8 @@ async def test_skipped_homes_that_return_before_they_are_given_up_bring_back_the
     scene: RestoreHarness,
 ) -> None:
     backup = dict(scene.cluster.pairs)
-    volume = (await scene.write(await scene.opened("/a"), 0, *range(64))).volume
+    segment = await scene.write(await scene.opened("/a"), 0, *range(64))
+    volume = segment.volume
     snapshots = await scene.term.snapshots.create([volume], "s", skip_flush=True, timeout=1)
     await scene.term.facts.run_once()
     scene.silent.update(scene.term.context.tables.homes[volume].copysets)
@@ -370,6 +393,7 @@ async def test_skipped_homes_that_return_before_they_are_given_up_bring_back_the
     scene.silent.clear()
     await scene.restore(dict(scene.cluster.pairs))
     assert scene.term.snapshots.select(scene.term.namespace.find_with_deleted("/a", 0)) == snapshots
+    assert scene.term.context.tables.segments_at(volume, snapshots[0].sn)[0].chunks() == segment.chunks()
     assert scene.found == []
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from curve_storage.aio.sharded_dict import ShardedDict
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument
-from curve_storage.mds.api.base import Context, Leadership, Service
+from curve_storage.mds.api.base import Context, Leadership, Service, time_left
 from curve_storage.mds.api.filesystem_service import build_access
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.restore import load_backup
@@ -163,9 +163,14 @@ class MetadataService(Service, rpc.MetadataServicer):
         The finding about a file system is the only reference to that file system, so it is deleted only if its ID is
         given explicitly.
         """
-        mds_context = (await self._confirmed_term(context)).context
+        term = await self._confirmed_term(context)
+        mds_context = term.context
         every = [f for f in mds_context.tables.findings.values() if request.kind in ("", f.kind)]
         seen = [f for f in every if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)]
+        for finding in seen:
+            if finding.segments:
+                await term.run(term.restore.give_up_data(finding, time_left(context)))
+        seen = [f for f in seen if not f.segments]
         for start in range(0, len(seen), MAX_CHANGES):
             await mds_context.state.commit(delete=seen[start : start + MAX_CHANGES])
         return pb.Empty()

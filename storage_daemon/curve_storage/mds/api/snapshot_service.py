@@ -11,6 +11,7 @@ from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Service, calling_node, record_facts, time_left
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.snapshots.clones import CloneTarget
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import TRASH_ID, EntryRecord, SnapshotRecord
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import snapshots_pb2 as pb
@@ -126,6 +127,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
     async def Open(self, request: pb.OpenRequest, context: Context[Any, Any]) -> pb.OpenReply:
         term = await self._term_for_client(context)
         snapshot, mds = _find(term, request.snapshot), term.context
+        restore_findings.check_nothing_skipped(mds.tables, "read the snapshot")
         segments = mds.tables.segments_at(snapshot.volume, snapshot.sn)
         indices = sorted(index for index in segments if index >= request.offset // SEGMENT_SIZE)
         expires = mds.clock.wall() + mds.config.token_ttl

@@ -11,6 +11,7 @@ from curve_storage.aio.pacing import Turnstile, batches
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.wire.inventory import DELETED, Inventory, InventoryRequest, PartitionInventory, SegmentPart
@@ -34,6 +35,7 @@ class VolumeTraces:
         cut_version: The highest version of a cut.
         has_data: For each of its segments that is not freed, by first chunk, whether it has data now or in a snapshot.
         found: The parts of the segments that the restored metadata lacks, by first chunk and copyset.
+        freed: The parts of the segments that the restored metadata has freed, as long as none of them has data.
     """
 
     facts: bytes = b""
@@ -45,6 +47,7 @@ class VolumeTraces:
     cut_version: int = 0
     has_data: dict[int, bool] = field(default_factory=dict)
     found: dict[int, dict[CopysetKey, SegmentPart]] = field(default_factory=dict)
+    freed: dict[int, dict[CopysetKey, SegmentPart]] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -103,16 +106,21 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
     async for parts in batches(reply.segments):
         for part in parts:
             traces = inventory.volumes[part.volume]
-            # A freed segment that has data is looked at again.
-            if not part.written and (part.volume, part.first_chunk) in tables.freed:
-                continue
+            # A freed segment that has data is looked at again, with all its parts.
+            if (part.volume, part.first_chunk) in tables.freed and part.first_chunk not in traces.found:
+                traces.freed.setdefault(part.first_chunk, {})[key] = part
+                if not part.written:
+                    continue
+                traces.found[part.first_chunk] = traces.freed.pop(part.first_chunk)
             traces.has_data[part.first_chunk] = bool(part.written) or traces.has_data.get(part.first_chunk, False)
             if not _is_recorded(tables, part):
                 traces.found.setdefault(part.first_chunk, {})[key] = part
 
 
 def _is_recorded(tables: Tables, part: SegmentPart) -> bool:
-    """Return whether the metadata has a segment as part of its volume or of a snapshot."""
+    """Return whether the metadata has a segment, with all its copysets, as part of its volume or of a snapshot."""
+    if part.first_chunk in restore_findings.incomplete_segments(tables, part.volume):
+        return False
     present = tables.segments_of(part.volume).get(chunk_ids.index_of(part.first_chunk))
     is_present = present is not None and present.first_chunk == part.first_chunk
     return is_present or part.first_chunk in tables.held.get(part.volume, ())

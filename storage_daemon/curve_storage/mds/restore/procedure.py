@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -40,6 +41,7 @@ from curve_storage.mds.state.records import (
     CounterRecord,
     EntryRecord,
     EtcdRecord,
+    FindingRecord,
     HomeRecord,
     LevelRecord,
 )
@@ -122,6 +124,15 @@ class RestoreProcedure:
         async for batch in batches(restored.values(), _CONCURRENT_VOLUMES):
             await gather_all([self._restore_volume(facts) for facts in batch])
         await self._finish()
+
+    async def give_up_data(self, finding: FindingRecord, timeout: float) -> None:
+        """Accept a `data_skipped` finding: allocate empty chunks in place of those in the skipped copysets."""
+        tables = self._context.tables
+        async with self._context.locks.hold(finding.id):
+            every = chain(tables.segments_of(finding.id).values(), tables.held_segments(finding.id))
+            segments = [each for each in every if each.first_chunk in finding.segments]
+            await self._allocations.announce(finding.id, segments, timeout)
+            await self._context.state.commit(delete=[finding])
 
     # ---- Chunkservers and copysets
 
@@ -275,14 +286,20 @@ class RestoreProcedure:
                 context.on_event("volume_fenced", {"volume": volume, "epoch": entry.epoch})
             if entry.epoch > 1:
                 await self._caller.fence(volume, entry.epoch, sorted(keys - {*unreached}), context.config.fence_timeout)
-            await self._allocations.announce(volume, layout.incomplete, context.config.fence_timeout)
         home = tables.homes.get(volume, HomeRecord(volume=volume))
         if traces.version >= home.version or not self._has_skipped:
             home = replace(home, version=traces.version, digest=digest_of(traces.facts))
         home = replace(home, copysets=tuple(dict.fromkeys((*home.copysets, *sorted(traces.homes)))))
         records = [entry, *facts.snapshots, *(each for each in facts.writers if each.epoch == entry.epoch), home]
         kept = {each.key for each in records}
-        recorded = [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()]
+        recorded: list[EtcdRecord] = [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()]
+        # The finding must exist for as long as any record names a copyset in which the chunk is not allocated.
+        earlier = restore_findings.incomplete_segments(tables, volume)
+        incomplete = layout.incomplete | earlier.difference(traces.found) if self._has_skipped else set()
+        if incomplete and not traces.deleted:
+            await context.state.commit(restore_findings.data_skipped(volume, facts.path or str(volume), incomplete))
+        elif earlier:
+            recorded.append(tables.findings[restore_findings.DATA_SKIPPED, volume])
         await self._delete(layout.deletes)
         await context.state.commit_in_batches([*layout.puts, *(each for each in records if tables.find(each) != each)])
         await self._delete([each for each in recorded if each.key not in kept])

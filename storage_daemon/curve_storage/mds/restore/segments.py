@@ -16,7 +16,14 @@ from itertools import groupby, zip_longest
 from msgspec.structs import replace
 
 from curve_storage.mds.restore.inventory import VolumeTraces
-from curve_storage.mds.state.records import DELETING, EtcdRecord, HeldSegmentRecord, SegmentRecord, pack_ids
+from curve_storage.mds.state.records import (
+    DELETING,
+    EtcdRecord,
+    FreedSegmentRecord,
+    HeldSegmentRecord,
+    SegmentRecord,
+    pack_ids,
+)
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.facts import VolumeFacts
@@ -30,9 +37,11 @@ def _serial(segment: SegmentRecord) -> int:
 
 def _locate(parts: Mapping[CopysetKey, SegmentPart]) -> dict[int, CopysetKey]:
     """Return the copyset of each allocated chunk of a segment, by its position."""
-    # A restore that skipped a copyset may have allocated a chunk a second time. The copyset with its data counts.
-    masks = [(key, part.allocated) for key, part in sorted(parts.items())]
-    masks += [(key, part.written) for key, part in sorted(parts.items()) if len(parts) > 1]
+    # A chunk that was given up with its copyset is allocated a second time. The copyset with its data counts. If both
+    # have data, the second has the newer, and is recognized by having more chunks: it has kept its own.
+    ordered = sorted(parts.items(), key=lambda each: (each[1].allocated.bit_count(), each[0]))
+    masks = [(key, part.allocated) for key, part in ordered]
+    masks += [(key, part.written) for key, part in ordered if len(parts) > 1]
     return {position: key for key, mask in masks for position in range(CHUNKS_PER_SEGMENT) if mask >> position & 1}
 
 
@@ -42,8 +51,9 @@ class SegmentLayout:
     Attributes:
         puts: The records to store.
         deletes: The records to delete first.
-        incomplete: The segments with chunks in a skipped copyset. Those chunks must be allocated in their new places.
-        is_ambiguous: An index has several segments without data, so the writer may know another one than was chosen.
+        incomplete: The first chunk of each segment in use that has chunks in a skipped copyset.
+        is_ambiguous: The writer may know other chunks than were chosen: an index has several segments without data,
+            or a chunk is in two copysets.
     """
 
     def __init__(
@@ -62,7 +72,7 @@ class SegmentLayout:
             self._found[chunk_ids.index_of(first)].append(first)
         self.puts: list[EtcdRecord] = []
         self.deletes: list[EtcdRecord] = []
-        self.incomplete: list[SegmentRecord] = []
+        self.incomplete: set[int] = set()
         self.is_ambiguous = False
 
     def indices(self) -> list[int]:
@@ -70,6 +80,9 @@ class SegmentLayout:
         entry, old, traces = self._entry, self._tables.entries.get(self._entry.id), self._traces
         present, held = self._tables.segments_of(entry.id), self._tables.held.get(entry.id, ())
         is_same = old is not None and (old.first_serial, old.pending_clone) == (entry.first_serial, entry.pending_clone)
+        # A restore that skipped the newest facts has assigned segments without knowing all snapshots.
+        known = self._tables.snapshots.get(entry.id, ())
+        is_same &= old is not None and all(sn >= old.sn or sn in known for sn in self._numbers)
         if is_same and len(traces.has_data) == len(present) + len(held) + len(traces.found):
             return sorted(self._found)
         return sorted({*self._found, *self._held, *present})
@@ -79,12 +92,15 @@ class SegmentLayout:
         tables, held = self._tables, self._held.get(index, [])
         present = [each] if (each := tables.segments_of(self._entry.id).get(index)) else []
         found = [self._rebuild(first) for first in self._found.get(index, ())]
-        segments = [*present, *(each.segment for each in held), *(each for each, is_usable in found if is_usable)]
+        segments = [*present, *(each.segment for each in held)]
+        segments = [self._with_birth(each) for each in segments if each.first_chunk not in self._traces.found]
+        segments += [each for each, is_usable in found if is_usable]
         if self._unreached is None:
             # The backup can be newer than the disks, if all machines were reverted to snapshots.
             segments = [each for each in segments if each.first_chunk in self._traces.has_data]
         records = self._assign(sorted(segments, key=_serial))
         records += [each.as_freed() for each, is_usable in found if not is_usable]
+        self.incomplete.difference_update(each.first_chunk for each in records if isinstance(each, FreedSegmentRecord))
         keys = {each.key for each in records}
         recorded = [*present, *held, *(freed for each, _ in found if (freed := tables.find(each.as_freed())))]
         self.deletes += [each for each in recorded if each.key not in keys]
@@ -92,20 +108,27 @@ class SegmentLayout:
 
     def _rebuild(self, first: int) -> tuple[SegmentRecord, bool]:
         """Return a segment that the backup lacks, and whether a client can have learned of it."""
-        places = _locate(self._traces.found[first])
+        parts = self._traces.found[first]
+        places = _locate(parts)
+        self.is_ambiguous |= sum(each.allocated.bit_count() for each in parts.values()) > len(places)
         used = sorted(set(places.values()))
         copysets = [places.get(position, used[position % len(used)])[1] for position in range(CHUNKS_PER_SEGMENT)]
-        after = bisect_right(self._ends, chunk_ids.serial_of(first))
         segment = SegmentRecord(
             volume=self._entry.id, index=chunk_ids.index_of(first), pool=used[0][0], first_chunk=first,
-            copysets=pack_ids(copysets), born=self._numbers[after] if after < len(self._numbers) else self._entry.sn,
+            copysets=pack_ids(copysets), born=self._entry.sn,
         )  # fmt: skip
+        segment = self._with_birth(segment)
         if len(places) == CHUNKS_PER_SEGMENT:
             return segment, True
         if self._unreached is None or self._is_pending(segment):
             return segment, self._is_pending(segment)
-        self.incomplete.append(segment)
+        self.incomplete.add(first)
         return segment, True
+
+    def _with_birth(self, segment: SegmentRecord) -> SegmentRecord:
+        """Return the segment with a `born` that makes it part of the first snapshot after its allocation."""
+        after = bisect_right(self._ends, _serial(segment))
+        return replace(segment, born=min([segment.born, *self._numbers[after : after + 1]]))
 
     def _is_pending(self, segment: SegmentRecord) -> bool:
         return self._entry.pending_clone is not None and _serial(segment) >= self._entry.pending_clone.serial

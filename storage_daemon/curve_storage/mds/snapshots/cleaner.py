@@ -13,6 +13,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.clones import SEGMENTS_PER_ROUND, Clones
 from curve_storage.mds.snapshots.registry import Snapshots
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.volumes.chunk_allocations import chunks_by_copyset
@@ -52,8 +53,8 @@ class SnapshotCleaner:
         self.blocked: dict[int, str] = {}
 
     async def run_once(self) -> None:
-        # A cut with a backup's list of snapshots would delete the newer ones.
-        if self._tables.restore is not None:
+        # A cut with an outdated list of snapshots would delete the newer ones.
+        if self._tables.restore is not None or restore_findings.has_skipped(self._tables):
             return
         # Hidden snapshots can last for years, so a volume is examined only after a change, or while it has work left.
         async for volumes in batches(sorted({*self._tables.changed_layered, *self.blocked}), _CONCURRENT_VOLUMES):

@@ -21,6 +21,7 @@ from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots import admission
 from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.snapshots.usage import query_layers
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
     CLONING,
     DELETING,
@@ -103,6 +104,7 @@ class Clones:
             OutOfRange: The size is smaller than that of the source.
             Unavailable: A copyset did not answer in time. The clone may be completed in the background.
         """
+        restore_findings.check_nothing_skipped(self._tables, "create the clone")
         if (entry := self._find_existing(volume, sn, target)) is not None:
             await self.complete(entry.id, timeout)
             return self._namespace.find_volume("", entry.id)
@@ -198,6 +200,7 @@ class Clones:
             Unavailable: A copyset did not answer in time. The rollback may be completed in the background.
         """
         context = self._context
+        restore_findings.check_nothing_skipped(self._tables, "roll back the volume")
         async with context.locks.hold(volume):
             if not request_id or request_id != self._namespace.find_volume("", volume).rollback_id:
                 entry = self._namespace.find_complete_volume(volume)

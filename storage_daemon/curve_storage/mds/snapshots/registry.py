@@ -31,6 +31,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.health import join_truncated
 from curve_storage.mds.snapshots.flushes import Flushes
 from curve_storage.mds.snapshots.usage import SpaceMeter
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EntryRecord, SnapshotRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.volumes import chunk_ids, paths
@@ -197,6 +198,7 @@ class Snapshots:
         """Return the volume, or raise the reason why no snapshot of it can be taken."""
         entry = self._namespace.find_complete_volume(volume)
         where = self._tables.path(entry)
+        restore_findings.check_nothing_skipped(self._tables, "take a snapshot")
         if entry.pending_restore is not None:
             raise FailedPrecondition(
                 "cannot take a snapshot, a clone or a backup: the volume is still being restored from a backup",

@@ -557,6 +557,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
     Attributes:
         id: The ID of the affected volume, pool, chunkserver or file system.
         partitions, store_table: The partitions and object stores of a file system that has no record.
+        segments: The first chunk of each of the volume's segments that has chunks in a skipped copyset.
     """
 
     kind: str
@@ -564,6 +565,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
     message: str
     partitions: tuple[tuple[int, int], ...] = ()
     store_table: bytes = b""
+    segments: frozenset[int] = frozenset()
 
     @property
     def key(self) -> str:

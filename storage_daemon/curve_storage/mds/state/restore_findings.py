@@ -5,19 +5,51 @@ The cluster is degraded until each finding is accepted with `curve metadata acce
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
+from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.state.records import FindingRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 
 LOST_AND_FOUND = "/lost+found"
 """The directory for volumes whose path is unknown or taken."""
-VOLUME, FILESYSTEM = "volume_found", "filesystem_found"
+VOLUME, FILESYSTEM, DATA_SKIPPED = "volume_found", "filesystem_found", "data_skipped"
 SKIPPED = _COPYSETS_SKIPPED, _CHUNKSERVERS_SKIPPED = "copysets_skipped", "chunkservers_skipped"
 """The kinds of findings after which segments and facts may exist that the metadata lacks."""
+SKIPPED_REMEDY = (
+    "Start their chunkservers and run `curve metadata restore --in-place --force`, or give up their data: "
+    "curve metadata accept"
+)
 
 
 def has_skipped(tables: Tables) -> bool:
     """Return whether a restore has skipped copysets whose data the administrator has not given up yet."""
-    return any(kind in SKIPPED for kind, _ in tables.findings)
+    return any(kind in SKIPPED or kind == DATA_SKIPPED for kind, _ in tables.findings)
+
+
+def check_nothing_skipped(tables: Tables, action: str) -> None:
+    """Raise FailedPrecondition while `has_skipped`, because any volume may then lack segments and snapshots."""
+    if has_skipped(tables):
+        raise FailedPrecondition(
+            f"cannot {action}: a restore of the metadata has skipped copysets", todo=SKIPPED_REMEDY
+        )
+
+
+def incomplete_segments(tables: Tables, volume: int) -> frozenset[int]:
+    """Return the first chunk of each segment whose chunks in skipped copysets have not been given up yet.
+
+    The records of these segments name other copysets for those chunks, in which they are not allocated until then.
+    """
+    finding = tables.findings.get((DATA_SKIPPED, volume))
+    return finding.segments if finding else frozenset()
+
+
+def data_skipped(volume: int, path: str, segments: Collection[int]) -> FindingRecord:
+    text = (
+        f"volume {path} and its snapshots may LACK DATA in {len(segments)} GiB, parts of which are in skipped "
+        "copysets. Reads and writes wait there. Accepting this replaces those parts with zeros"
+    )
+    return FindingRecord(kind=DATA_SKIPPED, id=volume, message=text, segments=frozenset(segments))
 
 
 def volume_found(volume: int, path: str) -> FindingRecord:

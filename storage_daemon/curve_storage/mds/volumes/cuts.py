@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.volumes.facts import FactRecorder
@@ -44,6 +45,8 @@ class Cuts:
 
     async def send(self, cut: Cut, copysets: Iterable[CopysetKey], timeout: float, hold_ms: int = 0) -> None:
         """Send a cut. The caller must have recorded the volume's facts since it last deleted a snapshot."""
+        # The cut would delete the snapshots that only a skipped copyset has recorded.
+        restore_findings.check_nothing_skipped(self._context.tables, "change the snapshots of a volume")
         requests = {
             key: CutRequest(group_id(*key), cut.volume, cut.version, cut.sn, cut.live, hold_ms) for key in copysets
         }

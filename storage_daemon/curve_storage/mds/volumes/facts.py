@@ -39,8 +39,8 @@ VERSION = "facts"
 INTERVAL_SECONDS = 1.0
 COPIES = 2
 _MAX_HOMES = 8
-_CANDIDATES = 32
-"""How many available copysets are compared in order to find a home on other disks."""
+_CANDIDATES = 64
+"""How many copysets one attempt examines in order to find available homes on different disks."""
 _TIMEOUT_SECONDS = 1.0
 _RETRY_SECONDS = 0.1
 _CONCURRENT_VOLUMES = 8
@@ -104,6 +104,12 @@ class FactRecorder:
             if clock.monotonic() >= deadline:
                 break
             await asyncio.sleep(_RETRY_SECONDS)
+        if restore_findings.has_skipped(self._tables):
+            raise Unavailable(
+                "cannot change the volume: its description may be in copysets that a restore has skipped",
+                where=f"volume {volume}",
+                todo=restore_findings.SKIPPED_REMEDY,
+            )
         raise Unavailable(
             "cannot record the change of the volume on the chunkservers: no copyset of its poolset answers",
             where=f"volume {volume}",
@@ -187,18 +193,16 @@ class FactRecorder:
         """Return the copysets to send to: the homes that are available, or new ones that share the fewest disks."""
         tables = self._tables
         chosen = [key for key in homes if key not in silent and self._is_available(key)][:COPIES]
+        # A skipped home may have the newest facts. New ones would supersede them, and the snapshots in them.
+        if entry.id in tables.homes and restore_findings.has_skipped(tables):
+            is_complete = len(homes) >= max(COPIES, len(tables.homes[entry.id].copysets))
+            return chosen if is_complete and all(map(self._is_available, homes)) else []
         if (chosen and len(homes) >= COPIES) or len(homes) >= _MAX_HOMES:
             return chosen
-        # New facts would supersede those in a skipped copyset, and the next cut would delete the snapshots in them.
-        if entry.id in tables.homes and restore_findings.has_skipped(tables):
-            return chosen
         keys = [key for pool in self._context.pools_of(entry.poolset) for key in tables.pool_copysets.get(pool.id, ())]
-        candidates = []
-        for step in range(len(keys)):
-            if (key := keys[(entry.id + step) % len(keys)]) not in homes and self._is_available(key):
-                candidates.append(key)
-                if len(candidates) == _CANDIDATES:
-                    break
+        start = self._context.rng.randrange(len(keys)) if len(keys) > _CANDIDATES else entry.id
+        examined = (keys[(start + step) % len(keys)] for step in range(min(len(keys), _CANDIDATES)))
+        candidates = [key for key in examined if key not in homes and self._is_available(key)]
         while candidates and len(chosen) < COPIES:
             disks = {member for key in chosen for member in tables.copysets[key].members}
             chosen.append(min(candidates, key=lambda key: len(disks.intersection(tables.copysets[key].members))))

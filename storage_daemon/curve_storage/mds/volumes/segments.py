@@ -65,11 +65,12 @@ class Segments:
         """Return the segment that contains `offset`, or None. Unlike `get`, this checks neither volume nor caller."""
         tables = self._context.tables
         segment = tables.segments_of(entry.id).get(offset // SEGMENT_SIZE)
-        if segment is None and restore_findings.has_skipped(tables):
+        incomplete = restore_findings.incomplete_segments(tables, entry.id)
+        if restore_findings.has_skipped(tables) if segment is None else segment.first_chunk in incomplete:
             raise Unavailable(
                 f"cannot tell whether offset {offset} has data, because a restore of the metadata has skipped copysets",
                 where=tables.path(entry),
-                todo="Start their chunkservers and repeat the restore, or give up their data: curve metadata accept",
+                todo=restore_findings.SKIPPED_REMEDY,
             )
         return segment
 

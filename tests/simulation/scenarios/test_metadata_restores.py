@@ -1,0 +1,238 @@
+"""Test restores of the metadata that skip a copyset, and restores after random operations that may be interrupted."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from curve_storage.client import metadata_backup
+from curve_storage.errors import FailedPrecondition, Unavailable
+from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.state.records import CopysetRecord
+from curve_storage.mds.view.reports import ClusterMonitor
+from curve_storage.proto import mds_pb2, metadata_pb2
+from curve_storage.units import CHUNK_SIZE, GiB
+from tests.simulation.cluster.administrator import Administrator, run_scenario
+from tests.simulation.cluster.steady_load import retry_until_ready
+from tests.simulation.scenarios.test_snapshot_operations import Steps, read_everything
+
+pytestmark = pytest.mark.timeout(600)
+
+# ---- Skipped copysets
+
+
+@contextmanager
+def unreachable(*keys: tuple[int, int]) -> Iterator[None]:
+    """Hide copysets from the MDS."""
+    call, is_available = CopysetCaller.call, ClusterMonitor.is_available
+
+    async def refuse(caller: CopysetCaller, key: Any, *more: Any) -> bytes:
+        if key in keys:
+            raise Unavailable("no quorum")
+        return await call(caller, key, *more)
+
+    def is_reachable(monitor: ClusterMonitor, record: CopysetRecord, *more: Any, **options: Any) -> bool:
+        return (record.pool, record.id) not in keys and is_available(monitor, record, *more, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CopysetCaller, "call", refuse)
+        patch.setattr(ClusterMonitor, "is_available", is_reachable)
+        yield
+
+
+async def restore_skipping(admin: Administrator, backup: dict[str, bytes]) -> dict[str, str]:
+    """Restore with `--skip-unreachable`, and return the message of each kind of finding without accepting it."""
+    await retry_until_ready(lambda: metadata_backup.load(admin.mds, backup, force=True, skip_unreachable=True))
+    while (state := await admin.call(admin.mds.metadata.GetState, metadata_pb2.Empty())).restoring:
+        await asyncio.sleep(0.5)
+    await asyncio.sleep(5)
+    return {each.kind: each.message for each in state.findings}
+
+
+def copyset_of_second_chunk(admin: Administrator) -> tuple[int, int]:
+    (segments,) = admin.tables.segments.values()
+    return segments[0].pool, segments[0].copyset_ids()[1]
+
+
+@pytest.mark.parametrize("second", ["in place", "the same backup", "skips again"])
+def test_skipped_data_is_never_read_as_zeros_and_returns_with_its_copyset(second: str) -> None:
+    async def scenario(admin: Administrator) -> None:
+        backup = admin.back_up_metadata()
+        await admin.create("/v", "aaa.")
+        volume = (await admin.snapshot("/v@s")).volume_id
+        await admin.write("/v", "bbb.")
+        with unreachable(copyset_of_second_chunk(admin)):
+            findings = await restore_skipping(admin, backup)
+            if second == "skips again":
+                await restore_skipping(admin, {})
+                findings = await restore_skipping(admin, backup)
+            with pytest.raises(Unavailable, match="skipped"):
+                admin.world.term().segments.get(volume, CHUNK_SIZE)
+            for start in (
+                lambda: admin.read("/v@s"),
+                lambda: admin.snapshot("/v@t"),
+                lambda: admin.clone("/v@s", "/c"),
+                lambda: admin.rollback("/v@s"),
+            ):
+                with pytest.raises(FailedPrecondition, match="skipped"):
+                    await start()
+            assert "/v" in findings["data_skipped"]
+        assert not await admin.restore_metadata(backup if second == "the same backup" else {})
+        await admin.settle()
+        await admin.expect({"/v": "bbb.", "/v@s": "aaa."})
+        await admin.check_nothing_leaks()
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("rewritten", [False, True])
+@pytest.mark.parametrize("lost", [1, 2])
+def test_volume_is_usable_after_its_skipped_data_is_given_up(lost: int, rewritten: bool) -> None:
+    async def scenario(admin: Administrator) -> None:
+        backup = admin.back_up_metadata()
+        await admin.create("/v", "aaa.")
+        is_second = copyset_of_second_chunk(admin) == (1, lost)
+        with unreachable((1, lost)):
+            await restore_skipping(admin, backup)
+            await admin.call(admin.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+            await admin.expect({"/v": "aa.." if is_second else "..a."})
+            if rewritten:
+                await admin.write("/v", "bbb.")
+        await admin.restore_metadata(backup)
+        await admin.expect({"/v": "bbb." if rewritten else "aaa."})
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("rollback", [False, True])
+def test_snapshot_that_only_a_skipped_copyset_has_recorded_returns_with_it(rollback: bool) -> None:
+    async def scenario(admin: Administrator) -> None:
+        await admin.call(
+            admin.mds.topology.CreatePool, mds_pb2.CreatePoolRequest(name="second", copysets=2, poolset="default")
+        )
+        backup = admin.back_up_metadata()
+        await admin.create("/v", "....")
+        ((first, second),) = (each.copysets for each in admin.tables.homes.values())
+        writer = await admin.open("/v")
+        # The data goes to other copysets than the facts.
+        with unreachable(first, second):
+            await writer._segment(0, allocate=True)
+        await writer.close()
+        await admin.write("/v", "aaa.")
+        with unreachable(first):
+            await admin.snapshot("/v@s")
+            await admin.write("/v", "bbb.")
+            if rollback:
+                await admin.rollback("/v@s")
+                await admin.write("/v", "bbb.")
+        with unreachable(second):
+            await restore_skipping(admin, backup)
+        await admin.restore_metadata({})
+        await admin.settle()
+        assert await read_everything(admin) == {"/v": "bbb.", "/v@s": "aaa."}
+
+    run_scenario(scenario)
+
+
+# ---- Random operations
+
+
+class RandomOperations:
+    """Changes volumes at random. `contents` is what each volume and snapshot must contain."""
+
+    def __init__(self, admin: Administrator, rng: random.Random) -> None:
+        self.admin, self.rng = admin, rng
+        self.contents: dict[str, str] = {}
+
+    async def change(self, number: int) -> None:
+        """Make a change. `contents` is updated first, because the caller may interrupt the change."""
+        admin, rng, contents, ref = self.admin, self.rng, self.contents, mds_pb2.VolumeRef
+        namespace, new = admin.mds.namespace, f"/v{number}"
+        volumes, snapshots = sorted(n for n in contents if "@" not in n), sorted(n for n in contents if "@" in n)
+        kinds = ["create", "snapshot", "snapshot", "clone", "flatten", "rename", "trash", "purge", "extend"]
+        kind = rng.choice(kinds + ["rollback", "rollback", "delete"] * bool(snapshots)) if volumes else "create"
+        path = rng.choice(volumes or [""])
+        print(number, kind, path)
+        if kind == "create":
+            contents[new] = "...."
+            await admin.call(namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path=new, size=2 * GiB))
+        elif kind == "snapshot":
+            names = {f"{each}@s{number}": contents[each] for each in sorted({path, rng.choice(volumes)})}
+            contents.update(names)
+            await admin.snapshot(*names)
+        elif kind == "clone":
+            contents[new] = contents[source := rng.choice(sorted(contents))]
+            await admin.clone(source, new)
+        elif kind == "rollback":
+            if (target := (name := rng.choice(snapshots)).partition("@")[0]) in contents:
+                contents[target] = contents[name]
+                await admin.rollback(name)
+        elif kind == "delete":
+            del contents[name := rng.choice(snapshots)]
+            await admin.delete(name)
+        elif kind == "flatten":
+            await admin.flatten(path)
+        elif kind == "rename":
+            for name in [each for each in contents if each.partition("@")[0] == path]:
+                contents[new + name.removeprefix(path)] = contents.pop(name)
+            await admin.call(
+                namespace.RenameVolume, mds_pb2.RenameVolumeRequest(volume=ref(path=path), target_path=new)
+            )
+        elif kind == "extend":
+            request = mds_pb2.ExtendVolumeRequest(volume=ref(path=path), size=3 * GiB)
+            await admin.call(namespace.ExtendVolume, request)
+        else:
+            del contents[path]
+            deletion = mds_pb2.DeleteVolumeRequest(volume=ref(path=path), force=kind == "purge", keep_snapshots=True)
+            await admin.call(namespace.DeleteVolume, deletion)
+
+    async def write(self, character: str) -> None:
+        """Write to a volume, and sometimes discard the last of its blocks."""
+        if not (volumes := sorted(name for name in self.contents if "@" not in name)):
+            return
+        path, blocks = self.rng.choice(volumes), "".join(self.rng.choice(f".{character}") for _ in range(4))
+        await self.admin.write(path, blocks)
+        contents = "".join(old if new == "." else new for old, new in zip(self.contents[path], blocks, strict=True))
+        if self.rng.random() < 0.3:
+            writer = await self.admin.open(path)
+            await writer.discard(GiB, CHUNK_SIZE)
+            await writer.close()
+            contents = contents[:3] + "."
+        self.contents[path] = contents
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+def test_any_backup_gives_the_same_volumes_after_random_operations(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps, rng = Steps(monkeypatch), random.Random(seed)
+    steps.action = lambda: asyncio.sleep(10_000)
+
+    async def scenario(admin: Administrator) -> None:
+        operations, backups = RandomOperations(admin, rng), [admin.back_up_metadata()]
+        for number in range(30):
+            before = dict(operations.contents)
+            steps.left = rng.randrange(14) if rng.random() < 0.35 else -1
+            is_armed, running = steps.left >= 0, asyncio.ensure_future(operations.change(number))
+            await asyncio.wait([running], timeout=1 if is_armed else None)
+            is_acknowledged = not running.cancel()
+            if is_acknowledged:
+                running.result()
+            steps.disarm()
+            backups.append(admin.back_up_metadata())
+            if is_armed:
+                assert not await admin.restore_metadata(rng.choice(backups))
+                await admin.settle()
+                found = await read_everything(admin)
+                assert found == operations.contents or (found == before and not is_acknowledged)
+                operations.contents = found
+            await operations.write(chr(ord("A") + number))
+        assert not await admin.restore_metadata(rng.choice(backups))
+        assert await read_everything(admin) == operations.contents
+        await admin.check_nothing_leaks()
+
+    run_scenario(scenario, pool_files=200)
