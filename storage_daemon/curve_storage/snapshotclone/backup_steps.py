@@ -107,6 +107,8 @@ async def _prepare(run: TaskRun, take_turn: Callable[[], Awaitable[None]]) -> Up
         await repository.write_checkpoint(checkpoint := empty)
     checkpoint.header = empty.header
     parent = await _read_parent(run, encrypted=bool(empty.header.key)) or empty
+    if parent is not empty and parent.header.id not in run.task.parents:
+        await run.save(parents=(*run.task.parents, parent.header.id))
     unusable = await _find_unusable(run, parent, checkpoint)
     unusable |= await _verify_sample(run, parent, unusable)
     return Uploader(run, parent, checkpoint, unusable, take_turn)
@@ -133,12 +135,17 @@ async def _read_parent(run: TaskRun, *, encrypted: bool) -> Index | None:
 
 async def _verify_sample(run: TaskRun, parent: Index, unusable: set[bytes]) -> set[bytes]:
     """Verify some random packs of the parent, and return the damaged ones, whose content this backup then uploads."""
+
+    async def is_intact(pack: bytes) -> bool:
+        async with run.within_limits(parent.packs[pack]):
+            return await run.context.repository.verify_pack(parent, pack)
+
     packs, damaged, left = [pack for pack in parent.packs if pack not in unusable], set(), SAMPLE_BYTES
     for _ in range(min(len(packs), _MAX_SAMPLED_PACKS)):
         if left > 0:
             pack = packs.pop(secrets.randbits(32) % len(packs))
             left -= parent.packs[pack]
-            if not await run.with_retries(run.context.repository.verify_pack, parent, pack):
+            if not await run.with_retries(is_intact, pack):
                 damaged.add(pack)
     return damaged
 

@@ -4,8 +4,8 @@ An object is deleted only if two consecutive passes have found it unused. The ti
 monotonic clock and stored in etcd, so neither a wrong clock nor a restart can shorten it. A pass handles one series at
 a time, which is the set of objects that the backups of one volume share, and so needs memory only for those.
 
-Nothing is deleted from a series if one of its indexes cannot be read, if a backup ran during both passes, or if it
-belongs to another cluster and has changed.
+Nothing is deleted from a series if one of its indexes cannot be read, if the parent of a running backup was deleted, or
+if the series belongs to another cluster and has changed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,16 @@ from curve_storage.errors import CurveError, NotFound, NotLeader
 from curve_storage.snapshotclone import format
 from curve_storage.snapshotclone.context import TermContext
 from curve_storage.snapshotclone.format import BackupHeader, Index
-from curve_storage.snapshotclone.repository import DAMAGED, MARKS, UNREADABLE, backups_among, checkpoint_name, pack_name
+from curve_storage.snapshotclone.repository import (
+    DAMAGED,
+    MARKS,
+    UNREADABLE,
+    backups_among,
+    checkpoint_name,
+    is_written_by,
+    pack_name,
+)
+from curve_storage.snapshotclone.tasks import Task
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import MiB
 
@@ -74,25 +83,21 @@ class Marks(msgspec.Struct, frozen=True):
     """What one pass has found in a series.
 
     Attributes:
-        unused: The names of the objects that no backup uses.
-        running: The IDs of this cluster's backups that were unfinished.
+        unused: The names of the objects that no complete backup and no running backup of this cluster uses.
         fingerprint: A hash of the names and sizes of everything that backups have written.
     """
 
     unused: list[str]
-    running: list[str]
     fingerprint: bytes
 
 
 def deletable(earlier: Marks, now: Marks, *, is_own: bool) -> set[str]:
     """Return the objects that may be deleted, given two consecutive passes and whether this cluster has the volume.
 
-    A backup takes its packs from a backup that exists when it starts. It can therefore need a pack that both passes
-    found unused only if it ran during both. The tasks of another cluster are unknown, but they would leave traces.
+    A backup takes its packs from one that exists, so an unused object stays unused. The running backups of another
+    cluster are unknown, but they would leave traces.
     """
-    if not set(earlier.running).isdisjoint(now.running) or not (is_own or earlier.fingerprint == now.fingerprint):
-        return set()
-    return set(earlier.unused).intersection(now.unused)
+    return set(earlier.unused).intersection(now.unused) if is_own or earlier.fingerprint == now.fingerprint else set()
 
 
 @dataclass
@@ -171,10 +176,11 @@ class Collector:
 
     async def _visit(self, series: str, objects: dict[str, int], state: CollectorState, cluster_id: str) -> None:
         running = self._list_running(series)
-        usage = await self._read_usage(series, backups_among(series, objects) | running)
+        usage = await self._read_usage(series, backups_among(series, objects).union(running))
         running |= self._list_running(series)
         failure = usage.unreadable
-        if failure is None:
+        # Only its parent's index tells which packs a running backup shares.
+        if failure is None and all(usage.backups.issuperset(task.parents) for task in running.values()):
             try:
                 await self._collect(series, objects, state, usage, running, is_own=cluster_id in usage.clusters)
             except CurveError as error:
@@ -185,9 +191,9 @@ class Collector:
         if failure is not None:
             raise failure
 
-    def _list_running(self, series: str) -> set[str]:
-        running = (task.id for task in self._context.table.tasks.values() if task.kind == "backup" and not task.ended)
-        return {backup_id for backup_id in running if format.series_of(backup_id) == series}
+    def _list_running(self, series: str) -> dict[str, Task]:
+        running = (task for task in self._context.table.tasks.values() if task.kind == "backup" and not task.ended)
+        return {task.id: task for task in running if format.series_of(task.id) == series}
 
     async def _read_usage(self, series: str, begun: Collection[str]) -> _Usage:
         """Read the indexes that are listed, and ask for those of the other backups that are known to have begun."""
@@ -200,6 +206,12 @@ class Collector:
                     usage.unreadable = error
             except UNREADABLE as error:
                 usage.unreadable = error
+        # A volume whose backups all fail must get its space back too.
+        for backup_id in sorted(begun):
+            if not (usage.clusters or usage.unreadable) and (
+                partial := await self._repository.read_checkpoint(backup_id)
+            ):
+                usage.clusters.add(partial.header.cluster_id)
         return usage
 
     async def _collect(
@@ -208,7 +220,7 @@ class Collector:
         objects: Mapping[str, int],
         state: CollectorState,
         usage: _Usage,
-        running: set[str],
+        running: Collection[str],
         *,
         is_own: bool,
     ) -> None:
@@ -216,15 +228,17 @@ class Collector:
         used = {*map(checkpoint_name, usage.backups), *own_marks}
         for index in usage.indexes.values():
             used |= {pack_name(pack) async for pack in cooperatively(index.packs)}
+        for backup_id in running:
+            used |= {name async for name in cooperatively(objects) if is_written_by(name, backup_id)}
         unused = [name async for name in cooperatively(objects) if name.removeprefix(DAMAGED) not in used]
-        now = Marks(unused, sorted(running), await _fingerprint(objects))
+        now = Marks(unused, await _fingerprint(objects))
         earlier = await self._read_marks(series, state.previous, objects)
         if garbage := deletable(earlier, now, is_own=is_own) if earlier else set():
             await self._context.table.confirm_leadership()
             await self._repository.delete_objects(series, sorted(garbage))
             _deleted.inc(sum(objects[name] for name in garbage))
             left = {name: size async for name, size in cooperatively(objects.items()) if name not in garbage}
-            now = Marks([name for name in unused if name in left], now.running, await _fingerprint(left))
+            now = Marks([name for name in unused if name in left], await _fingerprint(left))
         if obsolete := [name for name in own_marks if name in objects]:
             await self._repository.delete_objects(series, obsolete)
         if now.unused:

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Annotated, Any, Final, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
 import zstandard
@@ -50,6 +50,8 @@ LIST_PACK: Final = b"l"
 
 PackId = Annotated[bytes, Meta(min_length=17, max_length=17)]
 """DATA_PACK or LIST_PACK, 12 bytes that identify the attempt that wrote the pack, and its number in that attempt."""
+Role = Literal["index", "checkpoint"]
+"""What an index is stored as. A checkpoint lacks data, so it must not be readable as the index of its backup."""
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
@@ -354,7 +356,7 @@ def decode_pieces(index: Index, page: Page, data: bytes) -> list[Piece]:
 # ---- Indexes
 
 
-def encode_index(index: Index, sealer: Sealer) -> bytes:
+def encode_index(index: Index, sealer: Sealer, role: Role = "index") -> bytes:
     """Serialize an index. Characters of its description that cannot be printed are replaced."""
     lengths: dict[bytes, list[dict[bytes, int]]] = {}
     for pack, length in index.packs.items():
@@ -366,7 +368,7 @@ def encode_index(index: Index, sealer: Sealer) -> bytes:
     records += index.pages
     starts = range(0, len(records) + 1, RECORDS_PER_SECTION)
     header = replace(_printable(index.header), key="")
-    sections, purpose = [], _purpose(header.id)
+    sections, purpose = [], _purpose(role, header.id)
     for value in [header, *(records[start : start + RECORDS_PER_SECTION] for start in starts)]:
         envelope = sealer.seal(compress(msgspec.msgpack.encode(value)), purpose)
         sections += [_LENGTH.pack(len(envelope)), envelope]
@@ -374,19 +376,19 @@ def encode_index(index: Index, sealer: Sealer) -> bytes:
     return b"".join(sections)
 
 
-def decode_header(data: bytes, backup_id: str, sealer: Sealer) -> BackupHeader:
+def decode_header(data: bytes, backup_id: str, sealer: Sealer, role: Role = "index") -> BackupHeader:
     """Decode and validate the beginning of an index. Raise Corruption, NewerVersion or WrongKey."""
-    body, key = next(_sections(data, backup_id, sealer))
+    body, key = next(_sections(data, _purpose(role, backup_id), sealer))
     header = decode(decompress(body, MAX_HEADER_BYTES), BackupHeader)
     if header.id != backup_id or not header.name or header != _printable(header):
         raise Corruption("its description is invalid")
     return replace(header, key=key)
 
 
-def decode_index(data: bytes, backup_id: str, sealer: Sealer) -> Index:
+def decode_index(data: bytes, backup_id: str, sealer: Sealer, role: Role = "index") -> Index:
     """Decode and validate a whole index. Raise Corruption, NewerVersion or WrongKey."""
-    index, left = Index(decode_header(data, backup_id, sealer)), MAX_INDEX_BYTES
-    sections = _sections(data, backup_id, sealer)
+    index, left = Index(decode_header(data, backup_id, sealer, role)), MAX_INDEX_BYTES
+    sections = _sections(data, _purpose(role, backup_id), sealer)
     next(sections)
     for body, key in sections:
         if key != index.header.key:
@@ -413,13 +415,13 @@ def _check_page(index: Index, page: Page) -> None:
         raise Corruption("its pages are out of order")
 
 
-def _purpose(backup_id: str) -> bytes:
-    return f"index/{backup_id}".encode()
+def _purpose(role: Role, backup_id: str) -> bytes:
+    return f"{role}/{backup_id}".encode()
 
 
-def _sections(data: bytes, backup_id: str, sealer: Sealer) -> Iterator[tuple[bytes, str]]:
+def _sections(data: bytes, purpose: bytes, sealer: Sealer) -> Iterator[tuple[bytes, str]]:
     """Yield the message and the key of each section, each of which is bound to the one before it."""
-    start, purpose = 0, _purpose(backup_id)
+    start = 0
     while True:
         body = start + _LENGTH.size
         start = body + int.from_bytes(data[start:body], "little")

@@ -21,7 +21,7 @@ from curve_storage.encryption import Sealer, WrongKey
 from curve_storage.errors import Corruption, CurveError, NewerVersion, NotFound, PermissionDenied, Unavailable
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.snapshotclone import format
-from curve_storage.snapshotclone.format import BackupHeader, Blob, Index, Page, Piece
+from curve_storage.snapshotclone.format import BackupHeader, Blob, Index, Page, Piece, Role
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import KiB
 
@@ -61,6 +61,11 @@ def pack_name(pack: bytes) -> str:
 def checkpoint_name(backup_id: str) -> str:
     """Return the name of the object that a backup writes first, within the directory of its series."""
     return _CHECKPOINT + format.uploader_of(backup_id).hex()
+
+
+def is_written_by(name: str, backup_id: str) -> bool:
+    """Return whether an object of a series is the checkpoint or a pack that the upload of a backup has written."""
+    return name.partition("-")[2].startswith(format.uploader_of(backup_id).hex())
 
 
 def backups_among(series: str, names: Iterable[str]) -> set[str]:
@@ -164,7 +169,7 @@ class Repository:
     async def read_index(self, backup_id: str) -> Index:
         """Return a backup's index. Raise NotFound or one of UNREADABLE."""
         try:
-            index = await self._read_index(f"index/{backup_id}", backup_id)
+            index = await self._read_index(backup_id, "index")
         except Corruption as error:
             self._headers.pop(backup_id, None)
             _report(error)
@@ -173,19 +178,20 @@ class Repository:
             del self._headers[backup_id]
         return index
 
-    async def _read_index(self, name: str, backup_id: str) -> Index:
-        with self._naming(name):
+    async def _read_index(self, backup_id: str, role: Role) -> Index:
+        with self._naming(name := _index_path(backup_id, role)):
             data = await self._get(name, 0, format.MAX_INDEX_BYTES)
-            return await asyncio.to_thread(format.decode_index, data, backup_id, self.sealer)
+            return await asyncio.to_thread(format.decode_index, data, backup_id, self.sealer, role)
 
     async def write_index(self, index: Index) -> None:
         """Store an index, with which its backup begins to exist."""
-        await self._write_index(f"index/{index.header.id}", index)
+        await self._write_index(index, "index")
         self._headers.pop(index.header.id, None)
         self._remember(index.header.id)
 
-    async def _write_index(self, name: str, index: Index) -> None:
-        await self._put(name, await asyncio.to_thread(format.encode_index, index, self.sealer))
+    async def _write_index(self, index: Index, role: Role) -> None:
+        data = await asyncio.to_thread(format.encode_index, index, self.sealer, role)
+        await self._put(_index_path(index.header.id, role), data)
 
     async def delete_index(self, backup_id: str) -> None:
         """Delete a backup, whose packs stay until the collector finds them unused.
@@ -214,12 +220,12 @@ class Repository:
 
     async def write_checkpoint(self, index: Index) -> None:
         """Store the part of a backup that has been uploaded so far."""
-        await self._write_index(_checkpoint_path(index.header.id), index)
+        await self._write_index(index, "checkpoint")
 
     async def read_checkpoint(self, backup_id: str) -> Index | None:
         """Return what earlier attempts of a backup have uploaded, or None if that record is missing or unreadable."""
         with suppress(NotFound, *UNREADABLE):
-            return await self._read_index(_checkpoint_path(backup_id), backup_id)
+            return await self._read_index(backup_id, "checkpoint")
         return None
 
     # ---- Packs
@@ -467,8 +473,8 @@ def _pack_path(index: Index, pack: bytes) -> str:
     return _path(format.series_of(index.header.id), pack_name(pack))
 
 
-def _checkpoint_path(backup_id: str) -> str:
-    return _path(format.series_of(backup_id), checkpoint_name(backup_id))
+def _index_path(backup_id: str, role: Role) -> str:
+    return f"index/{backup_id}" if role == "index" else _path(format.series_of(backup_id), checkpoint_name(backup_id))
 
 
 def _adjacent_runs(blobs: Sequence[Blob]) -> Iterator[list[int]]:

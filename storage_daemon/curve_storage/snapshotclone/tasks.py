@@ -68,6 +68,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         temporary_snapshot: Whether the task takes a snapshot of its own.
         snapshot: The name of the existing file system snapshot that the task backs up, or of its reserved snapshot.
         full: Whether the backup uploads everything, instead of sharing data with earlier ones.
+        parents: The backups from which any attempt of this backup has taken packs.
         has_index: Whether the backup may have written its index.
         partial: Whether the restore writes zeros for lost data instead of failing.
         instant: Whether the restore creates a usable volume first, and copies the data afterwards.
@@ -89,6 +90,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     temporary_snapshot: bool = False
     snapshot: str = ""
     full: bool = False
+    parents: tuple[str, ...] = ()
     has_index: bool = False
     partial: bool = False
     instant: bool = False

@@ -117,6 +117,48 @@ async def test_backup_that_runs_for_days_keeps_its_uploads_and_its_deleted_paren
     assert await service.restores_to(await service.finish(run), volume.pieces())
 
 
+async def test_day_for_undoing_a_deletion_also_holds_for_a_backup_that_ran_during_a_pass() -> None:
+    service, volume = Service(), Volume()
+    await service.back_up(volume)
+    volume.fill(0, PAGE)
+    run = await interrupted_backup(service, volume)
+    await service.collect()
+    backup = await service.finish(run)
+    index = service.bucket.objects[name := f"index/{backup.id}"]
+    await service.repository.delete_index(backup.id)
+    await service.collect()
+    service.bucket.objects[name] = index
+    assert await service.restores_to(backup, volume.pieces())
+
+
+async def test_packs_that_pass_from_one_running_backup_to_the_next_are_kept() -> None:
+    """Each pass comes just before a backup stores its index, and after the deletion of that backup's parent."""
+    service, volume = Service(), Volume()
+    await service.back_up(volume)
+    volume.fill(0)
+    backup, put = await service.back_up(volume), service.bucket.put
+
+    async def collect_first(name: str, data: bytes) -> None:
+        if name.startswith("index/"):
+            await service.repository.delete_index(backup.id)
+            await service.collect()
+        await put(name, data)
+
+    service.bucket.put = collect_first
+    for _ in range(3):
+        backup = await service.back_up(volume)
+        assert await service.restores_to(backup, volume.pieces())
+
+
+async def test_uploads_of_a_volume_whose_backups_always_fail_are_deleted() -> None:
+    service, volume = Service(), Volume()
+    volume.fill(0, PAGE)
+    for _ in range(5):
+        await (await interrupted_backup(service, volume)).save(step=ENDED)
+        await service.collect()
+    assert len(service.bucket.names("/pack-")) == 1
+
+
 async def test_uploads_of_a_lost_cluster_are_deleted_and_its_backups_stay() -> None:
     lost, volume = Service(), Volume()
     volume.fill(0, PAGE)

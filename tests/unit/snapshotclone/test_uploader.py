@@ -270,3 +270,14 @@ async def test_probe_notices_a_store_that_does_not_keep_list_or_return_objects(m
     monkeypatch.setattr(bucket, "get", lambda name, offset, length: get(name, 0, 1000))
     with pytest.raises(Unavailable, match="requested range"):
         await probe()
+
+
+async def test_checkpoint_does_not_pass_for_the_index_of_its_backup() -> None:
+    """Whoever can write to the store could otherwise make a backup restore as an empty volume, without any key."""
+    service, volume = Service(), Volume()
+    volume.fill(0)
+    backup, objects = await service.back_up(volume), service.bucket.objects
+    objects[f"index/{backup.id}"] = objects[service.bucket.names("/checkpoint-")[0]]
+    for read in (service.repository.read_header, service.repository.read_index):
+        with pytest.raises(Corruption, match=f"index/{backup.id}"):
+            await read(backup.id)
