@@ -387,7 +387,9 @@ CurveBackupCollectorFailing:
   meaning: The collector cannot read all backups of a volume, or may not delete objects.
   impact: The backup store grows. Backups and restores are unaffected.
   diagnosis: The service's log gives the cause, and `curve backup list` shows the backups that cannot be read.
-  remedy: Add the missing key to the keyring, delete the unreadable backups, or allow the credentials to delete.
+  remedy: >-
+    Add the missing key to the keyring, or allow the credentials to delete. Delete unreadable backups only if they do
+    not belong to another cluster that uses the same bucket and path.
 
 CurveSnapshotScheduleFailing:
   expr: max(curve_operator_failing_snapshot_schedules) > 0

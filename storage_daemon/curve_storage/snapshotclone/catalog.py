@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import heapq
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 
 from msgspec.structs import asdict
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
-from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone import format
 from curve_storage.snapshotclone.context import TermContext
+from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.snapshotclone.repository import UNREADABLE, within
 from curve_storage.snapshotclone.runner import TaskRunner
 from curve_storage.snapshotclone.tasks import Task, TaskError
@@ -19,6 +23,12 @@ from curve_storage.snapshotclone.tasks import Task, TaskError
 _TIMEOUT_SECONDS = 20.0
 """How long a lookup waits for the store. It is shorter than the clients' deadline, so that they learn the cause."""
 _PARALLEL_READS = 32
+BACKUPS_PER_PAGE = 2000
+
+Stored = dict[str, BackupHeader | CurveError]
+"""The description of some backups, or why it cannot be read, by their IDs."""
+Filter = Callable[[BackupHeader], bool]
+"""Selects backups. An unreadable one has nothing but its ID."""
 
 
 def error_message(error: TaskError | None) -> pb.Error | None:
@@ -38,25 +48,45 @@ class Catalog:
         self._context = context
         self._runner = runner
 
-    async def list_backups(
-        self, matches: Callable[[str], bool] = lambda backup_id: True, *, series: str = "", name: str = ""
-    ) -> list[pb.Backup]:
-        """Return the backups whose ID `matches`, in order of ID. `series` and `name` narrow the search further."""
-        # A task that finishes during the listing must not be missed both there and among the tasks.
-        before, repository = self._list_changing(), self._context.repository
+    async def list_backups(self, *, series: str = "", name: str = "") -> list[pb.Backup]:
+        """Return the backups in order of ID. `series` and `name` narrow the search."""
+        return (await self.list_page(lambda header: True, series=series, name=name, limit=sys.maxsize))[0]
 
-        async def read() -> dict[str, pb.Backup]:
-            ids = await repository.list_ids(series) - self._list_changing()
-            return await self._read_stored([key async for key in cooperatively(ids) if matches(key)], name)
+    async def list_page(
+        self, wanted: Filter, *, after: str = "", series: str = "", name: str = "", limit: int = 0
+    ) -> tuple[list[pb.Backup], bool]:
+        """Return about `limit` or BACKUPS_PER_PAGE backups with IDs above `after`, and whether more may follow."""
+
+        def matches(header: BackupHeader) -> bool:
+            return name in ("", header.name) and wanted(header)
+
+        # A task that finishes during the listing must not be missed both there and among the tasks.
+        before, repository, limit = self._list_changing(), self._context.repository, limit or BACKUPS_PER_PAGE
+
+        async def read() -> Stored:
+            ids = await repository.list_ids(series, name) - self._list_changing()
+            return await self._read_stored([key for key in ids if key > after], matches, limit)
 
         stored = await within(_TIMEOUT_SECONDS, read(), repository.where)
-        for task_id in filter(matches, (before | self._list_changing()) & self._context.table.tasks.keys()):
+        last = max(stored) if len(stored) >= limit else None
+        found = {key: _describe_stored(key, each) async for key, each in cooperatively(stored.items())}
+        for task_id in (before | self._list_changing()) & self._context.table.tasks.keys():
             task = self._runner.get(task_id)
-            if series in ("", format.series_of(task_id)) and name in ("", task.source.name):
-                stored[task_id] = self.describe(task)
-                if stored[task_id].state == pb.STATE_DELETING and task.ended:
-                    del stored[task_id]
-        return [stored[key] for key in sorted(stored)]
+            if (
+                matches(task.source)
+                and after < task_id <= (last or task_id)
+                and series in ("", format.series_of(task_id))
+            ):
+                found[task_id] = self.describe(task)
+                if found[task_id].state == pb.STATE_DELETING and task.ended:
+                    del found[task_id]
+        return [found[key] for key in sorted(found)], last is not None
+
+    async def list_complete(self, wanted: Filter) -> list[BackupHeader]:
+        """Return the complete backups in any order. This costs much less than `list_backups`, and may wait longer."""
+        ids = await self._context.repository.list_ids() - self._list_changing()
+        stored = await self._read_stored(list(ids), wanted)
+        return [each for each in stored.values() if isinstance(each, BackupHeader)]
 
     async def find(self, reference: str) -> pb.Backup:
         """Return the backup with an ID or a name of the form /volume@name or filesystem/directory@name."""
@@ -65,13 +95,12 @@ class Catalog:
             # An unfinished backup can be inspected and cancelled even while the store is unreachable.
             if reference in self._list_changing() and not (task := self._runner.get(reference)).ended:
                 return self.describe(task)
-            found = await self.list_backups(
-                lambda backup_id: backup_id == reference, series=format.series_of(reference)
-            )
+            found, _ = await self.list_page(lambda header: header.id == reference, series=format.series_of(reference))
             if not found and reference not in self._list_changing():
                 # The listing may be wrong or out of date.
-                reading = self._read_stored([reference], "")
-                found = list((await within(_TIMEOUT_SECONDS, reading, self._context.repository.where)).values())
+                reading = self._read_stored([reference], lambda header: True)
+                stored = await within(_TIMEOUT_SECONDS, reading, self._context.repository.where)
+                found = [_describe_stored(key, each) for key, each in stored.items()]
         elif "/" in path:
             found = [
                 each for each in await self.list_backups(name=name) if (each.volume_path, each.name) == (path, name)
@@ -111,22 +140,37 @@ class Catalog:
             or (task.kind == "backup" and task_state(task) != pb.STATE_DONE)
         }
 
-    async def _read_stored(self, ids: list[str], name: str) -> dict[str, pb.Backup]:
-        repository, unread = self._context.repository, iter(ids)
-        found: dict[str, pb.Backup] = {}
+    async def _read_stored(self, ids: list[str], wanted: Filter, limit: int = sys.maxsize) -> Stored:
+        """Read in the order of the IDs until `limit` backups are found."""
+        repository, known = self._context.repository, self._context.repository.known
+        heapq.heapify(ids)
+        found: Stored = {}
+
+        def take() -> Iterator[str]:
+            while ids and len(found) < limit:
+                yield heapq.heappop(ids)
+
+        async def look_up(key: str) -> BackupHeader | CurveError:
+            # After a restart, all requests need the same descriptions, each of which should be downloaded once.
+            async with self._context.lock(f"description of {key}"):
+                try:
+                    return await repository.read_header(key)
+                except UNREADABLE as error:
+                    return error
 
         async def read() -> None:
             # Reading a cached header does not let other tasks run.
-            async for key in cooperatively(unread):
-                try:
-                    if name in ("", (header := await repository.read_header(key)).name):
-                        found[key] = pb.Backup(**asdict(header), state=pb.STATE_DONE, percent=100)
-                except NotFound:
-                    continue
-                except UNREADABLE as error:
-                    if not name:
-                        failure = error_message(TaskError.of(error))
-                        found[key] = pb.Backup(id=key, state=pb.STATE_FAILED, error=failure)
+            async for key in cooperatively(take()):
+                with suppress(NotFound):
+                    result = known.headers.get(key) or known.refusals.get(key) or await look_up(key)
+                    if wanted(result if isinstance(result, BackupHeader) else BackupHeader(id=key)):
+                        found[key] = result
 
         await gather_or_cancel(read() for _ in range(min(len(ids), _PARALLEL_READS)))
         return found
+
+
+def _describe_stored(backup_id: str, stored: BackupHeader | CurveError) -> pb.Backup:
+    if isinstance(stored, CurveError):
+        return pb.Backup(id=backup_id, state=pb.STATE_FAILED, error=error_message(TaskError.of(stored)))
+    return pb.Backup(**asdict(stored), state=pb.STATE_DONE, percent=100)

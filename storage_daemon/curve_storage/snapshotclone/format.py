@@ -376,6 +376,11 @@ def encode_index(index: Index, sealer: Sealer, role: Role = "index") -> bytes:
     return b"".join(sections)
 
 
+def header_length(data: bytes) -> int:
+    """Return how many bytes `decode_header` needs of an index that begins with `data`."""
+    return min(MAX_HEADER_BYTES, _LENGTH.size + int.from_bytes(data[: _LENGTH.size], "little"))
+
+
 def decode_header(data: bytes, backup_id: str, sealer: Sealer, role: Role = "index") -> BackupHeader:
     """Decode and validate the beginning of an index. Raise Corruption, NewerVersion or WrongKey."""
     body, key = next(_sections(data, _purpose(role, backup_id), sealer))

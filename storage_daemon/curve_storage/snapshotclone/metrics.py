@@ -7,14 +7,17 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.errors import CurveError
-from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone.catalog import Catalog
 from curve_storage.snapshotclone.context import TermContext
+from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.telemetry import claims, metrics, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 
 _POLL_SECONDS = 5.0
+_POLL_SECONDS_PER_BACKUP = 0.0005
+"""Counting a large store is repeated less often, so that it takes a fixed share of the CPU."""
 _SOURCE = ("path", *claims.METRIC_LABELS)
 _COUNT = scraped.gauge("curve_backups", "Complete backups of a volume or quota directory", _SOURCE)
 _NEWEST = scraped.gauge(
@@ -28,7 +31,8 @@ class BackupMetrics(ScrapeCollector):
     def __init__(self, catalog: Catalog, context: TermContext) -> None:
         self._catalog = catalog
         self._context = context
-        self._backups: list[pb.Backup] = []
+        self._counts = Counter[str]()
+        self._newest: dict[str, BackupHeader] = {}
 
     async def run(self) -> None:
         """Export the metrics until cancelled. S3 bills for requests, so it is listed again only after a task ends."""
@@ -36,26 +40,30 @@ class BackupMetrics(ScrapeCollector):
         metrics.registry().register(self)
         try:
             while True:
-                await asyncio.sleep(_POLL_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS + self._counts.total() * _POLL_SECONDS_PER_BACKUP)
                 ended: set[tuple[str, str]] = {
                     (task.id, task.kind) for task in self._context.table.tasks.values() if task.ended
                 }
                 if ended != listed_after:
                     # The daemon's probe reports an unreachable store.
                     with suppress(CurveError):
-                        self._backups, listed_after = await self._list_own(), ended
+                        await self._count_own()
+                        listed_after = ended
         finally:
             metrics.registry().unregister(self)
 
-    async def _list_own(self) -> list[pb.Backup]:
+    async def _count_own(self) -> None:
         """Leave out the backups of other clusters in the same store, whose volumes may have the same paths."""
         cluster_id = await self._context.get_cluster_id()
-        return [each for each in await self._catalog.list_backups() if each.cluster_id == cluster_id]
+        counts, newest = Counter[str](), dict[str, BackupHeader]()
+        async for each in cooperatively(await self._catalog.list_complete(lambda each: each.cluster_id == cluster_id)):
+            counts[each.volume_path] += 1
+            if each.created_ms >= newest.get(each.volume_path, each).created_ms:
+                newest[each.volume_path] = each
+        self._counts, self._newest = counts, newest
 
     def samples(self) -> Iterator[Sample]:
-        done = sorted((each for each in self._backups if each.state == pb.STATE_DONE), key=lambda each: each.created_ms)
-        counts = Counter(each.volume_path for each in done)
-        for path, newest in {each.volume_path: each for each in done}.items():
+        for path, newest in self._newest.items():
             labels = path, *claims.claim_of({**newest.volume_labels, **newest.labels})
-            yield _COUNT.sample(counts[path], *labels)
+            yield _COUNT.sample(self._counts[path], *labels)
             yield _NEWEST.sample(newest.created_ms / 1000, *labels)

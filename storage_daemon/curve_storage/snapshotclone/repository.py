@@ -22,6 +22,7 @@ from curve_storage.errors import Corruption, CurveError, NewerVersion, NotFound,
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.snapshotclone import format
 from curve_storage.snapshotclone.format import BackupHeader, Blob, Index, Page, Piece, Role
+from curve_storage.snapshotclone.known_backups import KnownBackups, without_traceback
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import KiB
 
@@ -45,6 +46,7 @@ _MAX_GAP_BYTES: Final = 64 * KiB
 """Blobs of a pack that are at most this far apart are read with one request."""
 _LISTING_SECONDS_PER_PAGE: Final = 2.0
 """For how long the list of backups is reused, for each full 1,000 of them. This bounds the rate of requests."""
+_USUAL_HEADER_BYTES: Final = 4 * KiB
 
 _damaged = metrics.counter(
     "curve_snapshotclone_damaged_objects_total", "Times that a backup object was found to be missing or damaged"
@@ -84,12 +86,10 @@ class Repository:
         self._timeout = timeout
         self._sealer = sealer or Sealer()
         self._prepared = False
-        self._headers: dict[str, BackupHeader | tuple[str, str, str]] = {}
-        """By backup ID, its description or the fields of its WrongKey error."""
-        self._ids: dict[str, set[str]] = {}
+        self.known = KnownBackups()
         self._deleted_during_listing: set[str] = set()
         self._listing: asyncio.Task[None] | None = None
-        self._listing_expires = 0.0
+        self._listing_due = self._listing_expires = 0.0
         self._probe_name = secrets.token_hex(8)
         self.where = store.where
 
@@ -100,47 +100,42 @@ class Repository:
     @sealer.setter
     def sealer(self, sealer: Sealer) -> None:
         if sealer != self._sealer:
-            self._sealer, self._headers = sealer, {}
+            self._sealer = sealer
+            self.known.invalidate_all()
 
     # ---- Indexes
 
-    async def list_ids(self, series: str = "") -> set[str]:
-        """Return the IDs of the backups that have an index, in all series or in one.
+    async def list_ids(self, series: str = "", name: str = "") -> set[str]:
+        """Return the IDs of the backups that have an index: those of a series, those that may have a name, or all.
 
         In a store with thousands of backups, changes by other processes take up to some minutes to appear.
         """
-        if asyncio.get_running_loop().time() >= self._listing_expires:
+        if (now := asyncio.get_running_loop().time()) >= self._listing_due:
             if self._listing is None or self._listing.done():
                 self._listing = asyncio.create_task(self._list_indexes())
                 self._listing.add_done_callback(ignore_exception)
             # A long listing must be able to finish although each of its callers gives up earlier.
-            await asyncio.shield(self._listing)
-        return set(self._ids.get(series, ())) if series else set().union(*self._ids.values())
+            if now >= self._listing_expires:
+                await asyncio.shield(self._listing)
+        return self.known.select(series, name)
 
     def expire_listing(self) -> None:
         """Make `list_ids` ask the store again, because another instance may have changed it."""
-        self._listing, self._listing_expires = None, 0.0
+        self._listing, self._listing_due, self._listing_expires = None, 0.0, 0.0
 
     async def _list_indexes(self) -> None:
         self._deleted_during_listing = deleted = set[str]()
         listed = {name async for name in cooperatively(await self._list("index")) if format.is_id(name)}
         # A listing can be wrong, so a known backup counts as deleted only when a request for it says so.
-        for backup_id in set().union(*self._ids.values()) - listed:
+        for backup_id in self.known.select() - listed:
             if not await self.has_index(backup_id):
-                self._forget(backup_id)
+                self.known.remove(backup_id)
         async for backup_id in cooperatively(listed):
             if backup_id not in deleted:
-                self._remember(backup_id)
-        self._listing_expires = asyncio.get_running_loop().time() + len(listed) // 1000 * _LISTING_SECONDS_PER_PAGE
-
-    def _remember(self, backup_id: str) -> None:
-        self._ids.setdefault(format.series_of(backup_id), set()).add(backup_id)
-
-    def _forget(self, backup_id: str) -> None:
-        self._headers.pop(backup_id, None)
-        self._ids.get(series := format.series_of(backup_id), set()).discard(backup_id)
-        if not self._ids.get(series):
-            self._ids.pop(series, None)
+                self.known.add(backup_id)
+        # In a busy store, the next listing ends before this one expires, so nobody waits for it.
+        now, seconds = asyncio.get_running_loop().time(), len(listed) // 1000 * _LISTING_SECONDS_PER_PAGE
+        self._listing_due, self._listing_expires = now + seconds, now + 2 * seconds
 
     async def has_index(self, backup_id: str) -> bool:
         try:
@@ -152,18 +147,20 @@ class Repository:
 
     async def read_header(self, backup_id: str) -> BackupHeader:
         """Return a backup's description, from a cache if possible. Raise NotFound or one of UNREADABLE."""
-        if (header := self._headers.get(backup_id)) is None:
+        if refusal := self.known.refusals.get(backup_id):
+            raise without_traceback(refusal)
+        if (header := self.known.headers.get(backup_id)) is None:
             try:
-                with self._naming(name := f"index/{backup_id}"):
-                    data = await self._get(name, 0, format.MAX_HEADER_BYTES)
+                with self._naming(name := _index_path(backup_id, "index")):
+                    data = await self._get(name, 0, _USUAL_HEADER_BYTES)
+                    if (length := format.header_length(data)) > len(data):
+                        data = await self._get(name, 0, length)
                     header = format.decode_header(data, backup_id, self.sealer)
-            except WrongKey as error:
+            except (NewerVersion, WrongKey) as error:
                 # A missing key affects all earlier backups, which each new one would otherwise read again.
-                header = error.what, error.where, error.todo
-            if backup_id in self._ids.get(format.series_of(backup_id), ()):
-                self._headers[backup_id] = header
-        if isinstance(header, tuple):
-            raise WrongKey(header[0], where=header[1], todo=header[2])
+                self.known.refuse(backup_id, error)
+                raise
+            self.known.describe(header)
         return header
 
     async def read_index(self, backup_id: str) -> Index:
@@ -171,11 +168,11 @@ class Repository:
         try:
             index = await self._read_index(backup_id, "index")
         except Corruption as error:
-            self._headers.pop(backup_id, None)
+            self.known.invalidate(backup_id)
             _report(error)
             raise
-        if isinstance(self._headers.get(backup_id), tuple):
-            del self._headers[backup_id]
+        if backup_id in self.known.refusals:
+            self.known.invalidate(backup_id)
         return index
 
     async def _read_index(self, backup_id: str, role: Role) -> Index:
@@ -186,8 +183,8 @@ class Repository:
     async def write_index(self, index: Index) -> None:
         """Store an index, with which its backup begins to exist."""
         await self._write_index(index, "index")
-        self._headers.pop(index.header.id, None)
-        self._remember(index.header.id)
+        self.known.add(index.header.id)
+        self.known.invalidate(index.header.id)
 
     async def _write_index(self, index: Index, role: Role) -> None:
         data = await asyncio.to_thread(format.encode_index, index, self.sealer, role)
@@ -207,7 +204,7 @@ class Repository:
                 cause = error.what
             if not await self.has_index(backup_id):
                 self._deleted_during_listing.add(backup_id)
-                self._forget(backup_id)
+                self.known.remove(backup_id)
                 return
             await asyncio.sleep(pause)
         raise PermissionDenied(
@@ -340,7 +337,7 @@ class Repository:
     async def next_series(self, after: str) -> str | None:
         """Return the first series after `after` that has a known backup or any object."""
         await self._prepare()
-        found = {series for series in self._ids if series > after}
+        found = {series for series in self.known.by_series if series > after}
         start = f"data-{after}/z" if after else ""
         while page := await self._limited(self._store.listing(start)):
             listed = {match[1] for name, _ in page if (match := _SERIES_DIRECTORY.match(name)) and match[1] > after}

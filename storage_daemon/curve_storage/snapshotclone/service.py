@@ -12,6 +12,7 @@ from curve_storage.proto import backups_pb2_grpc, mds_pb2
 from curve_storage.rpc import caller_identity
 from curve_storage.snapshotclone import rest_actions
 from curve_storage.snapshotclone.catalog import error_message, task_state
+from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.snapshotclone.manager import Manager
 from curve_storage.snapshotclone.tasks import TargetVolume, Task
 from curve_storage.units import CHUNK_SIZE, MiB
@@ -53,17 +54,21 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         return await self._authorize(context).catalog.find(request.backup)
 
     async def List(self, request: pb.ListBackupsRequest, context: Any) -> pb.ListBackupsReply:
-        reply, size = pb.ListBackupsReply(), 0
-        catalog = self._authorize(context, caller_identity.VIEWER).catalog
-        for backup in await catalog.list_backups(lambda key: key > request.start_after, name=request.name):
-            has_labels = dict(request.labels).items() <= {**backup.volume_labels, **backup.labels}.items()
+        def wanted(header: BackupHeader) -> bool:
+            has_labels = not labels or labels.items() <= (header.volume_labels | header.labels).items()
             # An unreadable backup has no name, and may have any labels.
-            if request.volume_path in ("", backup.volume_path) and (has_labels or not backup.name):
-                if size >= PAGE_BYTES:
-                    reply.more = True
-                    break
-                reply.backups.append(backup)
-                size += backup.ByteSize()
+            return path in ("", header.volume_path) and (has_labels or not header.name)
+
+        catalog = self._authorize(context, caller_identity.VIEWER).catalog
+        path, labels = request.volume_path, dict(request.labels)
+        backups, more = await catalog.list_page(wanted, after=request.start_after, name=request.name)
+        reply, size = pb.ListBackupsReply(more=more), 0
+        for backup in backups:
+            if size >= PAGE_BYTES:
+                reply.more = True
+                break
+            reply.backups.append(backup)
+            size += backup.ByteSize()
         return reply
 
     async def Delete(self, request: pb.BackupRef, context: Any) -> pb.Task:

@@ -20,6 +20,7 @@ from curve_storage.encryption import Sealer
 from curve_storage.errors import CurveError
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone import backup_steps, format, uploader
+from curve_storage.snapshotclone.repository import checkpoint_name
 from curve_storage.snapshotclone.tasks import TargetVolume
 from curve_storage.units import MiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
@@ -42,6 +43,7 @@ class Run:
     Attributes:
         expected: The contents of the volume when each backup was requested, by the backup's name.
         harmed: The objects that were tampered with.
+        kept: The IDs of the backups that have succeeded and that nobody has tried to delete.
     """
 
     def __init__(self, seed: int, actions: list[str] | None = None) -> None:
@@ -51,13 +53,15 @@ class Run:
         self.world.chunkservers += [StorageMachine(self.world, number + 1) for number in range(3)]
         self.admin = Administrator(self.world, self._continue)
         self.bucket = MemoryBucket(self.rng, latency=0.02)
-        self.left = actions or ["back_up", *self.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=40)]
+        mixed = [*ACTIONS, *self.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=27)]
+        self.left = actions or ["back_up", *self.rng.sample(mixed, len(mixed))]
         self.expected: dict[str, str] = {}
         self.harmed: set[str] = set()
+        self.kept: set[str] = set()
         self.counts = Counter[str]()
         self._letters = iter("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789")
         self._machines: Any = None
-        self._metadata: dict[str, bytes] | None = None
+        self._metadata: dict[str, bytes] = {}
 
     def run(self) -> Counter[str]:
         run_to_end(self.admin, simulated(self.world))
@@ -67,6 +71,7 @@ class Run:
         self.service = await BackupService.start(admin, self.bucket, ttl=3)
         if not self.counts:
             await admin.create("/v", "----")
+            await self.save_metadata()
             await self.save_machines()
         while self.left:
             self.counts[action := self.left.pop(0)] += 1
@@ -76,7 +81,9 @@ class Run:
         self.bucket.failures = self.bucket.lies = 0
         self.bucket.refused = set()
         await self.service.collect()
-        for backup in await self._complete():
+        complete = await self._complete()
+        assert all(f"index/{each}" in self.harmed for each in self.kept - {backup.id for backup in complete})
+        for backup in complete:
             await self._check(backup)
         # Whatever was damaged, new backups find it and can be restored again.
         with patch.object(backup_steps, "SAMPLE_BYTES", MiB):
@@ -124,7 +131,10 @@ class Run:
         self.expected[name := f"backup-{len(self.expected)}"] = await self.admin.read("/v")
         with suppress(CurveError):
             backup = await self.service.start_backup("/v", name)
-            return backup if not wait or not (await self._finish(backup)).error else None
+            if wait and (await self._finish(backup)).error:
+                return None
+            self.kept |= {backup} if wait else set()
+            return backup
         # The request may still take effect, and must do so before the next write.
         for task in self.service.runner.list_tasks():
             await self._finish(task.id)
@@ -133,7 +143,8 @@ class Run:
     async def delete(self) -> None:
         with suppress(CurveError):
             if backups := await self.service.manager.catalog.list_backups():
-                await self._finish((await self.service.manager.delete_backup(self.rng.choice(backups).id)).id)
+                self.kept.discard(backup_id := self.rng.choice(backups).id)
+                await self._finish((await self.service.manager.delete_backup(backup_id)).id)
 
     async def collect(self) -> None:
         await self.back_up(wait=False) if self.rng.random() < 0.3 else None
@@ -151,7 +162,7 @@ class Run:
             return
         name = rng.choice(self.bucket.names("/pack-") or names) if rng.random() < 0.5 else rng.choice(names)
         self.harmed.add(name)
-        match rng.randrange(5):
+        match rng.randrange(6):
             case 0 if objects[name]:
                 self.bucket.flip(name, rng.randrange(len(objects[name])))
             case 1 if not name.startswith("index/"):
@@ -160,6 +171,10 @@ class Run:
                 objects[name] = objects[name][: len(objects[name]) // 2]
             case 3:
                 objects[name] = objects[rng.choice(names)]
+            case 4 if indexes := [each for each in names if each.startswith("index/")]:
+                self.harmed.add(name := rng.choice(indexes))
+                checkpoints = self.bucket.names(checkpoint_name(name.removeprefix("index/")))
+                objects[name] = objects[rng.choice(checkpoints or indexes)]
             case _:
                 forged = f"{rng.getrandbits(32):08x}{(self.bucket.names('index/') or [name])[0][14:]}"
                 if format.is_id(forged):
@@ -204,8 +219,7 @@ class Run:
         self._metadata = self.admin.back_up_metadata()
 
     async def restore_metadata(self) -> None:
-        if self._metadata is not None:
-            await self.admin.restore_metadata(self._metadata)
+        await self.admin.restore_metadata(self._metadata)
 
 
 @pytest.fixture(autouse=True)

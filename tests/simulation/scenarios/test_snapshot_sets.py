@@ -96,7 +96,7 @@ def test_members_are_cut_together_even_if_their_requests_are_far_apart(kind: str
             listed = await admin.connection.mds.snapshots.List(snapshots_pb2.ListRequest())
             assert [each.group for each in listed.snapshots] == [""] * 3
             return
-        backups = await service.manager.catalog.list_backups(lambda _: True)
+        backups = await service.manager.catalog.list_backups()
         for each in backups:
             await service.finish(each.id)
         await service.restore(next(each.id for each in backups if each.name == "of-a"), "/restored")

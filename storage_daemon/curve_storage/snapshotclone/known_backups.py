@@ -1,0 +1,86 @@
+"""Remember which backups a store has, and their descriptions, without I/O. A store can have hundreds of thousands."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from curve_storage.errors import CurveError
+from curve_storage.snapshotclone.format import BackupHeader, series_of
+
+_SHARED_FIELDS = ("cluster_id", "volume_path", "owner", "poolset", "filesystem", "key", "labels", "volume_labels")
+
+
+def without_traceback(error: CurveError) -> CurveError:
+    """Return a copy of an error. The traceback of one that was raised keeps the object's content in memory."""
+    return type(error)(error.what, where=error.where, todo=error.todo)
+
+
+class KnownBackups:
+    """The backups that have an index. Each is unread, has a description, or was refused.
+
+    Attributes:
+        by_series: The IDs of the backups in each series.
+        refusals: Why an intact index cannot be read, as when another cluster has encrypted it with its own key.
+    """
+
+    def __init__(self) -> None:
+        self.by_series: dict[str, set[str]] = {}
+        self.headers: dict[str, BackupHeader] = {}
+        self.refusals: dict[str, CurveError] = {}
+        self._unread: set[str] = set()
+        self._by_name: dict[str, tuple[str, ...]] = {}
+        self._samples: dict[str, BackupHeader] = {}
+        """A description from each series, whose values the others share to save memory."""
+
+    def __contains__(self, backup_id: str) -> bool:
+        return backup_id in self.by_series.get(series_of(backup_id), ())
+
+    def select(self, series: str = "", name: str = "") -> set[str]:
+        """Return the IDs in one series, or else those that may have a name, or else all."""
+        if series:
+            return set(self.by_series.get(series, ()))
+        return self._unread.union(self._by_name.get(name, ())) if name else set().union(*self.by_series.values())
+
+    def add(self, backup_id: str) -> None:
+        if backup_id not in self:
+            self.by_series.setdefault(series_of(backup_id), set()).add(backup_id)
+            self._unread.add(backup_id)
+
+    def remove(self, backup_id: str) -> None:
+        if backup_id in self:
+            self.invalidate(backup_id)
+            self._unread.remove(backup_id)
+            self.by_series[series := series_of(backup_id)].remove(backup_id)
+            if not self.by_series[series]:
+                del self.by_series[series]
+                self._samples.pop(series, None)
+
+    def describe(self, header: BackupHeader) -> None:
+        """Remember the description of a known backup."""
+        if header.id in self:
+            sample = self._samples.get(series := series_of(header.id), header)
+            equal = {each: getattr(sample, each) for each in _SHARED_FIELDS}
+            header = replace(header, **{each: value for each, value in equal.items() if value == getattr(header, each)})
+            self.invalidate(header.id)
+            self._unread.remove(header.id)
+            self.headers[header.id] = self._samples[series] = header
+            self._by_name[header.name] = (*self._by_name.get(header.name, ()), header.id)
+
+    def refuse(self, backup_id: str, error: CurveError) -> None:
+        """Remember why the index of a known backup cannot be read."""
+        if backup_id in self:
+            self.invalidate(backup_id)
+            self._unread.remove(backup_id)
+            self.refusals[backup_id] = without_traceback(error)
+
+    def invalidate(self, backup_id: str) -> None:
+        """Make a known backup unread."""
+        if backup_id in self:
+            self._unread.add(backup_id)
+            self.refusals.pop(backup_id, None)
+            header = self.headers.pop(backup_id, None)
+            if header and (others := tuple(each for each in self._by_name.pop(header.name) if each != backup_id)):
+                self._by_name[header.name] = others
+
+    def invalidate_all(self) -> None:
+        self._unread, self.headers, self.refusals, self._by_name = self.select(), {}, {}, {}

@@ -1,0 +1,96 @@
+"""Test that lookups and listings of backups are complete, and that their cost does not grow with the store."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from curve_storage.encryption import Sealer
+from curve_storage.keyring import Keyring
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.snapshotclone import catalog, format, repository
+from curve_storage.snapshotclone.catalog import Catalog
+from curve_storage.snapshotclone.format import BackupHeader, Index
+from tests.unit.snapshotclone.rig import KEYRING, Service, Volume
+
+OTHER_KEYRING = Keyring("other", {"other": b"2" * 32})
+
+
+def catalog_of(service: Service) -> Catalog:
+    return Catalog(service.context, Mock(get=service.table.tasks.__getitem__, get_error=lambda task: None))
+
+
+def store(service: Service, count: int, keyring: Keyring = KEYRING, **fields: Any) -> list[str]:
+    """Add the empty backups b0, b1 and so on to the bucket, as another process would, and return their IDs."""
+    ids = [format.make_id(os.urandom(8), keyring.active, number % 5, 0) for number in range(count)]
+    for number, backup_id in enumerate(ids):
+        index = Index(BackupHeader(id=backup_id, name=f"b{number}", **fields))
+        service.bucket.objects[f"index/{backup_id}"] = format.encode_index(index, Sealer(keyring))
+    return ids
+
+
+async def test_lookup_by_name_looks_at_no_other_backup_and_follows_changes() -> None:
+    service, wanted = Service(), Mock(return_value=True)
+    ids, backups = store(service, 50), catalog_of(service)
+    await asyncio.gather(*(backups.list_backups(name="b7") for _ in range(5)))
+    assert service.bucket.requests["get"] == 50
+    assert [each.id for each in (await backups.list_page(wanted, name="b7"))[0]] == [ids[7]]
+    assert await service.repository.list_ids(name="b7") == {ids[7]}
+    added = store(service, 8, labels={"long": os.urandom(8000).hex()})
+    del service.bucket.objects[f"index/{ids[7]}"]
+    assert [each.id for each in await backups.list_backups(name="b7")] == [added[7]]
+
+
+async def test_backups_with_another_key_are_not_downloaded_for_each_lookup() -> None:
+    service = Service()
+    (own,), foreign, backups = store(service, 1), store(service, 100, OTHER_KEYRING), catalog_of(service)
+    assert sum(each.state == pb.STATE_FAILED for each in await backups.list_backups()) == 100
+    service.bucket.requests.clear()
+    assert [each.id for each in await backups.list_backups(name="b0")] == [own]
+    assert not service.bucket.requests["get"]
+    index = Index(BackupHeader(id=foreign[0], name="recovered"))
+    service.bucket.objects[f"index/{foreign[0]}"] = format.encode_index(index, service.sealer)
+    await service.collect()
+    assert len(await backups.list_backups(name="recovered")) == 1
+    service.repository.sealer = Sealer(Keyring("k1", {**KEYRING.keys, **OTHER_KEYRING.keys}))
+    assert len(await backups.list_backups(name="b9")) == 1
+
+
+async def test_pages_have_each_backup_once_and_read_only_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog, "BACKUPS_PER_PAGE", 10)
+    service = Service()
+    ids, backups = store(service, 100), catalog_of(service)
+    ids += [service.begin(Volume()).task.id for _ in range(10)]
+    for _ in range(2):
+        listed, more = await backups.list_page(lambda header: True)
+        assert len(listed) < 60
+        while more:
+            page, more = await backups.list_page(lambda header: True, after=listed[-1].id)
+            listed += page
+        assert [each.id for each in listed] == sorted(ids)
+
+
+async def test_lookup_in_a_large_store_does_not_wait_for_the_next_listing(monkeypatch: pytest.MonkeyPatch) -> None:
+    service, loop, listed = Service(), asyncio.get_running_loop(), asyncio.Event()
+    names = {format.make_id(os.urandom(8), "own", 1, 0): 1 for _ in range(1000)}
+
+    async def list_directory(directory: str) -> dict[str, int]:
+        await listed.wait()
+        listed.clear()
+        return names
+
+    monkeypatch.setattr(repository, "_LISTING_SECONDS_PER_PAGE", 1000)
+    monkeypatch.setattr(service.repository, "_list", list_directory)
+    listed.set()
+    await service.repository.list_ids()
+    names[format.make_id(os.urandom(8), "own", 2, 0)], time = 1, loop.time
+    with monkeypatch.context() as later:
+        later.setattr(loop, "time", lambda: time() + 1500)
+        assert len(await service.repository.list_ids()) == 1000
+        later.setattr(loop, "time", lambda: time() + 2500)
+        loop.call_soon(listed.set)
+        assert len(await service.repository.list_ids()) == 1001
