@@ -14,6 +14,7 @@ from curve_csi.recovery.dead_mounts import DeadMountRecovery
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.lost_nodes import LostNodeRecovery
 from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
+from curve_csi.recovery.restore_events import RestoreEvents
 from curve_kube import credentials
 from curve_kube.client import RestClient
 from curve_storage.client.cluster import Cluster
@@ -31,7 +32,7 @@ class RecoveryTiming:
         lost_node_interval: The shortest interval between checks for lost nodes.
         dead_mount_interval: The interval between checks for dead mounts, broken volumes and obsolete taints.
         orphan_interval: The interval between checks for attached volumes without a VolumeAttachment.
-        label_interval: The interval between checks of the labels that name the PVC of each volume.
+        label_interval: The interval between checks of the labels that name the PVC of each volume, and of restores.
         dead_mount_grace: How long a mount must look dead before its node is examined.
         broken_volume_grace: How long a volume must stay broken before its pods are deleted.
         unknown_node_timeout: How long a node that Kubernetes does not know must miss heartbeats to count as gone.
@@ -90,6 +91,7 @@ class Recovery:
                 cluster, objects, timing.broken_volume_grace, restart=bool(options.node_loss_after)
             )
             loops.append(_repeat("broken volumes", timing.dead_mount_interval, broken.reconcile))
+            loops.append(_repeat("restores", timing.label_interval, RestoreEvents(cluster, objects, driver).reconcile))
             loops.append(
                 _repeat(
                     "holders",

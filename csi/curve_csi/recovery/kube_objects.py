@@ -231,10 +231,12 @@ class KubeObjects:
                 changes = {"metadata": {"labels": {self._taint_key: None}}, "spec": {"taints": taints}}
                 await self._api.patch(f"{_NODES}/{name}", node, changes)
 
-    async def record_event(self, about: Pod | str, reason: str, message: str) -> None:
-        """Record a warning event for a pod, or for the node with this name. This never raises."""
+    async def record_event(self, about: Pod | Manifest | str, reason: str, message: str, kind: str = "Warning") -> None:
+        """Record an event for a pod, the PVC in a `claimRef`, or the node with this name. This never raises."""
         if isinstance(about, Pod):
             subject = {"kind": "Pod", "namespace": about.namespace, "name": about.name, "uid": about.uid}
+        elif not isinstance(about, str):
+            subject = {"kind": "PersistentVolumeClaim"} | {key: about[key] for key in ("namespace", "name", "uid")}
         else:
             # Kubelets also use the node's name as its UID in events.
             subject = {"kind": "Node", "name": about, "uid": about}
@@ -244,12 +246,13 @@ class KubeObjects:
             self._recorded_events = (period, set())
         if digest in self._recorded_events[1]:
             return
-        log.warning(message, reason=reason, kind=subject["kind"], name=subject["name"])
+        write = log.warning if kind == "Warning" else log.info
+        write(message, reason=reason, kind=subject["kind"], name=subject["name"])
         now = self._now()
         event = {
             "metadata": {"name": f"curve.{digest}"},
             "involvedObject": {"apiVersion": "v1", **subject},
-            "type": "Warning",
+            "type": kind,
             "reason": reason,
             "message": message,
             "source": {"component": self._name},

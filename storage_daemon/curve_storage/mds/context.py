@@ -94,8 +94,8 @@ class MdsContext:
     volumes_at_risk: tuple[int, ...] = ()
     # The (finished, total) chunks of each volume that is being flattened.
     flatten_progress: dict[int, tuple[int, int]] = field(default_factory=dict)
-    # The percentage and the problem that each instant restore has last reported, by volume ID.
-    restore_progress: dict[int, tuple[int, str]] = field(default_factory=dict)
+    # The percentage and the problem that each instant restore has last reported, and when, by volume ID.
+    restore_progress: dict[int, tuple[int, str, float]] = field(default_factory=dict)
     # For each copyset that was just added to a pool, the monotonic time by which it should have elected a leader.
     first_election_due: dict[CopysetKey, float] = field(default_factory=dict)
     on_event: Callable[[str, dict[str, object]], None] = lambda event, fields: None

@@ -248,7 +248,7 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
                 yield _VOLUME_HELD.sample(usage.held, *labels)
                 yield _VOLUME_HELD_LIMIT.sample(snapshot_space.limit_of(entry.size, entry.labels), *labels)
         if entry.pending_restore is not None:
-            yield _VOLUME_RESTORED.sample(context.restore_progress.get(entry.id, (0, ""))[0] / 100, *labels)
+            yield _VOLUME_RESTORED.sample(context.restore_progress.get(entry.id, (0,))[0] / 100, *labels)
         yield _VOLUME_SNAPSHOTS.sample(tables.count_snapshots(entry.id), *labels)
         if healthy_replicas and (copysets := tables.segments_of(entry.id).copysets()):
             yield _VOLUME_REPLICAS.sample(min(healthy_replicas.get(key, 0) for key in copysets), *labels)

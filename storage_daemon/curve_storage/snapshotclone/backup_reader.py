@@ -16,6 +16,23 @@ _OTHER_BACKUPS = 2
 """In how many of the volume's newest backups to look for a copy of damaged data."""
 
 
+class PageCache:
+    """The pieces of the most recently used pages, which take up to 0.4 MiB each. Readers may share it."""
+
+    def __init__(self, capacity: int) -> None:
+        self._capacity = capacity
+        self._pieces: OrderedDict[tuple[str, bytes], list[Piece]] = OrderedDict()
+
+    async def read(self, repository: Repository, index: Index, page: Page) -> list[Piece]:
+        key = index.header.id, page.listing.digest
+        if (pieces := self._pieces.pop(key, None)) is None:
+            pieces = await repository.read_page(index, page)
+        self._pieces[key] = pieces
+        if len(self._pieces) > self._capacity:
+            self._pieces.popitem(last=False)
+        return pieces
+
+
 class BackupReader:
     """An open backup. Create one with `open`. Methods raise Unavailable if the store fails.
 
@@ -23,17 +40,17 @@ class BackupReader:
     the same hash at the same place. The backup that uploads damaged data again therefore also heals older ones.
     """
 
-    def __init__(self, repository: Repository, index: Index) -> None:
+    def __init__(self, repository: Repository, index: Index, cache: PageCache | None = None) -> None:
         self.index = index
         self._repository = repository
         self._by_key = {(page.content, page.key): page for page in index.pages}
-        self._pieces: OrderedDict[bytes, list[Piece]] = OrderedDict()
+        self._cache = cache or PageCache(_CACHED_PAGES)
         self._others: list[BackupReader] | None = None
 
     @classmethod
-    async def open(cls, repository: Repository, backup_id: str) -> BackupReader:
+    async def open(cls, repository: Repository, backup_id: str, cache: PageCache | None = None) -> BackupReader:
         """Read a backup's index. Raise NotFound or one of `repository.UNREADABLE`."""
-        return cls(repository, await repository.read_index(backup_id))
+        return cls(repository, await repository.read_index(backup_id), cache)
 
     async def read(self, offset: int, length: int) -> bytes:
         """Return a range of a volume. Raise Corruption, naming the object, if part of it is lost.
@@ -57,13 +74,7 @@ class BackupReader:
 
     async def list_pieces(self, page: Page) -> list[Piece]:
         """Return the pieces of one of the index's pages. Raise Corruption, naming the object, if they are lost."""
-        key = page.listing.digest
-        if (pieces := self._pieces.pop(key, None)) is None:
-            pieces = await self._repository.read_page(self.index, page)
-        self._pieces[key] = pieces
-        if len(self._pieces) > _CACHED_PAGES:
-            self._pieces.popitem(last=False)
-        return pieces
+        return await self._cache.read(self._repository, self.index, page)
 
     async def read_pieces(self, page: Page, pieces: Sequence[Piece]) -> list[bytes | Corruption]:
         """Return the content of some pieces of a page. For a lost piece, return the error that names its object."""
@@ -97,7 +108,7 @@ class BackupReader:
                     times[backup_id] = (await self._repository.read_header(backup_id)).created_ms
             for backup_id in sorted(times, key=lambda each: (times[each], each))[-_OTHER_BACKUPS:]:
                 with suppress(NotFound, *UNREADABLE):
-                    others.append(await BackupReader.open(self._repository, backup_id))
+                    others.append(await BackupReader.open(self._repository, backup_id, self._cache))
             self._others = others
         return self._others
 

@@ -18,6 +18,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import CurveError, NoBackupStore, NotFound
 from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.snapshotclone.backup_reader import PageCache
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.repository import Repository
 from curve_storage.snapshotclone.slots import Slots, TransferSlots, TransferState
@@ -35,8 +36,10 @@ SAVE_INTERVAL_SECONDS = 1.0
 MAX_UPLOADS = 4
 """The number of backups that may buffer packs in memory at a time. Each frees its slot after every checkpoint."""
 MAX_LISTED_PROBLEMS = 500
-MAX_FETCHES = 32
+MAX_FETCHES = 16
 """The number of concurrent downloads for reads that wait for an instant restore. They ignore the rate limit."""
+SHARED_PAGES = 128
+"""The number of pages that all instant restores together keep in memory."""
 
 _transferred = metrics.counter(
     "curve_snapshotclone_transferred_bytes_total", "Data that tasks have transferred, uncompressed", ("kind",)
@@ -66,7 +69,9 @@ class TermContext:
         self.transfers = TransferSlots(config.parallel_chunks)
         self.uploads = Slots(MAX_UPLOADS, spare=2, retry=1)
         self.rate_limit = TokenBucket(config.bytes_per_second, self.clock.monotonic())
-        self.fetches = asyncio.Semaphore(MAX_FETCHES)
+        self.fetches = TransferSlots(MAX_FETCHES)
+        self.pages = PageCache(SHARED_PAGES)
+        self.waiting_reads = 0
         self.fetched_at = float("-inf")
         self._repository = repository
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()

@@ -10,17 +10,26 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
 from curve_storage.block.client.restore_writer import RestoreWriter
-from curve_storage.errors import Cancelled, Corruption, CurveError, NotFound, PoolsetFull, ResourceExhausted
+from curve_storage.errors import (
+    Cancelled,
+    Corruption,
+    CurveError,
+    NotFound,
+    PoolsetFull,
+    ResourceExhausted,
+    Unavailable,
+)
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.backup_reader import BackupReader
 from curve_storage.snapshotclone.context import IO_TIMEOUT_SECONDS, TaskRun
 from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page
+from curve_storage.snapshotclone.slots import TransferState
 from curve_storage.snapshotclone.tasks import TaskError
 from curve_storage.snapshotclone.volume_steps import nonzero_ranges
 from curve_storage.telemetry import logs, metrics
@@ -29,12 +38,20 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
 FETCH_WAIT_SECONDS = 2.0
 """How long a request for blocks is kept waiting. The download continues, and the client repeats the request."""
 REPORT_SECONDS = 5.0
+_UNCHANGED_REPORT_SECONDS = 30.0
+"""The interval between equal reports. Thousands of restores can be waiting for their turn."""
 DAMAGE_RETRY_SECONDS = 300.0
 """How often lost pieces are tried again, because their objects may have been repaired."""
 _QUIET_SECONDS = 1.0
-"""For this long after any read had to wait, each background copy makes one download at a time, and pauses."""
+"""While any read waits and for this long afterwards, each background copy makes one download at a time, and pauses."""
 _PAUSE_FACTOR = 3
-"""Such a pause is this many times as long as the download before it, but at most `_QUIET_SECONDS`."""
+"""Such a pause is this many times as long as the download before it, unless the reads stop earlier."""
+_POLL_SECONDS = 0.25
+_FETCHES_PER_VOLUME = 8
+"""How many of the service's downloads for waiting reads one volume may occupy."""
+_FRESH_SECONDS = 1.0
+"""A request for a piece that was restored this recently comes from a read that was refused before that."""
+_MAX_REMEMBERED_PIECES = 4096
 _PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
 _PIECES_PER_PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES
 _PIECES_PER_DOWNLOAD = 4 * MiB // PIECE_BYTES
@@ -80,12 +97,20 @@ async def fill(run: TaskRun) -> None:
     """Serve the volume's reads and copy the rest, until the MDS has recorded that the restore is complete."""
     restorer, tasks = Restorer(run), TaskSet()
     run.fetch, copying = restorer.fetch, None
+    clock, reported, repeat_at = run.context.clock, None, 0.0
     try:
         while True:
             is_copied = copying is not None and copying.done() and copying.result() is None
-            if (reply := await _report(run, finished=is_copied)) is not None:
+            cause = run.waiting or restorer.damage
+            problem = f"{cause.what}. {cause.todo}".strip() if cause else ""
+            report = pb.RestoreReport(
+                volume_id=run.task.volume_id, percent=run.task.percent, problem=problem, finished=is_copied
+            )
+            is_due = report != reported or clock.monotonic() >= repeat_at
+            if is_due and (reply := await _send(run, report)) is not None:
                 if reply.finished:
                     return
+                reported, repeat_at = report, clock.monotonic() + _UNCHANGED_REPORT_SECONDS
                 copying = copying or tasks.spawn(restorer.copy_all(int.from_bytes(reply.segments, "little")))
             if copying is None or is_copied:
                 await asyncio.sleep(1.0)
@@ -97,12 +122,8 @@ async def fill(run: TaskRun) -> None:
         await restorer.close()
 
 
-async def _report(run: TaskRun, *, finished: bool) -> pb.RestoreReportReply | None:
+async def _send(run: TaskRun, report: pb.RestoreReport) -> pb.RestoreReportReply | None:
     """Report the progress to the MDS. Return None if it does not answer. Raise Cancelled if the volume is purged."""
-    problem = f"{run.waiting.what}. {run.waiting.todo}".strip() if run.waiting else ""
-    report = pb.RestoreReport(
-        volume_id=run.task.volume_id, percent=run.task.percent, problem=problem, finished=finished
-    )
     try:
         reply: pb.RestoreReportReply = await run.context.mds.restores.Report(report)
     except NotFound as error:
@@ -114,16 +135,25 @@ async def _report(run: TaskRun, *, finished: bool) -> pb.RestoreReportReply | No
 
 
 class Restorer:
-    """Copies pieces of a backup into the unrestored blocks of a volume."""
+    """Copies pieces of a backup into the unrestored blocks of a volume.
+
+    Attributes:
+        damage: The error for data that was found to be lost, while the copy continues with the rest.
+    """
 
     def __init__(self, run: TaskRun) -> None:
+        self.damage: TaskError | None = None
         self._run = run
         self._context = run.context
         self._writer = RestoreWriter(run.context.cluster, run.task.volume_id, IO_TIMEOUT_SECONDS)
-        self._opened: tuple[BackupReader, dict[int, Page]] | None = None
+        self._opened: tuple[BackupReader | Corruption, dict[int, Page]] | None = None
         self._opening = asyncio.Lock()
         self._downloads = TaskSet(ignore_exception)
         self._download_of: dict[int, asyncio.Task[Losses]] = {}
+        self._fetch_slots = asyncio.Semaphore(_FETCHES_PER_VOLUME)
+        self._fetch_state = TransferState(is_urgent=True)
+        # When each piece was restored for a read, since the copy last asked the copysets.
+        self._fetched_at: dict[int, float] = {}
         # The pieces with which recent reads would continue if they are sequential.
         self._expected: deque[int] = deque(maxlen=16)
         # A page's key, and the size of all pages before it.
@@ -141,17 +171,25 @@ class Restorer:
         Raises:
             Corruption: Part of the range is lost.
         """
-        self._context.fetched_at = self._context.clock.monotonic()
+        context, now = self._context, self._context.clock.monotonic()
         numbers = range(offset // PIECE_BYTES, -(-(offset + length) // PIECE_BYTES))
-        self._start_download(numbers)
-        downloads = list(dict.fromkeys(self._download_of[number] for number in numbers))
+        needed = [each for each in numbers if now - self._fetched_at.get(each, float("-inf")) > _FRESH_SECONDS]
+        if not needed:
+            return ""
+        self._start_download(needed)
+        downloads = list(dict.fromkeys(self._download_of[number] for number in needed))
         end = numbers.stop
         if numbers.start in self._expected:
             end = min(end + _READ_AHEAD_PIECES, -(-end // _PIECES_PER_CHUNK) * _PIECES_PER_CHUNK)
-            self._start_download(range(numbers.stop, end))
+            self._start_download([each for each in range(numbers.stop, end) if each not in self._fetched_at])
         self._expected.append(end)
-        if (await asyncio.wait(downloads, timeout=FETCH_WAIT_SECONDS))[1]:
-            return f"the download from {self._context.repository.where} has not finished"
+        context.waiting_reads += 1
+        try:
+            if (await asyncio.wait(downloads, timeout=FETCH_WAIT_SECONDS))[1]:
+                return f"the download from {context.repository.where} has not finished"
+        finally:
+            context.waiting_reads -= 1
+            context.fetched_at = context.clock.monotonic()
         losses: Losses = {}
         for download in downloads:
             if download.cancelled():
@@ -164,14 +202,17 @@ class Restorer:
                 raise self._loss_error(losses[number])
         return ""
 
-    def _start_download(self, numbers: range) -> None:
+    def _start_download(self, numbers: list[int]) -> None:
         async def download() -> Losses:
             try:
-                async with self._context.fetches:
+                async with self._fetch_slots, self._context.fetches.hold(self._fetch_state, lambda: 0.0):
                     losses = await self._restore(missing)
             finally:
                 for number in missing:
                     del self._download_of[number]
+            if len(self._fetched_at) > _MAX_REMEMBERED_PIECES:
+                self._fetched_at.clear()
+            self._fetched_at |= dict.fromkeys(set(missing) - losses.keys(), self._context.clock.monotonic())
             _fetched.inc(len(missing) * PIECE_BYTES)
             return losses
 
@@ -196,7 +237,7 @@ class Restorer:
                 if isinstance(error, Corruption):
                     await asyncio.sleep(DAMAGE_RETRY_SECONDS)
                     # A new reader also finds copies in backups that were made since.
-                    self._opened = None
+                    self._opened = self.damage = None
                 else:
                     await asyncio.sleep(backoff.next())
 
@@ -204,39 +245,45 @@ class Restorer:
         """Copy all unrestored pieces, and return whether there were any. At the end, raise Corruption for lost ones."""
         has_copied, loss, clock = False, None, self._context.clock
         for segment in segments:
-            masks = await self._writer.list_unrestored(segment)
-            has_copied |= any(masks)
-            batches = deque(await self._plan(segment, masks))
-            while batches:
+            self._fetched_at.clear()
+            if not any(masks := await self._writer.list_unrestored(segment)):
+                continue
+            has_copied, batches = True, self._plan(segment, masks, (await self._open())[1])
+            while True:
                 started = clock.monotonic()
-                is_quiet = started - self._context.fetched_at > _QUIET_SECONDS
-                width = min(len(batches), self._context.config.parallel_chunks if is_quiet else 1)
-                turn = [batches.popleft() for _ in range(width)]
+                turn = list(itertools.islice(batches, self._context.config.parallel_chunks if self._is_quiet() else 1))
+                if not turn:
+                    break
                 for losses in await gather_or_cancel(self._restore(each, is_background=True) for each in turn):
                     loss = loss or next(iter(losses.values()), None)
                 await self._advance_to((turn[-1][-1] + 1) * PIECE_BYTES)
-                if not is_quiet:
-                    await asyncio.sleep(min(_QUIET_SECONDS, _PAUSE_FACTOR * (clock.monotonic() - started)))
+                pause = _PAUSE_FACTOR * (clock.monotonic() - started)
+                while pause > 0 and not self._is_quiet():
+                    await asyncio.sleep(min(pause, _POLL_SECONDS))
+                    pause -= _POLL_SECONDS
         if loss is not None:
             raise self._loss_error(loss)
         return has_copied
 
-    async def _plan(self, segment: int, masks: Sequence[int]) -> list[list[int]]:
-        """Return the numbers of a segment's unrestored pieces, in batches that each lie in one chunk."""
-        batches = []
+    def _is_quiet(self) -> bool:
+        context = self._context
+        return not context.waiting_reads and context.clock.monotonic() - context.fetched_at > _QUIET_SECONDS
+
+    def _plan(self, segment: int, masks: Sequence[int], pages: Mapping[int, Page]) -> Iterator[list[int]]:
+        """Yield the numbers of a segment's pieces that are still unrestored, in batches that each lie in one chunk."""
         for position, mask in enumerate(masks):
             first = (segment * SEGMENT_SIZE + position * CHUNK_SIZE) // PIECE_BYTES
             steps = range(_PIECES_PER_CHUNK if mask else 0)
-            if numbers := [first + step for step in steps if mask >> step * _BLOCKS_PER_PIECE & _PIECE_MASK]:
-                has_data = first // _PIECES_PER_PAGE in (await self._open())[1]
-                size = _PIECES_PER_DOWNLOAD if has_data else _PIECES_PER_CHUNK
-                batches += [numbers[start : start + size] for start in range(0, len(numbers), size)]
-        return batches
+            numbers = [first + step for step in steps if mask >> step * _BLOCKS_PER_PIECE & _PIECE_MASK]
+            size = _PIECES_PER_DOWNLOAD if first // _PIECES_PER_PAGE in pages else _PIECES_PER_CHUNK
+            for start in range(0, len(numbers), size):
+                if batch := [each for each in numbers[start : start + size] if each not in self._fetched_at]:
+                    yield batch
 
     async def _advance_to(self, offset: int) -> None:
         """Count the backup's data before `offset` as done."""
         run, pages = self._run, (await self._open())[1]
-        if not run.task.total_bytes:
+        if pages and not run.task.total_bytes:
             await run.save(total_bytes=sum(page.size for page in pages.values()))
         key, part = divmod(offset, VOLUME_PAGE_BYTES)
         if key != self._counted[0]:
@@ -247,17 +294,34 @@ class Restorer:
 
     # ---- Pieces
 
-    async def _open(self) -> tuple[BackupReader, dict[int, Page]]:
-        """Return the backup and its pages by key."""
+    async def _open(self) -> tuple[BackupReader | Corruption, dict[int, Page]]:
+        """Return the backup and its pages by key, or the error if the loss of the whole backup has been accepted."""
+        context, task = self._context, self._run.task
         async with self._opening:
             if self._opened is None:
-                reader = await BackupReader.open(self._context.repository, self._run.task.source.id)
-                self._opened = reader, {page.key: page for page in reader.index.pages}
+                try:
+                    reader = await BackupReader.open(context.repository, task.source.id, context.pages)
+                    self._opened = reader, {page.key: page for page in reader.index.pages}
+                except (NotFound, Corruption) as error:
+                    where = f"{context.repository.where}/index/{task.source.id}"
+                    if task.without_index:
+                        self._opened = Corruption(error.what, where=where), {}
+                    elif isinstance(error, Corruption):
+                        raise self._loss_error(error) from error
+                    else:
+                        # Reads wait instead of failing, because the service may only have been given the wrong store.
+                        raise Unavailable(
+                            f"the backup is missing: {where}",
+                            where=task.target.path,
+                            todo=f"Check the backup store and put the backup back, or {self._advise_partial()}",
+                        ) from error
             return self._opened
 
     async def _restore(self, numbers: list[int], *, is_background: bool = False) -> Losses:
         """Restore pieces of one chunk, given in ascending order. In a partial restore, lost ones become zeros."""
         reader, pages = await self._open()
+        if isinstance(reader, Corruption):
+            return await self._store(numbers, dict.fromkeys(numbers, reader))
         if (page := pages.get(numbers[0] // _PIECES_PER_PAGE)) is None:
             return await self._store(numbers, {})
         try:
@@ -285,6 +349,8 @@ class Restorer:
                 # The zeros cannot be told from data afterwards.
                 await self._run.save()
             losses = {}
+        if losses:
+            self.damage = TaskError.of(self._loss_error(next(iter(losses.values()))))
         for run in _runs([number for number in numbers if number not in losses]):
             parts = [each if isinstance(each := contents.get(number), bytes) else b"" for number in run]
             data = b"".join(each.ljust(PIECE_BYTES, b"\0") for each in parts) if any(parts) else b""
@@ -298,13 +364,15 @@ class Restorer:
         return losses
 
     def _loss_error(self, cause: Corruption) -> Corruption:
-        task = self._run.task
         return Corruption(
             f"part of the volume cannot be read, because its backup is damaged: {cause.where}: {cause.what}",
-            where=task.target.path,
-            todo="Repair that object, or accept zeros for what is lost: "
-            f"curve backup restore {task.source.id} {task.target.path} --partial",
+            where=self._run.task.target.path,
+            todo=f"Repair that object, or {self._advise_partial()}",
         )
+
+    def _advise_partial(self) -> str:
+        task = self._run.task
+        return f"accept zeros for what is lost: curve backup restore {task.source.id} {task.target.path} --partial"
 
 
 def _runs(numbers: Sequence[int]) -> list[range]:

@@ -16,6 +16,7 @@ from curve_storage.client.backups import reserved_name, to_exception
 from curve_storage.errors import (
     AlreadyExists,
     Cancelled,
+    Corruption,
     CurveError,
     FailedPrecondition,
     InUse,
@@ -163,17 +164,28 @@ class Manager:
 
         With `instant`, the volume is usable when this returns. A later request with `allow_loss` applies to its task.
         """
+        if allow_loss and (unfinished := await self._accept_loss(reference, target.path)):
+            return unfinished
         source = _finished_header(await self.catalog.find(reference))
         if instant and source.filesystem:
             raise InvalidArgument(
                 "only a block volume can be restored instantly", where=reference, todo="Omit --instant"
             )
-        for other in self.runner.list_tasks() if allow_loss else ():
-            is_match = other.instant and not (other.ended or other.partial) and other.source.id == source.id
-            if is_match and other.volume_id and other.volume_id == await self._find_volume_id(target.path):
-                return await self.runner.redirect(other.id, partial=True)
         task = Task(id="", kind="restore", source=source, target=target, user=user, partial=allow_loss, instant=instant)
         return await (self._create_directory(task) if source.filesystem else self._create_volume(task))
+
+    async def _accept_loss(self, reference: str, path: str) -> Task | None:
+        """Let the unfinished instant restore of a backup at `path` write zeros for what is lost, if there is one."""
+        backup_id = reference if format.is_id(reference) else (await self.catalog.find(reference)).id
+        for run in self.runner.list_runs():
+            task = run.task
+            if task.instant and task.source.id == backup_id and 0 < task.volume_id == await self._find_volume_id(path):
+                try:
+                    await self.context.repository.read_index(backup_id)
+                except (NotFound, Corruption):
+                    return await self.runner.redirect(task.id, partial=True, without_index=True)
+                return task if task.partial else await self.runner.redirect(task.id, partial=True)
+        return None
 
     async def fetch(self, task_id: str, offset: int, length: int) -> str:
         """Restore a range for a waiting read. See `instant_restore.Restorer.fetch`."""
@@ -189,7 +201,8 @@ class Manager:
                 if (task_id := volume.restore.task) not in running and self.runner.get_run(task_id) is None:
                     source, target = BackupHeader(id=volume.restore.backup), TargetVolume(path=volume.path)
                     task = Task(id=task_id, kind="restore", source=source, target=target, instant=True)
-                    await self.runner.submit(replace(task, step="fill", volume_id=volume.id))
+                    task = self.context.table.tasks.get(task_id, task)
+                    await self.runner.submit(replace(task, step="fill", volume_id=volume.id, error=None))
 
     async def copy(self, volume: mds_pb2.VolumeRef, sn: int, target: TargetVolume, *, user: str = "") -> Task:
         source, _ = await self._describe_source(volume, sn)

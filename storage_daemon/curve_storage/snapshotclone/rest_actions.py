@@ -156,7 +156,8 @@ class _Request:
         await self._check_directory_owner(path)
         if not self._require("Source").startswith("/"):
             target = TargetVolume(path=path, owner=user, poolset=poolset)
-            return {"UUID": (await manager.restore((await self._get_backup("Source")).id, target, user=user)).id}
+            backup = await self._get_backup("Source")
+            return {"UUID": (await manager.restore(backup.id, target, user=user, instant=lazy)).id}
         volume = await self._get_volume("Source")
         source = mds_pb2.VolumeRef(id=volume.id)
         target = TargetVolume(path=path, owner=user, poolset=poolset or volume.poolset)
@@ -191,7 +192,9 @@ class _Request:
         if task.error:
             raise _Refusal(Code.INVALID_STATUS, f"the task has failed: {task.error.what}")
         if _status_of(task) == _META_INSTALLED:
-            await self._manager.runner.redirect(task.id, flatten=True, step="flatten")
+            # An instant restore copies its data without being asked.
+            step = {} if task.instant else {"step": "flatten"}
+            await self._manager.runner.redirect(task.id, flatten=True, **step)
         return {}
 
     async def _list_tasks(self) -> Reply:
@@ -203,7 +206,7 @@ class _Request:
                 "File": task.target.path,
                 "Src": _source_of(task),
                 "FileType": int(task.kind == "restore"),
-                "IsLazy": task.kind == "clone",
+                "IsLazy": task.kind == "clone" or task.instant,
                 "NextStep": _NEXT_STEP.get("flatten" if _status_of(task) == _META_INSTALLED else task.step, _END_STEP),
                 "Time": task.created_ms * 1000,
                 "TaskStatus": _status_of(task),
@@ -235,7 +238,7 @@ class _Request:
         return {}
 
     async def _needs_source(self, task: Task) -> bool:
-        if _status_of(task) == _META_INSTALLED:
+        if _status_of(task) == _META_INSTALLED and not task.instant:
             with suppress(errors.NotFound):
                 volume = await self._manager.context.get_volume(mds_pb2.VolumeRef(id=task.volume_id))
                 return volume.dependent and not volume.deleted_ms
@@ -314,6 +317,8 @@ def _source_of(task: Task) -> str:
 
 
 def _status_of(task: Task) -> int:
+    if task.instant and task.volume_id and not (task.flatten or task.error):
+        return _META_INSTALLED
     if not task.ended:
         return _RECOVERING if task.target.replaces else _CLONING
     if task.error:

@@ -71,6 +71,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         parents: The backups from which any attempt of this backup has taken packs.
         has_index: Whether the backup may have written its index.
         partial: Whether the restore writes zeros for lost data instead of failing.
+        without_index: Whether the backup's index was already lost when `partial` was requested, so that this covers it.
         instant: Whether the restore creates a usable volume first, and copies the data afterwards.
         volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
         restored_ms: When the cluster's metadata had last been restored as the task began.
@@ -93,6 +94,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     parents: tuple[str, ...] = ()
     has_index: bool = False
     partial: bool = False
+    without_index: bool = False
     instant: bool = False
     flatten: bool = False
     volume_id: int = 0

@@ -4,24 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from curve_csi.block import volume_id
 from curve_csi.block.backend import BlockBackend
 from curve_csi.block.snapshots.sources import VolumeSources
 from curve_csi.proto import csi_pb2 as csi
+from curve_csi.recovery.kube_objects import KubeObjects
+from curve_csi.recovery.restore_events import RestoreEvents
 from curve_csi.snapshots.handles import BACKUP_BY_UUID
+from curve_kube.client import Manifest
 from curve_storage.block.client.restore_writer import RestoreWriter
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Cancelled, Corruption, CurveError, FailedPrecondition, InUse, PermissionDenied
-from curve_storage.proto import mds_pb2
+from curve_storage.errors import Cancelled, Corruption, CurveError, FailedPrecondition, Fenced, InUse, PermissionDenied
+from curve_storage.mds.api import restore_service
+from curve_storage.mds.volumes.instant_restores import SILENCE_SECONDS
+from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone import instant_restore
-from curve_storage.snapshotclone.format import PIECE_BYTES
+from curve_storage.snapshotclone.backup_reader import BackupReader, PageCache
+from curve_storage.snapshotclone.format import PIECE_BYTES, Page, Piece
 from curve_storage.snapshotclone.service import BackupsService
 from curve_storage.snapshotclone.tasks import TargetVolume, Task
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
@@ -239,8 +248,201 @@ async def test_restore_continues_after_the_metadata_and_its_task_are_lost(admin:
     await admin.expect({"/new@done": "wbcd"})
 
 
+@simulated
+async def test_repeated_first_step_finds_its_volume_in_the_trash(admin: Administrator) -> None:
+    service, _, task = await paused_restore(admin)
+    await admin.call(admin.mds.namespace.DeleteVolume, mds_pb2.DeleteVolumeRequest(volume=NEW))
+    # This is what the next instance finds if the service crashes before it has recorded the volume.
+    await service.runner.redirect(task.id, step="create", volume_id=0)
+    service.store.away = False
+    assert (await service.finish(task.id)).volume_id == task.volume_id
+    assert not any(each.name == "new" or each.pending_restore for each in admin.tables.entries.values())
+
+
+async def lose_index(is_deleted: bool, admin: Administrator) -> None:
+    service, backup, task = await paused_restore(admin)
+    await admin.write("/new", "w...")
+    await service.runner.redirect(task.id, partial=True)
+    service.store.objects[f"index/{backup}"] = bytes(100)
+    if is_deleted:
+        del service.store.objects[f"index/{backup}"]
+    service.store.away = False
+    await asyncio.sleep(60)
+    # The loss that was accepted earlier was not that of the whole backup.
+    assert f"{backup} /new --partial" in (await describe(admin)).restore.problem
+    assert (await begin(service, backup, allow_loss=True)).id == task.id
+    assert f"/store/index/{backup}" in (await service.finish(task.id)).problems[0]
+    await admin.snapshot("/new@saved")
+    await admin.expect({"/new@saved": "w..."})
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_volume_keeps_its_writes_if_the_whole_backup_is_lost(is_deleted: bool) -> None:
+    run_scenario(partial(lose_index, is_deleted))
+
+
+@simulated
+async def test_volume_that_cannot_be_written_holds_up_no_reads_of_another(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "abcd")
+    backup, fill = await service.back_up("/v"), RestoreWriter._fill
+
+    async def fill_unless_full(writer: RestoreWriter, *arguments: Any) -> None:
+        await (asyncio.Event().wait() if writer.where == f"volume {stuck.volume_id}" else fill(writer, *arguments))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        patch.setattr(RestoreWriter, "_fill", fill_unless_full)
+        stuck, _ = await begin(service, backup, "/stuck"), await begin(service, backup)
+        await asyncio.sleep(1)
+        reads = [service.manager.fetch(stuck.id, 2 * number * PIECE_BYTES, BLOCK_SIZE) for number in range(100)]
+        assert all(await asyncio.gather(*reads))
+        await asyncio.wait_for(admin.expect({"/new": "abcd"}), 5)
+
+
+@simulated
+async def test_no_piece_is_downloaded_twice(admin: Administrator) -> None:
+    service, downloads, read = await BackupService.start(admin), [], BackupReader.read_pieces
+    await admin.create("/v", "abcd")
+    backup, may_copy = await service.back_up("/v"), asyncio.Event()
+
+    async def count(reader: BackupReader, page: Page, pieces: list[Piece]) -> object:
+        downloads.extend(each.number for each in pieces)
+        return await read(reader, page, pieces)
+
+    async def advance_later(*_: object) -> None:
+        await may_copy.wait()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BackupReader, "read_pieces", count)
+        patch.setattr(instant_restore.Restorer, "_advance_to", advance_later)
+        task = await begin(service, backup)
+        await admin.until("the copy has begun", lambda: downloads)
+        for _ in range(2):
+            assert await service.manager.fetch(task.id, CHUNK_SIZE, BLOCK_SIZE) == ""
+        may_copy.set()
+        await service.finish(task.id)
+    assert sorted(downloads) == sorted(set(downloads))
+    await admin.expect({"/new": "abcd"})
+
+
+@simulated
+async def test_background_copy_gives_way_also_when_downloads_are_slow(admin: Administrator) -> None:
+    service, copied = await BackupService.start(admin), []
+    await admin.create("/v", "abcd")
+    backup = await service.back_up("/v")
+
+    async def restore_slowly(_: object, numbers: list[int], *, is_background: bool = False) -> dict[int, Corruption]:
+        await asyncio.sleep(1.9)
+        copied.append(is_background)
+        return {}
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(instant_restore.Restorer, "_restore", restore_slowly)
+        task = await begin(service, backup)
+        await admin.until("the copy has begun", lambda: copied)
+        for number in range(12):
+            assert await service.manager.fetch(task.id, GiB + 2 * number * PIECE_BYTES, BLOCK_SIZE) == ""
+    assert 3 <= sum(copied) <= 5
+
+
+@simulated
+async def test_restores_share_one_limit_on_the_pages_in_memory(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "abcd")
+    backup, pages = await service.back_up("/v"), PageCache(1)
+    service.manager.context.pages = pages
+    for task in [await begin(service, backup, path) for path in ("/new", "/other")]:
+        await service.finish(task.id)
+    assert len(pages._pieces) == 1
+    await admin.expect({"/new": "abcd", "/other": "abcd"})
+
+
+@simulated
+async def test_node_can_fetch_only_for_its_own_volume(admin: Administrator) -> None:
+    _, _, task = await paused_restore(admin)
+    await admin.call(admin.mds.namespace.AttachVolume, mds_pb2.AttachVolumeRequest(volume=NEW, node="owner"))
+    request = backups_pb2.FetchRequest(volume_id=task.volume_id, length=BLOCK_SIZE)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(restore_service, "calling_node", lambda: "owner")
+        assert (await admin.mds.restores.Fetch(request)).waiting_for
+        patch.setattr(restore_service, "calling_node", lambda: "intruder")
+        with pytest.raises(Fenced):
+            await admin.mds.restores.Fetch(request)
+
+
+@simulated
+async def test_lazy_clone_of_a_backup_is_usable_at_once(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "abcd")
+    backup = await service.back_up("/v")
+
+    async def get_status() -> tuple[int, bool, int]:
+        (row,) = (await service.rest("root", "GetCloneTasks", UUID=task))["TaskInfos"]
+        return (
+            row["TaskStatus"],
+            row["IsLazy"],
+            (await service.rest("root", "GetCloneRefStatus", Source=backup))["RefStatus"],
+        )
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        task = (await service.rest("root", "Clone", Source=backup, Destination="/new", Lazy="true"))["UUID"]
+        await admin.write("/new", "w...")
+        await admin.expect({"/new": "wbcd"})
+        assert await get_status() == (7, True, 1)
+        assert (await service.rest("root", "DeleteSnapshot", UUID=backup))["Code"] == "-16"
+        assert (await service.rest("root", "CleanCloneTask", UUID=task))["Code"] == "-17"
+    assert (await service.rest("root", "Flatten", UUID=task))["Code"] == "0"
+    await service.finish(task)
+    assert await get_status() == (0, True, 0)
+    await service.delete(backup)
+    await admin.expect({"/new": "wbcd"})
+
+
+@pytest.mark.slow
+@simulated
+async def test_claim_gets_events_for_progress_stall_and_end(admin: Administrator) -> None:
+    service, _, task = await paused_restore(admin)
+    cluster_id, events = await service.manager.context.get_cluster_id(), []
+    claim = {"namespace": "shop", "name": "data", "uid": "1"}
+    source = {"driver": "driver", "volumeHandle": str(volume_id.create(cluster_id, "default", task.volume_id))}
+
+    async def items(_: str) -> list[Manifest]:
+        return [{"spec": {"csi": source, "claimRef": claim}, "status": {"phase": "Bound"}}]
+
+    async def create(path: str, event: Manifest) -> None:
+        assert path == "/api/v1/namespaces/shop/events"
+        assert event["involvedObject"] == {"apiVersion": "v1", "kind": "PersistentVolumeClaim", **claim}
+        events.append(f"{event['type']} {event['reason']}: {event['message']}")
+
+    objects = KubeObjects(SimpleNamespace(items=items, create=create), {"block": "driver"}, admin.connection.clock)
+    reporter = RestoreEvents(admin.connection, objects, "driver")
+
+    async def expect_after(seconds: float, pattern: str) -> None:
+        await asyncio.sleep(seconds)
+        await reporter.reconcile()
+        assert re.match(pattern, events.pop()) and not events
+
+    await expect_after(10, "Warning CurveRestoreStalled: .* the store does not serve")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        await service.runner.redirect(task.id, done_bytes=task.total_bytes // 2)
+        await expect_after(SILENCE_SECONDS + 5, "Normal CurveRestoring: .* 50% ")
+    await service.runner.redirect(task.id, step="ended")
+    await expect_after(SILENCE_SECONDS + 5, "Warning CurveRestoreStalled: .* service is not working")
+    service.store.away = False
+    await service.manager.resume_restores()
+    await expect_after(10, "Normal CurveRestored")
+    await reporter.reconcile()
+    assert not events
+
+
 async def crash_all_chunkservers(admin: Administrator) -> None:
     """Cut the power after a checkpoint, so that the replay of the log does not rebuild the copysets' tables."""
+    await admin.until(
+        "all chunkservers run", lambda: all(each.process.alive and each.server for each in admin.world.chunkservers)
+    )
     for each in admin.world.chunkservers:
         for copyset in each.server.copysets.by_group.values():
             each.process.loop.call_soon(each.process.loop.create_task, copyset.checkpoint())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
@@ -22,7 +22,7 @@ from curve_storage.cli.progress import progress_bar
 from curve_storage.client.backups import BackupClient, to_exception
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.errors import AlreadyExists, Cancelled, Corruption, InvalidArgument, Unavailable
+from curve_storage.errors import AlreadyExists, Cancelled, Corruption, InvalidArgument, NotFound, Unavailable
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.protocol.model import MAX_INT64
 from curve_storage.fs.snapshots import catalog
@@ -269,7 +269,10 @@ def restore(
 
     async def work() -> None:
         async with _connect(config) as client:
-            found = await client.rpc.Get(pb.BackupRef(backup=backup))
+            found = pb.Backup(id=backup)
+            # An instant restore whose backup has vanished can still be told to accept the loss.
+            with suppress(NotFound) if partial else nullcontext():
+                found = await client.rpc.Get(pb.BackupRef(backup=backup))
             target.owner = found.owner
             recent = await client.rpc.ListTasks(mds_pb2.Empty())
             finished = {each.id for each in recent.tasks if each.state == pb.STATE_DONE}

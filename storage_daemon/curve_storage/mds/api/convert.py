@@ -26,6 +26,7 @@ from curve_storage.mds.view.builder import RETIRED, find_suspect_copysets
 from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, OnlineState, ReplicaReport, ServerReport
 from curve_storage.mds.volumes.attachment import attached_by
+from curve_storage.mds.volumes.instant_restores import get_progress
 from curve_storage.mds.volumes.node_liveness import NodeHoldings
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.proto import mds_pb2 as pb
@@ -81,7 +82,7 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
 def _volume_restore(context: MdsContext, entry: EntryRecord) -> pb.VolumeRestore | None:
     if (restore := entry.pending_restore) is None:
         return None
-    percent, problem = context.restore_progress.get(entry.id, (0, ""))
+    percent, problem = get_progress(context, entry.id)
     return pb.VolumeRestore(task=restore.task, backup=restore.backup, percent=percent, problem=problem)
 
 

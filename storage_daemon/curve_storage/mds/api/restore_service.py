@@ -40,7 +40,8 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
 
     async def Begin(self, request: pb.BeginRestoreRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
         term, volume = await self._confirmed_term(context), request.volume
-        entry = await term.run(
+        # The volume of a repeated request may have been renamed, expanded or deleted since.
+        entry = term.instant_restores.find_by_task(request.task) or await term.run(
             term.namespace.create_volume(
                 volume.path,
                 volume.size,

@@ -15,6 +15,18 @@ from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
 from curve_storage.mds.volumes.segments import Segments
 from curve_storage.units import SEGMENT_SIZE
 
+SILENCE_SECONDS = 90.0
+"""A restore counts as waiting if the service has not reported on it for this long. It does so three times as often."""
+
+
+def get_progress(context: MdsContext, volume: int) -> tuple[int, str]:
+    """Return the percentage that an unfinished restore has copied, and why it is waiting, if it is."""
+    now = context.clock.monotonic()
+    percent, problem, reported_at = context.restore_progress.setdefault(volume, (0, "", now))
+    if now - reported_at > SILENCE_SECONDS:
+        problem = "the snapshotclone service is not working on the restore. Check that it runs, and see its log"
+    return percent, problem
+
 
 class InstantRestores:
     """The unfinished instant restores. They continue in the trash, so that a volume can still be recovered."""
@@ -27,6 +39,12 @@ class InstantRestores:
     def select(self) -> list[EntryRecord]:
         """Return the volumes that are being restored."""
         return [each for each in self._tables.entries.values() if each.pending_restore and each.status != DELETING]
+
+    def find_by_task(self, task: str) -> EntryRecord | None:
+        """Return the volume that a task is restoring, or None."""
+        return next(
+            (each for each in self.select() if each.pending_restore and each.pending_restore.task == task), None
+        )
 
     def find(self, volume: int) -> EntryRecord:
         """Return a volume, which may be in the trash. Raise NotFound if it has been purged."""
@@ -55,7 +73,7 @@ class InstantRestores:
         context = self._context
         if (entry := self.find(volume)).pending_restore is None:
             return entry
-        context.restore_progress[volume] = percent, problem
+        context.restore_progress[volume] = percent, problem, context.clock.monotonic()
         if finished:
             async with context.locks.hold(volume):
                 await context.state.commit(entry := replace(self.find(volume), pending_restore=None))
