@@ -143,6 +143,7 @@ class Restorer:
 
     def __init__(self, run: TaskRun) -> None:
         self.damage: TaskError | None = None
+        self._damaged_piece = -1
         self._run = run
         self._context = run.context
         self._writer = RestoreWriter(run.context.cluster, run.task.volume_id, IO_TIMEOUT_SECONDS)
@@ -350,7 +351,10 @@ class Restorer:
                 await self._run.save()
             losses = {}
         if losses:
-            self.damage = TaskError.of(self._loss_error(next(iter(losses.values()))))
+            self._damaged_piece = min(losses)
+            self.damage = TaskError.of(self._loss_error(losses[self._damaged_piece]))
+        elif self._damaged_piece in numbers:
+            self.damage = None
         for run in _runs([number for number in numbers if number not in losses]):
             parts = [each if isinstance(each := contents.get(number), bytes) else b"" for number in run]
             data = b"".join(each.ljust(PIECE_BYTES, b"\0") for each in parts) if any(parts) else b""

@@ -211,6 +211,27 @@ async def test_damage_fails_only_its_own_range_until_the_loss_is_accepted(admin:
 
 
 @simulated
+async def test_damage_is_reported_at_once_and_until_it_is_repaired(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "abcd")
+    backup, objects = await service.back_up("/v"), service.store.objects
+    intact = {name: objects[name] for name in service.names("pack")}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        await begin(service, backup)
+        objects |= {name: bytes(len(data)) for name, data in intact.items()}
+        volume = await admin.open("/new")
+        with pytest.raises(Corruption):
+            await volume.read(0, BLOCK_SIZE)
+        await asyncio.sleep(instant_restore.REPORT_SECONDS + 1)
+        assert "damaged" in (await describe(admin)).restore.problem
+        objects |= intact
+        assert bytes(await volume.read(0, BLOCK_SIZE)) == b"a" * BLOCK_SIZE
+        await asyncio.sleep(instant_restore.REPORT_SECONDS + 1)
+        assert not (await describe(admin)).restore.problem
+
+
+@simulated
 async def test_restore_continues_in_the_trash_and_ends_with_a_purge(admin: Administrator) -> None:
     service, backup, task = await paused_restore(admin)
     await admin.call(admin.mds.namespace.DeleteVolume, mds_pb2.DeleteVolumeRequest(volume=NEW))

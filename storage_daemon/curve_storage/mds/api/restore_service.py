@@ -41,8 +41,10 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
     async def Begin(self, request: pb.BeginRestoreRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
         term, volume = await self._confirmed_term(context), request.volume
         # The volume of a repeated request may have been renamed, expanded or deleted since.
-        entry = term.instant_restores.find_by_task(request.task) or await term.run(
-            term.namespace.create_volume(
+        if (earlier := term.instant_restores.find_by_task(request.task)) is not None:
+            entry = earlier
+        else:
+            creation = term.namespace.create_volume(
                 volume.path,
                 volume.size,
                 owner=volume.owner,
@@ -53,7 +55,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
                 create_parents=True,
                 restore=PendingRestore(request.task, request.backup, request.segments),
             )
-        )
+            entry = await term.run(creation)
         await record_facts(term, [entry.id], context)
         return mds_pb2.VolumeReply(volume=convert.volume(term.context, term.sessions, entry))
 
