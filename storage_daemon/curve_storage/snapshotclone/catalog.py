@@ -141,7 +141,7 @@ class Catalog:
         }
 
     async def _read_stored(self, ids: list[str], wanted: Filter, limit: int = sys.maxsize) -> Stored:
-        """Read in the order of the IDs until `limit` backups are found."""
+        """Return the descriptions of up to about `limit` wanted backups, reading them in the order of their IDs."""
         repository, known = self._context.repository, self._context.repository.known
         heapq.heapify(ids)
         found: Stored = {}

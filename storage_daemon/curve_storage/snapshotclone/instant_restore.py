@@ -50,7 +50,7 @@ _POLL_SECONDS = 0.25
 _FETCHES_PER_VOLUME = 8
 """How many of the service's downloads for waiting reads one volume may occupy."""
 _FRESH_SECONDS = 1.0
-"""A request for a piece that was restored this recently comes from a read that was refused before that."""
+"""A piece that was restored this recently is not downloaded again, because the read probably failed before that."""
 _MAX_REMEMBERED_PIECES = 4096
 _PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
 _PIECES_PER_PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES

@@ -16,7 +16,7 @@ def without_traceback(error: CurveError) -> CurveError:
 
 
 class KnownBackups:
-    """The backups that have an index. Each is unread, has a description, or was refused.
+    """A cache of the backups that have an index. Each is unread, has a description, or is known to be unreadable.
 
     Attributes:
         by_series: The IDs of the backups in each series.
@@ -74,7 +74,7 @@ class KnownBackups:
             self.refusals[backup_id] = without_traceback(error)
 
     def invalidate(self, backup_id: str) -> None:
-        """Make a known backup unread."""
+        """Drop what is cached about a backup's index, so that it is read again."""
         if backup_id in self:
             self._unread.add(backup_id)
             self.refusals.pop(backup_id, None)

@@ -153,7 +153,7 @@ class TaskRunner:
         return self.get(task.id)
 
     async def _make_room(self) -> bool:
-        """Forget the oldest task whose result the store shows too, and return whether there was one.
+        """Remove the record of the oldest successful backup or deletion, and return whether there was one.
 
         `expire` deletes any snapshot that such a task has left.
         """

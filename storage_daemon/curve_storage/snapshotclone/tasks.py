@@ -71,7 +71,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         parents: The backups from which any attempt of this backup has taken packs.
         has_index: Whether the backup may have written its index.
         partial: Whether the restore writes zeros for lost data instead of failing.
-        without_index: Whether the backup's index was already lost when `partial` was requested, so that this covers it.
+        without_index: Whether the user has accepted the loss of the whole backup, by requesting `partial` after it.
         instant: Whether the restore creates a usable volume first, and copies the data afterwards.
         volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
         restored_ms: When the cluster's metadata had last been restored as the task began.

@@ -1,4 +1,4 @@
-"""Decide when the snapshots expire that a schedule created and that no schedule manages.
+"""Decide when abandoned snapshots expire, which a schedule has created but none manages.
 
 A snapshot is abandoned if its VolumeSnapshot was deleted, as with its namespace, or if both its schedule and its PVC
 are gone. The state is kept on the VolumeSnapshotContent, which outlives the namespace and which tenants cannot change.
@@ -79,7 +79,7 @@ class SweepPlan:
 
 
 def parse_content(item: Mapping[str, Any]) -> Content | None:
-    """Summarize a VolumeSnapshotContent, or return None if it is being deleted or no schedule has caused it."""
+    """Summarize a VolumeSnapshotContent, or return None if it is being deleted or no schedule has requested it."""
     metadata, spec = item["metadata"], item["spec"]
     reference, annotations = spec["volumeSnapshotRef"], metadata.get("annotations") or {}
     match = _SCHEDULED_NAME.fullmatch(reference.get("name", ""))
@@ -140,7 +140,7 @@ def _is_abandoned(observed: Observed, content: Content) -> bool:
 
 
 def _count_days(recorded: str, ages: Ages) -> tuple[int, str]:
-    """Return the parts of the next value of `ANNOTATION_ABANDONED`."""
+    """Return the days for which a snapshot has been abandoned, and when they were last counted."""
     days, _, time = recorded.partition("/")
     if not _DAYS.fullmatch(days) or ages.is_future(time):
         return 0, timestamp(ages.now)

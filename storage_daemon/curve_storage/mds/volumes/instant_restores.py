@@ -16,7 +16,7 @@ from curve_storage.mds.volumes.segments import Segments
 from curve_storage.units import SEGMENT_SIZE
 
 SILENCE_SECONDS = 90.0
-"""A restore counts as waiting if the service has not reported on it for this long. It does so three times as often."""
+"""A restore counts as waiting if the service has not reported on it for this long, which is three missed reports."""
 
 
 def get_progress(context: MdsContext, volume: int) -> tuple[int, str]:
