@@ -35,6 +35,8 @@ IO_TIMEOUT_SECONDS = 60.0
 SAVE_INTERVAL_SECONDS = 1.0
 MAX_UPLOADS = 4
 """The number of backups that may buffer packs in memory at a time. Each frees its slot after every checkpoint."""
+FAILING_TURN_SECONDS = 60.0
+"""How long a backup may repeat one request in its slot while other backups wait for a slot."""
 MAX_LISTED_PROBLEMS = 500
 MAX_FETCHES = 16
 """The number of concurrent downloads for reads that wait for an instant restore. They ignore the rate limit."""
@@ -128,7 +130,7 @@ class TaskRun:
         """Serves reads while an instant restore is copying. See `Restorer.fetch`."""
         self.lost_uploads = 0
         self.transfer_state = TransferState(is_urgent=task.kind in ("restore", "copy", "clone"))
-        self._leave_turn: Callable[[], bool] = lambda: True
+        self._leave_turn: Callable[[], bool] | None = None
         self._saved_at = context.clock.monotonic()
 
     async def save(self, **changes: Any) -> None:
@@ -151,8 +153,12 @@ class TaskRun:
             self.task = replace(self.task, problems=problems, problem_count=self.task.problem_count + 1)
 
     async def with_retries(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
-        """Repeat a request to the backup store while its error is retryable, so that the step keeps its work."""
-        backoff = Backoff(0.2, 30.0)
+        """Repeat a request to the backup store while its error is retryable, so that the step keeps its work.
+
+        A backup that holds up others raises the error after FAILING_TURN_SECONDS, and continues from its checkpoint.
+        """
+        clock = self.context.clock
+        backoff, turn_ends = Backoff(0.2, 30.0), clock.monotonic() + FAILING_TURN_SECONDS
         while True:
             try:
                 result = await request(*arguments)
@@ -160,7 +166,10 @@ class TaskRun:
                 if not error.retryable:
                     raise
                 self.waiting = TaskError.of(error)
-                self._leave_turn()
+                if self._leave_turn is not None:
+                    self._leave_turn()
+                    if self.context.uploads.queued and clock.monotonic() >= turn_ends:
+                        raise
                 log.warning("a request to the backup store failed; will retry", task=self.task.id, error=str(error))
                 await asyncio.sleep(backoff.next())
             else:
@@ -174,7 +183,7 @@ class TaskRun:
             try:
                 yield
             finally:
-                self._leave_turn = lambda: True
+                self._leave_turn = None
 
     @asynccontextmanager
     async def within_limits(self, size: int) -> AsyncIterator[None]:

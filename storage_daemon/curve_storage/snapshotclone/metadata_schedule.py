@@ -89,7 +89,12 @@ class MetadataSchedule(ScrapeCollector):
         context = self._context
         async with self._lock:
             cluster_id = await context.get_cluster_id()
-            serial = await self.store.next_serial(cluster_id, await self._find_newest(cluster_id))
+            try:
+                serial = await self.store.next_serial(cluster_id, await self._find_newest(cluster_id))
+            except Corruption:
+                # Deleting the forged backup must help without a restart.
+                self.newest = None
+                raise
             created_ms = int(context.clock.wall() * 1000)
             try:
                 with tempfile.TemporaryFile() as file:

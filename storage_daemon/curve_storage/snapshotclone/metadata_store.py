@@ -29,6 +29,7 @@ PREFIX: Final = "metadata-backups"
 PART_BYTES: Final = 8 * MiB
 _MANIFEST_BYTES: Final = 4 * KiB
 _DELETE_BATCH: Final = 500
+_MAX_SERIAL: Final = 10**18 - 1
 _MAX_SERIAL_STEP: Final = 10**9
 """Anybody can add a name to the store, so one that is further ahead must not use up the serial numbers."""
 _OBJECT: Final = re.compile(r"(?P<cluster>[0-9a-f]{16})-(?P<serial>[0-9]{8,18})-[0-9a-f]{8}(?P<part>\.[0-9]+)?")
@@ -101,10 +102,20 @@ class MetadataStore:
 
         It also follows the backups that the keyring cannot read. Those would otherwise not expire, and would count as
         the newest once they can be read again.
+
+        Raises:
+            Corruption: The numbers are used up, which only a forged backup can cause.
         """
         last = newest.serial if newest else 0
         listed = (_serial_of(name) for name in await self._list(cluster_id) if "." not in name)
-        return max([last, *(each for each in listed if each <= last + _MAX_SERIAL_STEP)]) + 1
+        serial = max([last, *(each for each in listed if each <= last + _MAX_SERIAL_STEP)]) + 1
+        if newest and serial > _MAX_SERIAL:
+            raise Corruption(
+                "cannot number the next metadata backup: a forged backup has used up the serial numbers",
+                where=f"{self.where}/{newest.name}",
+                todo="Delete the objects there whose names have a number of 18 digits, and encrypt the backups",
+            )
+        return serial
 
     async def choose(self, cluster_id: str, on_skipped: Callable[[CurveError], None]) -> Manifest:
         """Return a cluster's newest backup with a valid manifest. `cluster_id` may be "" if only one has backups.

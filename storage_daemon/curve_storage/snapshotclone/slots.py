@@ -21,12 +21,16 @@ class Slots:
 
     Work that gets stuck frees its slot by moving to one of the `spare` slots. Work that was stuck before queues for one
     of the `retry` slots instead of a normal one. All three kinds are limited, which bounds the memory.
+
+    Attributes:
+        queued: The number of callers that are waiting for a slot.
     """
 
     def __init__(self, count: int, *, spare: int, retry: int) -> None:
         self._normal = asyncio.Semaphore(count)
         self._retry = asyncio.Semaphore(retry)
         self._spare = spare
+        self.queued = 0
 
     @asynccontextmanager
     async def hold(self, was_stuck: Callable[[], bool]) -> AsyncIterator[Callable[[], bool]]:
@@ -44,15 +48,19 @@ class Slots:
                 self._normal.release()
             return lane is not self._normal
 
-        if not was_stuck():
-            await self._normal.acquire()
-            if was_stuck():
-                self._normal.release()
-            else:
-                lane = self._normal
-        if lane is None:
-            await self._retry.acquire()
-            lane = self._retry
+        self.queued += 1
+        try:
+            if not was_stuck():
+                await self._normal.acquire()
+                if was_stuck():
+                    self._normal.release()
+                else:
+                    lane = self._normal
+            if lane is None:
+                await self._retry.acquire()
+                lane = self._retry
+        finally:
+            self.queued -= 1
         try:
             yield step_aside
         finally:

@@ -86,7 +86,7 @@ def choose_packs_to_retire(index: Index) -> set[bytes]:
 
 
 class Uploader:
-    """One attempt to upload a backup. Its methods retry requests to the store until they succeed or cannot.
+    """One attempt to upload a backup. Its methods repeat requests to the store with `TaskRun.with_retries`.
 
     Args:
         parent: The backup with which to share packs. It may have no pages.

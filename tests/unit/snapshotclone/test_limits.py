@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from curve_storage.encryption import Sealer
-from curve_storage.errors import Overloaded
+from curve_storage.errors import Overloaded, Unavailable
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone import directory_steps, runner
+from curve_storage.snapshotclone import context, directory_steps, format, runner
 from curve_storage.snapshotclone.catalog import Catalog
+from curve_storage.snapshotclone.context import TaskRun
 from curve_storage.snapshotclone.format import BackupHeader
 from curve_storage.snapshotclone.runner import TaskRunner
 from curve_storage.snapshotclone.tasks import ENDED, Kind, Task, TaskError
@@ -71,3 +74,37 @@ async def test_backup_with_a_missing_key_is_read_once_until_the_keyring_or_the_o
     await plain.repository.write_index(index)
     await service.repository.read_index(backup.id)
     assert await state() == pb.STATE_DONE
+
+
+@pytest.mark.parametrize(("failing", "had_error"), [(1, True), (7, False)])
+async def test_backups_that_keep_failing_hold_up_no_other(
+    failing: int, had_error: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(context, "FAILING_TURN_SECONDS", 0.05, raising=False)
+    monkeypatch.setattr(context, "Backoff", lambda *_: SimpleNamespace(next=lambda: 0.02))
+    service, volumes = Service(), [Volume(number) for number in range(failing + 1)]
+    runs = [service.begin(volume) for volume in volumes]
+    refused, write_pack = {format.series_of(run.task.id) for run in runs[:-1]}, service.repository.write_pack
+
+    async def write_unless_refused(series: str, *arguments: bytes) -> None:
+        if series in refused:
+            raise Unavailable("the store cannot be used: InternalError")
+        await write_pack(series, *arguments)
+
+    async def finish(run: TaskRun) -> BackupHeader:
+        run.waiting = TaskError.of(Unavailable("the MDS has no leader")) if had_error else None
+        while True:
+            try:
+                return await service.finish(run)
+            except Unavailable as error:
+                run.waiting = TaskError.of(error)
+
+    monkeypatch.setattr(service.repository, "write_pack", write_unless_refused)
+    for volume in volumes:
+        volume.fill(0)
+    workers = [asyncio.create_task(finish(run)) for run in runs]
+    is_finished = (await asyncio.wait(workers[-1:], timeout=20))[0]
+    refused.clear()
+    for volume, backup in zip(volumes, await asyncio.gather(*workers), strict=True):
+        assert await service.restores_to(backup, volume.pieces())
+    assert is_finished

@@ -201,3 +201,21 @@ async def test_lasting_failure_is_reported_until_a_backup_succeeds(monkeypatch: 
     assert max(await site.run(12, monkeypatch)) < 400 and "full" in str(site.schedule.error)
     bucket.full = False
     assert await site.run(1, monkeypatch) == [HOUR] and site.schedule.error is None
+
+
+@pytest.mark.parametrize("left", [0, 1])
+async def test_plain_manifest_that_uses_up_the_serial_numbers_is_named_and_can_be_deleted(left: int) -> None:
+    bucket = MemoryBucket()
+    site = Site(bucket, sealer=Sealer())
+    await site.back_up()
+    await site.store.upload(io.BytesIO(b"forged"), "own", 10**18 - 1 - left, 0)
+    for _ in range(left):
+        await site.back_up()
+    before = set(bucket.objects)
+    with pytest.raises(Corruption, match="serial number") as raised:
+        await site.back_up()
+    assert bucket.objects.keys() == before and raised.value.where.rpartition("/")[2] in before
+    for name in bucket.names("-9999999999"):
+        del bucket.objects[name]
+    await site.back_up()
+    assert await site.restore() == site.snapshot
