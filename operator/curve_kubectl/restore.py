@@ -125,12 +125,16 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
     """Find each restore's StorageClass and whether its PVC exists. `drivers` tells whether each driver is `shared`."""
     classes = {each["metadata"]["name"]: each for each in kubectl.get("storageclasses")}
     claims = {namespace: _list_claims(user) for namespace, user in _clients(kubectl, restores).items()}
+    earlier: dict[str, ClaimBackup] = {}
     for each in restores:
-        claim = claims[each.namespace].get(each.backup.name)
-        if claim and claim["status"].get("phase") != "Bound":
+        if claim := claims[each.namespace].get(each.backup.name):
             # A schedule may have made a later backup since an interrupted command created the PVC.
             sources = {claim_backups.source_name(backup, each.namespace): backup for backup in each.history}
-            each.backup = sources.get(_source_of(claim), each.backup)
+            source = sources.get(_source_of(claim), each.backup)
+            if source != each.backup and not source.shared:
+                earlier[each.namespace] = source
+            if claim["status"].get("phase") != "Bound":
+                each.backup = source
         name = request.classes.get(each.backup.storage_class, each.backup.storage_class)
         each.storage_class = classes.get(name, {})
         if claim and "deletionTimestamp" in claim["metadata"]:
@@ -145,6 +149,15 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
             )
         elif claim:
             each.result = "restored" if claim["status"].get("phase") == "Bound" else "pending"
+    unfinished = {each.namespace for each in restores if each.result == "planned" and not each.backup.shared}
+    _warn(
+        [
+            f"an earlier command has restored {source}, and this one uses later backups, so a replica can be ahead "
+            f"of its source. For the same instant, use --at {format_time(source.taken)}"
+            for namespace, source in earlier.items()
+            if namespace in unfinished
+        ]
+    )
 
 
 def _clients(kubectl: Kubectl, restores: Sequence[Restore]) -> dict[str, Kubectl]:

@@ -78,6 +78,7 @@ def test_each_claim_is_restored_from_its_latest_complete_backup(capsys: pytest.C
             "volume, use --at 1970-01-01T00:00:01Z",
         ),
         ([backup("a/db", 1), backup("a/log", 1), backup("a/log", 2)], ["a-db1", "a-log2"], "--at 1970-01-01T00:00:01Z"),
+        ([backup("a/db", 1), backup("a/log", 1, created_ms=1501)], ["a-db1", "a-log1"], "different instants"),
         ([backup("a/payroll", 1, uid="former"), backup("a/db", 2)], ["a-db2"], "leaving out a/payroll"),
         ([backup("a/db", 1), backup("a/db", 2**35)], ["a-db1"], "dated in the future"),
         ([backup("a/db", 1), backup("a/db", 2, name="", state=pb.STATE_FAILED)], ["a-db1"], "a-db2 is unreadable"),
@@ -155,3 +156,13 @@ def test_invalid_backup_affects_only_itself(old: str, new: str, capsys: pytest.C
 )
 def test_drivers_are_taken_from_the_installation(arguments: list[str], drivers: dict[str, bool]) -> None:
     assert restore.find_drivers([{"spec": {"containers": [{"args": arguments}, {}]}}]) == drivers
+
+
+@pytest.mark.parametrize("phase", ["Pending", "Bound"])
+def test_repeated_command_warns_before_it_mixes_two_runs(phase: str, monkeypatch: Any, capsys: Any) -> None:
+    rows = [backup(claim, second) for second in (1, 2) for claim in ("a/db", "a/log")]
+    monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": built(rows[0])[-1] | {"status": {"phase": phase}}})
+    kubectl: Any = SimpleNamespace(options=(), get=lambda _: [{"metadata": {"name": "fast"}, "provisioner": "block"}])
+    for time, is_mixed in ((None, True), (at(1), False)):
+        restore.run(kubectl, lambda *_: rows, {"block": False}, restore.Request("a", "copy", at=time), 0, dry_run=True)
+        assert ("--at 1970-01-01T00:00:01Z" in capsys.readouterr().err) == is_mixed
