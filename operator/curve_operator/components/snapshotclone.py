@@ -31,6 +31,7 @@ RPC_PORT = 5556
 REQUESTS = {"requests": {"cpu": "50m", "memory": "192Mi"}}
 _REQUESTS_WITHOUT_BACKUPS = {"requests": {"cpu": "50m", "memory": "88Mi"}}
 _FILE = f"{NAME}.yaml"
+_CONFIG_HASH = f"{names.GROUP}/config-hash"
 
 
 def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
@@ -116,6 +117,21 @@ def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[s
     return []
 
 
+def is_reconfiguring(context: PlanContext) -> bool:
+    """Return whether a pod may still run with a previous configuration, and so with another backup target."""
+    if (live := context.workload(_name(context.settings))) is None:
+        return False
+    annotations = live["spec"]["template"]["metadata"].get("annotations") or {}
+    return annotations.get(_CONFIG_HASH) != _hash_configuration(context) or is_restarting(live)
+
+
+def _hash_configuration(context: PlanContext) -> str:
+    settings = context.settings
+    # As for the MDS, a recreated etcd restarts the pods, but a change of its members does not.
+    config = _configuration(settings, settings.snapshotclone, list(settings.etcd.external)) + context.membership.origin
+    return names.short_hash(config, 16)
+
+
 def _plan_replacement(context: PlanContext, plan: Plan) -> None:
     """Remove the evicted pods of failed nodes, which a StatefulSet would wait for. The election fences them.
 
@@ -137,8 +153,6 @@ def _ports(desired: SnapshotCloneSettings) -> dict[str, int]:
 
 def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
     settings, name = context.settings, _name(context.settings)
-    # As for the MDS, a recreated etcd restarts the pods, but a change of its members does not.
-    config = _configuration(settings, desired, list(settings.etcd.external)) + context.membership.origin
     labels = names.labels(settings.name, NAME)
     return manifests.render(
         settings,
@@ -146,7 +160,7 @@ def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
         component=NAME,
         name=name,
         labels=labels,
-        pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
+        pod_annotations={_CONFIG_HASH: _hash_configuration(context)},
         domain=f"{name}.{settings.namespace}.svc",
         replicas=desired.count,
         image=settings.image,

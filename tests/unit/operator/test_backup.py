@@ -44,6 +44,17 @@ def test_status_follows_the_service_and_remembers_the_last_backup(world: Any) ->
     assert report(world, NO_BACKUP_VIEW)[0] == ("Healthy", "Unknown", NOON)
 
 
+def test_backup_in_the_previous_bucket_does_not_make_the_condition_true(world: Any) -> None:
+    world.resource["spec"]["backup"] = {"s3": {"bucket": "old"}}
+    world.settle()
+    world.resource["spec"]["backup"] = {"s3": {"bucket": "new"}}
+    for _ in range(2):
+        assert report(world, BackupView(last=NOON))[0][1] == "Unknown"
+        world.step()
+    world.settle()
+    assert report(world, BackupView(last=NOON))[0][1] == "True"
+
+
 async def test_reply_of_the_service_becomes_the_view(monkeypatch: pytest.MonkeyPatch) -> None:
     failure = backups_pb2.Error(code="unavailable", what="full")
     replies = [backups_pb2.BackupStatus(metadata_ms=1767268800500, metadata_error=failure), backups_pb2.BackupStatus()]

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
+import pytest
+
+from curve_operator.controllers.cluster import observe
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.model.actions import Delete
 from curve_storage.config import load
+from curve_storage.errors import Unavailable
+from curve_storage.proto.backups_pb2 import LocateReply
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 
 NAME = "demo-snapshotclone"
@@ -50,21 +57,21 @@ def test_condition_is_not_true_until_the_pods_have_the_new_bucket(world: Any) ->
 
 
 def test_one_ready_pod_of_two_makes_the_condition_true_only_with_the_new_bucket(world: Any, tmp_path: Path) -> None:
-    def observe(**status: Any) -> tuple[str, str]:
+    def report(**status: Any) -> tuple[str, str]:
         world.objects["StatefulSet", NAME]["status"].update(readyReplicas=1, **status)
         world.step()
         assert "1/2" in condition(world).message
         return condition(world).status, world.status().health
 
     start(world, tmp_path, snapShotClone={"count": 2})
-    assert observe() == ("True", "Degraded")
+    assert report() == ("True", "Degraded")
     world.resource["spec"]["backup"] = {"s3": S3}
-    assert observe()[0] == "Unknown", "the StatefulSet has the previous template"
+    assert report()[0] == "Unknown", "the StatefulSet has the previous template"
     generation = world.objects["StatefulSet", NAME]["metadata"]["generation"]
-    assert observe(observedGeneration=generation, updateRevision="new", updatedReplicas=1)[0] == "Unknown"
+    assert report(observedGeneration=generation, updateRevision="new", updatedReplicas=1)[0] == "Unknown"
     world.settle()
     assert condition(world).status == "True"
-    assert observe() == ("True", "Degraded")
+    assert report() == ("True", "Degraded")
 
 
 def test_settings_reach_the_pods(world: Any, tmp_path: Path) -> None:
@@ -111,6 +118,25 @@ def test_evicted_pod_of_a_failed_node_is_removed_so_that_it_is_replaced(world: A
     world.nodes[0] = replace(node, ready=False)
     assert deleted() == [("evicted", True)]
     assert deleted(frozenset({"evicted"})) == deleted(None) == [], "it may still be the active instance"
+
+
+async def test_mds_is_asked_whether_a_stranded_pod_is_in_the_election(
+    world: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.settle()
+    template = world.objects["StatefulSet", NAME]["spec"]["template"]
+    (address,) = (each["value"] for each in template["spec"]["containers"][0]["env"] if "ADVERTISE" in each["name"])
+    metadata = {**template["metadata"], "name": f"{NAME}-0", "deletionTimestamp": "2027-01-01T00:00:00Z"}
+    listed = {"Pod": [{"metadata": metadata, "spec": {"nodeName": "n"}}], "Node": [{"metadata": {"name": "n"}}]}
+    kube: Any = SimpleNamespace(list=AsyncMock(side_effect=lambda _, kind, *__, **___: listed.get(kind, [])))
+    monkeypatch.setattr(observe, "_observe_mds", AsyncMock(return_value=world.observed().mds_view))
+    monkeypatch.setattr(observe.etcd, "fetch_status", AsyncMock())
+    monkeypatch.setattr(observe, "with_dependents", AsyncMock(side_effect=lambda *arguments: arguments[-1]))
+    mds = AsyncMock()
+    elected = LocateReply(addresses=[address.replace("$(CURVE_NAME)", f"{NAME}-0")])
+    mds.cluster.return_value.mds.backup_locator.Locate.side_effect = [elected, LocateReply(), Unavailable("down")]
+    found = [(await observe.observe(kube, mds, world.settings, world.resource)).service_members for _ in range(3)]
+    assert found == [{f"{NAME}-0"}, set(), None]
 
 
 def test_cluster_without_volumes_runs_the_service_under_the_given_account(make_world: Any, tmp_path: Path) -> None:

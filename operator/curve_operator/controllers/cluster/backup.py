@@ -17,8 +17,8 @@ def last_success(settings: ClusterSettings, observed: ObservedCluster) -> str:
     return observed.backups.last or str(observed.status.get("lastBackup") or "")
 
 
-def condition(settings: ClusterSettings, observed: ObservedCluster) -> ConditionUpdate:
-    """Return the BackedUp condition."""
+def condition(settings: ClusterSettings, observed: ObservedCluster, *, is_outdated: bool) -> ConditionUpdate:
+    """Return the BackedUp condition. `is_outdated` means that the service may report on a previous target."""
     if not settings.snapshotclone.location:
         text = "neither data nor metadata is backed up, because the cluster has no backup target: set spec.backup"
         return ConditionUpdate(CONDITION, False, NO_BACKUP_TARGET, text)
@@ -28,6 +28,8 @@ def condition(settings: ClusterSettings, observed: ObservedCluster) -> Condition
         return ConditionUpdate(CONDITION, None, "ServiceUnavailable", f"{view.unknown}; {since}")
     if view.error:
         return ConditionUpdate(CONDITION, False, "BackupFailed", f"the metadata backup failed; {since}: {view.error}")
+    if is_outdated:
+        return ConditionUpdate(CONDITION, None, "Updating", "the snapshotclone service has the previous settings")
     if not view.last:
         return ConditionUpdate(CONDITION, None, "NoBackupYet", "the first backup has not finished yet")
     return ConditionUpdate(CONDITION, True, "Succeeded", since)
