@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import copy
+import tracemalloc
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
-from curve_operator.controllers.snapshot_schedule import abandoned, plan, reconcile
+from curve_operator.controllers.snapshot_schedule import abandoned, plan, reconcile, retention
 from curve_storage.errors import Unavailable
 
+NEVER_EXPIRE = "operator.curve.io/never-expire"
 CONTENT, SNAPSHOT = "VolumeSnapshotContent", "VolumeSnapshot"
 CLASSES = {
     "backup": {reconcile.ANNOTATION_DELETE_EXPIRED: "true"},
@@ -26,7 +29,12 @@ class Kubernetes:
         self.broken = ""
         self.class_name = class_name
         self.schedule = {
-            "metadata": {"name": "daily", "namespace": "shop", "creationTimestamp": "2026-01-01T00:00:00Z"},
+            "metadata": {
+                "name": "daily",
+                "namespace": "shop",
+                "creationTimestamp": "2026-01-01T00:00:00Z",
+                "generation": 1,
+            },
             "spec": {"schedule": "@daily", "volumeSnapshotClassName": class_name, **spec},
         }
         volume = {"metadata": {"name": "pv"}, "spec": {"csi": {"volumeHandle": "h"}}, "status": {"phase": "Bound"}}
@@ -49,7 +57,10 @@ class Kubernetes:
             "deletionPolicy": "Delete" if self.class_name == "local" else "Retain",
         }
         self.objects[SNAPSHOT][name] = snapshot
-        self.objects[CONTENT][name] = {"metadata": {"name": name, "annotations": {}}, "spec": spec}
+        snapshot["metadata"]["creationTimestamp"] = retention.timestamp(self.now)
+        snapshot["status"] = {"readyToUse": True}
+        status = {"readyToUse": True, "snapshotHandle": f"backup.{name}"}
+        self.objects[CONTENT][name] = {"metadata": {"name": name, "annotations": {}}, "spec": spec, "status": status}
         self.data.add(name)
         return name
 
@@ -66,20 +77,34 @@ class Kubernetes:
             self.now += timedelta(hours=12)
         return self.data
 
+    async def run_schedule(self) -> None:
+        kube: Any = self
+        self.schedule.setdefault("status", {})["lastScheduleTime"] = retention.timestamp(self.now)
+        volumes = {"pv": {"name": "pv", "driver": "block", "handle": "h"}}
+        status = await reconcile._reconcile(kube, self.schedule, volumes, self.now)
+        assert status.phase == "Active" and status.last_successful_time
+        self.schedule["status"] = status.model_dump(by_alias=True) | {"observedGeneration": 1}
+
     async def list_custom(self, _kind: str) -> Any:
         return self.schedules
 
-    async def list(self, _api: str, kind: str, *, keep: Any) -> Any:
+    async def list(self, _api: str, kind: str, *_: str, keep: Any = lambda item: item) -> Any:
+        if kind == "PersistentVolumeClaim":
+            return [{"metadata": {"name": "db"}, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}}]
         if kind == self.broken:
             raise Unavailable("the API server does not answer")
         return [keep(each) for each in self.objects[kind].values()]
 
-    async def get(self, _api: str, _kind: str, name: str) -> Any:
-        return {"metadata": {"name": name, "annotations": CLASSES[name]}} if name in CLASSES else None
+    async def get(self, _api: str, kind: str, name: str) -> Any:
+        if kind == CONTENT:
+            return self.objects[kind].get(name.removeprefix("snapcontent-"))
+        return (
+            {"metadata": {"name": name, "annotations": CLASSES[name]}, "driver": "block"} if name in CLASSES else None
+        )
 
     async def patch(self, _api: str, kind: str, name: str, _namespace: str, body: Any) -> None:
-        item = self.objects[kind][name]
-        merged = item["metadata"]["annotations"] | body["metadata"]["annotations"]
+        item = self.objects[kind][name.removeprefix("snapcontent-")]
+        merged = item["metadata"]["annotations"] | body.get("metadata", {}).get("annotations", {})
         item["metadata"]["annotations"] = {key: value for key, value in merged.items() if value is not None}
         item["spec"].update(body.get("spec", {}))
 
@@ -139,7 +164,7 @@ async def test_manual_and_exempted_backups_never_expire() -> None:
     await site.run(1)
     site.delete_namespace()
     await site.run(29)
-    site.objects[CONTENT][saved]["metadata"]["annotations"][abandoned.ANNOTATION_KEEP] = abandoned.FOREVER
+    site.objects[CONTENT][saved]["metadata"]["annotations"][NEVER_EXPIRE] = "true"
     assert len(await site.run(100)) == 3
 
 
@@ -167,3 +192,81 @@ async def test_list_that_fails_does_not_mean_that_the_snapshots_are_gone() -> No
     with pytest.raises(Unavailable):
         await site.run(1)
     assert not site.objects[CONTENT][site.first]["metadata"]["annotations"]
+
+
+async def test_backup_that_an_administrator_keeps_outlasts_its_schedule_and_its_namespace() -> None:
+    site = Kubernetes(keep=1)
+    site.objects[CONTENT][site.first]["metadata"]["annotations"][NEVER_EXPIRE] = "true"
+    await site.run(10)
+    site.take()
+    for _ in range(2):
+        await site.run_schedule()
+    assert site.first not in site.objects[SNAPSHOT]
+    site.delete_namespace()
+    assert await site.run(40) == {site.first}
+
+
+async def test_backup_can_be_kept_while_the_sweep_that_would_delete_it_is_running() -> None:
+    site = Kubernetes()
+    site.delete_namespace()
+    await site.run(30)
+    patch = site.patch
+
+    async def annotate_first(*arguments: Any) -> None:
+        site.objects[CONTENT][site.first]["metadata"]["annotations"][NEVER_EXPIRE] = "true"
+        await patch(*arguments)
+
+    site.patch = annotate_first
+    assert await site.run(2)
+
+
+@pytest.mark.parametrize("is_raised_later", [False, True])
+async def test_last_backup_keeps_its_days_if_the_namespace_is_deleted_before_a_sweep(is_raised_later: bool) -> None:
+    site = Kubernetes()
+    if is_raised_later:
+        await site.run_schedule()
+        site.schedule["metadata"]["generation"] = 2
+    site.schedule["spec"]["keepDeletedDays"] = 90
+    await site.run_schedule()
+    site.delete_namespace()
+    assert await site.run(90)
+    assert not await site.run(1)
+
+
+async def test_backup_stays_while_another_content_refers_to_it() -> None:
+    site = Kubernetes()
+    site.delete_namespace()
+    reference = {"name": "rescued", "namespace": "new"}
+    spec = {"volumeSnapshotRef": reference, "source": {"snapshotHandle": f"backup.{site.first}"}}
+    site.objects[CONTENT]["rescued"] = {"metadata": {"name": "rescued"}, "spec": spec}
+    assert await site.run(60)
+    del site.objects[CONTENT]["rescued"]
+    assert not await site.run(31)
+
+
+async def test_sweep_needs_little_memory_for_the_snapshots_of_existing_claims() -> None:
+    site = Kubernetes()
+    snapshot, content = site.objects[SNAPSHOT][site.first], site.objects[CONTENT][site.first]
+    for uid in map(str, range(5000)):
+        site.objects[SNAPSHOT][uid] = {"metadata": snapshot["metadata"] | {"uid": uid}}
+        site.objects[CONTENT][uid] = copy.deepcopy(content)
+        site.objects[CONTENT][uid]["spec"]["volumeSnapshotRef"]["uid"] = uid
+    kube: Any = site
+    await reconcile.sweep(kube, site.now)
+    tracemalloc.start()
+    try:
+        await reconcile.sweep(kube, site.now)
+        assert tracemalloc.get_traced_memory()[1] < 5000 * 100
+    finally:
+        tracemalloc.stop()
+
+
+async def test_more_snapshots_than_one_sweep_examines_expire_but_none_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(abandoned, "MAX_EXAMINED", 3)
+    site = Kubernetes(keepDeletedDays=60)
+    await site.run(1)
+    for _ in range(5):
+        site.take()
+    site.delete_namespace()
+    assert len(await site.run(60)) == 6
+    assert not await site.run(200)

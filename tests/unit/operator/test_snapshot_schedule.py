@@ -312,3 +312,12 @@ def test_block_claims_of_a_run_form_sets_and_different_instants_are_reported() -
     assert site.plan().status.phase == "Active"
     first["creationTime"] = night(2)
     assert site.plan().status.phase == "Failing" and "instead of at one instant" in site.plan().status.message
+
+
+def test_status_says_when_the_minimum_age_keeps_more_than_the_schedule_asks_for() -> None:
+    site = Site(minimum_days=7)
+    site.run(5)
+    assert not site.status["message"]
+    site.run(3)
+    assert site.status["phase"] == "Active"
+    assert site.status["message"].startswith("3 more VolumeSnapshots") and "7 days" in site.status["message"]

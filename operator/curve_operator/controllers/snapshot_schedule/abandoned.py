@@ -7,10 +7,10 @@ are gone. The state is kept on the VolumeSnapshotContent, which outlives the nam
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from random import Random
 from typing import Any
 
 from curve_operator import names
@@ -22,7 +22,11 @@ ANNOTATION_KEEP = f"{names.GROUP}/keep-deleted-days"
 """The `keepDeletedDays` of the schedule unless that is the default. Any value other than a number prevents expiry."""
 ANNOTATION_ABANDONED = f"{names.GROUP}/abandoned-days"
 """DAYS/TIME: the snapshot had been abandoned for DAYS at TIME. Days are counted one by one, because clocks can jump."""
+ANNOTATION_NEVER_EXPIRE = f"{names.GROUP}/never-expire"
+"""Set by an administrator, with any value, to keep a backup. The operator never writes it."""
 FOREVER = "forever"
+MAX_EXAMINED = 50_000
+"""The limit on the contents that one sweep holds in memory. Of more, it examines a random sample."""
 _SCHEDULED_NAME = re.compile(r"(.+)-[0-9]{8}-[0-9]{4}-[0-9a-f]{10}")
 _DAYS = re.compile("[0-9]{1,5}")
 
@@ -31,7 +35,8 @@ _DAYS = re.compile("[0-9]{1,5}")
 class Content:
     """A VolumeSnapshotContent, with the `namespace`, name and `uid` of its VolumeSnapshot.
 
-    `series` is equal for the snapshots that one schedule has taken of one PVC.
+    `series` is equal for the snapshots that one schedule has taken of one PVC. `handle` identifies the volume,
+    and `snapshot_handle` the snapshot.
     """
 
     name: str
@@ -41,33 +46,70 @@ class Content:
     series: str
     class_name: str
     handle: str
+    snapshot_handle: str
     keep: str
     abandoned: str
 
 
-@dataclass(frozen=True)
-class Owner:
-    """A schedule. `classes` has those whose snapshots it manages, or is None if they must all be left to it."""
-
-    keep_deleted_days: int
-    classes: Collection[str] | None
+Managed = Mapping[tuple[str, str], Collection[str] | None]
+"""By namespace and name, the classes whose snapshots a schedule manages, or None if they must all be left to it."""
 
 
 @dataclass(frozen=True)
 class Observed:
-    """The state of all namespaces.
+    """The state of all namespaces, which is read before the contents.
+
+    A snapshot that is taken in between looks abandoned to one sweep, which is too short to count a day.
 
     Attributes:
-        labels: The name of the schedule, or "", for the UID of every VolumeSnapshot. It was read after `contents`.
-        owners: The schedules by namespace and name.
+        labels: The name of the schedule, or "", for the UID of every VolumeSnapshot.
+        keep_days: The `keepDeletedDays` of the schedules by namespace and name.
         bound: The handles of the PersistentVolumes that have a PVC.
     """
 
-    contents: Sequence[Content]
     labels: Mapping[str, str]
-    owners: Mapping[tuple[str, str], Owner]
-    classes: Mapping[str, SnapshotClass]
+    keep_days: Mapping[tuple[str, str], int]
     bound: Collection[str]
+
+
+class Selection:
+    """The contents that a sweep must examine. All contents together may not fit into the operator's memory.
+
+    Attributes:
+        class_names: The classes of all contents that schedules have caused.
+        imported: The handles of the snapshots for which somebody has created a content.
+        longest: The highest `ANNOTATION_KEEP` in each series, if that exceeds the default.
+    """
+
+    def __init__(self, observed: Observed, rng: Random) -> None:
+        self.observed = observed
+        self.contents: list[Content] = []
+        self.class_names: set[str] = set()
+        self.imported: set[str] = set()
+        self.longest: dict[str, int] = {}
+        self._rng = rng
+        self._candidates = 0
+
+    def add(self, item: Mapping[str, Any]) -> None:
+        """Take a VolumeSnapshotContent into account."""
+        if handle := item["spec"]["source"].get("snapshotHandle"):
+            self.imported.add(handle)
+        if (content := parse_content(item)) is None:
+            return
+        self.class_names.add(content.class_name)
+        if _DAYS.fullmatch(content.keep) and int(content.keep) > self.get_longest(content.series):
+            self.longest[content.series] = int(content.keep)
+        is_in_use = content.uid in self.observed.labels and content.handle in self.observed.bound
+        if is_in_use and not content.abandoned and content.keep == _keep_of(self.observed, content):
+            return
+        self._candidates += 1
+        if len(self.contents) < MAX_EXAMINED:
+            self.contents.append(content)
+        elif (position := self._rng.randrange(self._candidates)) < MAX_EXAMINED:
+            self.contents[position] = content
+
+    def get_longest(self, series: str) -> int:
+        return self.longest.get(series, DEFAULT_KEEP_DELETED_DAYS)
 
 
 @dataclass(frozen=True)
@@ -78,8 +120,13 @@ class SweepPlan:
     expired: list[Content] = field(default_factory=list)
 
 
+def never_expires(item: Mapping[str, Any]) -> bool:
+    """Return whether an administrator has exempted a VolumeSnapshotContent from expiry."""
+    return ANNOTATION_NEVER_EXPIRE in (item["metadata"].get("annotations") or {})
+
+
 def parse_content(item: Mapping[str, Any]) -> Content | None:
-    """Summarize a VolumeSnapshotContent, or return None if it is being deleted or no schedule has requested it."""
+    """Summarize a VolumeSnapshotContent, or return None if it is being deleted, is exempt, or is not a schedule's."""
     metadata, spec = item["metadata"], item["spec"]
     reference, annotations = spec["volumeSnapshotRef"], metadata.get("annotations") or {}
     match = _SCHEDULED_NAME.fullmatch(reference.get("name", ""))
@@ -89,6 +136,7 @@ def parse_content(item: Mapping[str, Any]) -> Content | None:
         or not spec["source"].get("volumeHandle")
         or not reference.get("uid")
         or "deletionTimestamp" in metadata
+        or never_expires(item)
     ):
         return None
     return Content(
@@ -99,44 +147,52 @@ def parse_content(item: Mapping[str, Any]) -> Content | None:
         series=f"{reference['namespace']}/{match[1]}",
         class_name=spec.get("volumeSnapshotClassName", ""),
         handle=spec["source"]["volumeHandle"],
+        snapshot_handle=(item.get("status") or {}).get("snapshotHandle", ""),
         keep=annotations.get(ANNOTATION_KEEP, ""),
         abandoned=annotations.get(ANNOTATION_ABANDONED, ""),
     )
 
 
-def plan_sweep(observed: Observed, now: datetime) -> SweepPlan:
+def plan_sweep(
+    selection: Selection, classes: Mapping[str, SnapshotClass], managed: Managed, now: datetime
+) -> SweepPlan:
     """Record what must be known once a schedule is gone, and age the abandoned snapshots."""
-    # The newest snapshot may have been abandoned before anything was recorded on it.
-    longest: dict[str, int] = defaultdict(lambda: DEFAULT_KEEP_DELETED_DAYS)
-    for each in observed.contents:
-        if _DAYS.fullmatch(each.keep):
-            longest[each.series] = max(longest[each.series], int(each.keep))
     result = SweepPlan()
-    for each in observed.contents:
-        label = observed.labels.get(each.uid)
-        keep, abandoned = each.keep, ""
-        if label == "":
-            keep = FOREVER
-        elif owner := observed.owners.get((each.namespace, label or "")):
-            keep = "" if owner.keep_deleted_days == DEFAULT_KEEP_DELETED_DAYS else str(owner.keep_deleted_days)
-        if _DAYS.fullmatch(keep or "0") and _is_abandoned(observed, each):
+    for each in selection.contents:
+        keep, abandoned = _keep_of(selection.observed, each), ""
+        if _DAYS.fullmatch(keep or "0") and _is_abandoned(selection, classes, managed, each):
             days, time = _count_days(each.abandoned, Ages(now))
             abandoned = f"{days}/{time}"
-            if days >= max(int(keep or longest[each.series]), observed.classes[each.class_name].minimum_days):
+            # The newest snapshot may have been abandoned before anything was recorded on it.
+            if days >= max(int(keep or selection.get_longest(each.series)), classes[each.class_name].minimum_days):
                 result.expired.append(each)
-        if (keep, abandoned) != (each.keep, each.abandoned):
-            result.annotate[each.name] = {ANNOTATION_KEEP: keep or None, ANNOTATION_ABANDONED: abandoned or None}
+        values = ((ANNOTATION_KEEP, each.keep, keep), (ANNOTATION_ABANDONED, each.abandoned, abandoned))
+        if changes := {key: new or None for key, old, new in values if new != old}:
+            result.annotate[each.name] = changes
     return result
 
 
-def _is_abandoned(observed: Observed, content: Content) -> bool:
-    if content.class_name not in observed.classes:
+def _keep_of(observed: Observed, content: Content) -> str:
+    """Return the value that `ANNOTATION_KEEP` should have."""
+    label = observed.labels.get(content.uid)
+    if label == "":
+        return FOREVER
+    days = observed.keep_days.get((content.namespace, label or ""))
+    if days is None:
+        return content.keep
+    return "" if days == DEFAULT_KEEP_DELETED_DAYS else str(days)
+
+
+def _is_abandoned(
+    selection: Selection, classes: Mapping[str, SnapshotClass], managed: Managed, content: Content
+) -> bool:
+    observed = selection.observed
+    if content.class_name not in classes or content.snapshot_handle in selection.imported:
         return False
     if content.uid not in observed.labels:
-        return observed.classes[content.class_name].delete_expired
-    owner = observed.owners.get((content.namespace, observed.labels[content.uid]))
-    is_managed = owner is not None and (owner.classes is None or content.class_name in owner.classes)
-    return not is_managed and content.handle not in observed.bound
+        return classes[content.class_name].delete_expired
+    own = managed.get((content.namespace, observed.labels[content.uid]), ())
+    return own is not None and content.class_name not in own and content.handle not in observed.bound
 
 
 def _count_days(recorded: str, ages: Ages) -> tuple[int, str]:

@@ -124,15 +124,15 @@ def plan_schedule(resource: Mapping[str, Any], observed: Observed, now: datetime
         changes.update(last_successful_time=run, completed_request=status.started_request)
 
     problems = [*_find_problems(spec, observed, newest, run)]
+    delete, mark, note = _plan_expiry(spec, observed, histories, ages)
     changes.update(
         phase="Failing" if problems else "Active",
-        message="; ".join(problems[:3]),
+        message="; ".join(problems[:3]) or note,
         last_schedule_time=run,
         next_schedule_time=timestamp(following),
         ages_restart_time=ages.restarted or None,
         deleted_claims=sum(volume not in observed.bound for volume in histories),
     )
-    delete, mark = _plan_expiry(spec, observed, histories, ages)
     return SchedulePlan(status.model_copy(update=changes), create, delete, mark)
 
 
@@ -238,8 +238,8 @@ def _keep(spec: ScheduleSpec, observed: Observed, claim: Claim) -> int:
 
 def _plan_expiry(
     spec: ScheduleSpec, observed: Observed, histories: Histories, ages: Ages
-) -> tuple[list[str], dict[str, str | None]]:
-    """Return the VolumeSnapshots that have expired, and the changes to their marks (see `SchedulePlan`)."""
+) -> tuple[list[str], dict[str, str | None], str]:
+    """Return the expired VolumeSnapshots, the changes to marks (see `SchedulePlan`), and a note on those too young."""
     expired: list[ScheduledSnapshot] = []
     mark: dict[str, str | None] = {}
     keep = {claim.volume: _keep(spec, observed, claim) for claim in observed.claims}
@@ -254,8 +254,12 @@ def _plan_expiry(
         elif ages.has_reached(deleted, spec.keep_deleted_days):
             surplus = [*history]
         expired += surplus
-    return [
-        each.name
-        for each in expired
-        if not each.ready or ages.is_old_enough(each, observed.classes[each.class_name].minimum_days)
-    ], mark
+    minimum = {each.name: observed.classes[each.class_name].minimum_days for each in expired if each.ready}
+    young = {each.name for each in expired if each.ready and not ages.is_old_enough(each, minimum[each.name])}
+    note = ""
+    if young:
+        note = (
+            f"{len(young)} more VolumeSnapshots are kept than the spec asks for, because their class has a minimum "
+            f"age of {max(minimum[name] for name in young)} days"
+        )
+    return [each.name for each in expired if each.name not in young], mark, note

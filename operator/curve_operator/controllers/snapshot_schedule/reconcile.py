@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
@@ -19,7 +20,7 @@ from functools import partial
 from curve_kube.client import Manifest
 from curve_operator import names
 from curve_operator.api.cluster_status import Condition, ConditionStatus
-from curve_operator.api.snapshot_schedule import ScheduleSpec, ScheduleStatus
+from curve_operator.api.snapshot_schedule import DEFAULT_KEEP_DELETED_DAYS, ScheduleSpec, ScheduleStatus
 from curve_operator.controllers.snapshot_schedule import abandoned, plan, retention
 from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import EXPIRED_SNAPSHOTS, FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
@@ -71,42 +72,50 @@ async def keep_sweeping(kube: KubeClient, clock: Clock) -> None:
 
 async def sweep(kube: KubeClient, now: datetime) -> None:
     """Age the snapshots whose schedule or namespace is gone, and delete the expired ones. Raises the first error."""
+    labels: dict[str, str] = {}
+
+    def note_label(item: Manifest) -> None:
+        metadata = item["metadata"]
+        labels[metadata["uid"]] = sys.intern((metadata.get("labels") or {}).get(plan.LABEL_SCHEDULE, ""))
+
     try:
-        items = await kube.list(
-            names.SNAPSHOT_API, "VolumeSnapshotContent", keep=lambda item: {"content": abandoned.parse_content(item)}
-        )
+        await _visit_all(kube, "VolumeSnapshot", note_label)
     except NotFound:
         return
-    if not (contents := [each["content"] for each in items if each["content"]]):
-        return
-    observed = await _observe_all(kube, contents)
-    planned = await asyncio.to_thread(abandoned.plan_sweep, observed, now)
+    specs = {
+        (each["metadata"]["namespace"], each["metadata"]["name"]): ScheduleSpec.model_validate(each["spec"])
+        for each in await kube.list_custom(names.SCHEDULE_KIND)
+    }
+    bound = {each["handle"] for each in (await _list_bound_volumes(kube)).values()}
+    observed = abandoned.Observed(labels, {key: spec.keep_deleted_days for key, spec in specs.items()}, bound)
+    selection = abandoned.Selection(observed, random.Random())
+    await _visit_all(kube, "VolumeSnapshotContent", selection.add)
+    classes: dict[str, plan.SnapshotClass] = {}
+    covered: dict[str, list[str]] = {}
+    for name in selection.class_names:
+        # The snapshots of a class that is missing or invalid are kept.
+        with suppress(NotFound, InvalidArgument):
+            found, missing = await _get_classes(kube, name)
+            classes[name], covered[name] = _parse_class(found[name]), [*found, missing]
+    managed = {
+        key: None if spec.suspend else covered.get(spec.volume_snapshot_class_name) for key, spec in specs.items()
+    }
+    planned = await asyncio.to_thread(abandoned.plan_sweep, selection, classes, managed, now)
     changes = [partial(_annotate_content, kube, *each) for each in planned.annotate.items()]
-    changes += [partial(_expire_abandoned, kube, each, each.uid in observed.labels) for each in planned.expired]
+    changes += [partial(_expire_abandoned, kube, each, each.uid in labels) for each in planned.expired]
     if failure := await _attempt_all(changes):
         raise failure
 
 
-async def _observe_all(kube: KubeClient, contents: Sequence[abandoned.Content]) -> abandoned.Observed:
-    def summarize(item: Manifest) -> Manifest:
-        metadata = item["metadata"]
-        return {"uid": metadata["uid"], "label": (metadata.get("labels") or {}).get(plan.LABEL_SCHEDULE, "")}
+async def _visit_all(kube: KubeClient, kind: str, visit: Callable[[Manifest], None]) -> None:
+    """Call `visit` for each object of a kind of the snapshot API, without keeping the objects."""
+    nothing: Manifest = {}
 
-    snapshots = await kube.list(names.SNAPSHOT_API, "VolumeSnapshot", keep=summarize)
-    classes: dict[str, plan.SnapshotClass] = {}
-    managed: dict[str, list[str]] = {}
-    for name in {each.class_name for each in contents}:
-        # The snapshots of a class that is missing or invalid are kept.
-        with suppress(NotFound, InvalidArgument):
-            found, missing = await _get_classes(kube, name)
-            classes[name], managed[name] = _parse_class(found[name]), [*found, missing]
-    owners = {}
-    for resource in await kube.list_custom(names.SCHEDULE_KIND):
-        metadata, spec = resource["metadata"], ScheduleSpec.model_validate(resource["spec"])
-        own = None if spec.suspend else managed.get(spec.volume_snapshot_class_name)
-        owners[metadata["namespace"], metadata["name"]] = abandoned.Owner(spec.keep_deleted_days, own)
-    bound = {each["handle"] for each in (await _list_bound_volumes(kube)).values()}
-    return abandoned.Observed(contents, {each["uid"]: each["label"] for each in snapshots}, owners, classes, bound)
+    def keep(item: Manifest) -> Manifest:
+        visit(item)
+        return nothing
+
+    await kube.list(names.SNAPSHOT_API, kind, keep=keep)
 
 
 async def _annotate_content(kube: KubeClient, name: str, annotations: dict[str, str | None]) -> None:
@@ -118,6 +127,10 @@ async def _annotate_content(kube: KubeClient, name: str, annotations: dict[str, 
 
 async def _expire_abandoned(kube: KubeClient, content: abandoned.Content, has_snapshot: bool) -> None:
     """Delete the VolumeSnapshot. If that is gone and has left its content, delete the content and its data."""
+    # A long sweep may have listed it many minutes ago.
+    current = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name)
+    if current is None or abandoned.never_expires(current):
+        return
     if has_snapshot:
         await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", content.snapshot, content.namespace)
         EXPIRED_SNAPSHOTS.inc()
@@ -210,6 +223,14 @@ async def _reconcile(
     undone = before.model_dump(include={"last_schedule_time", "started_request"}) if failure else {}
     changes = [partial(_mark, kube, namespace, *each) for each in planned.mark.items()]
     changes += [partial(_expire, kube, classes[item["spec"]["volumeSnapshotClassName"]], item) for item in expired]
+    # A namespace may be deleted right after its last run, before a sweep has recorded how long its backups stay.
+    has_succeeded = planned.status.last_successful_time != before.last_successful_time
+    is_edited = resource["metadata"].get("generation") != before.observed_generation
+    if spec.keep_deleted_days > DEFAULT_KEEP_DELETED_DAYS and (has_succeeded or is_edited):
+        newest = set({each.volume: each.name for each in sorted(snapshots) if each.ready}.values())
+        record: dict[str, str | None] = {abandoned.ANNOTATION_KEEP: str(spec.keep_deleted_days)}
+        contents = [_content_name(item) for item in items if item["metadata"]["name"] in newest]
+        changes += [partial(_annotate_content, kube, each, record) for each in contents]
     later_failure = await _attempt_all(changes)
     if failure := failure or later_failure:
         return planned.status.model_copy(update={**undone, "phase": "Failing", "message": str(failure)})
@@ -280,12 +301,16 @@ async def _mark(kube: KubeClient, namespace: str, name: str, deleted: str | None
         await kube.patch(names.SNAPSHOT_API, "VolumeSnapshot", name, namespace, change)
 
 
+def _content_name(snapshot: Manifest) -> str:
+    """Return the name that the snapshot controller uses. Unlike that in the status, it cannot be another's content."""
+    return f"snapcontent-{snapshot['metadata']['uid']}"
+
+
 async def _expire(kube: KubeClient, snapshot_class: Manifest, snapshot: Manifest) -> None:
     """Delete a VolumeSnapshot, and also its retained data if its class allows that."""
     metadata = snapshot["metadata"]
     if (snapshot_class["metadata"].get("annotations") or {}).get(ANNOTATION_DELETE_EXPIRED) == "true":
-        # The snapshot controller uses this name. Unlike the one in the status, it cannot refer to another's content.
-        name = f"snapcontent-{metadata['uid']}"
+        name = _content_name(snapshot)
         content = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotContent", name)
         spec = content["spec"] if content is not None else {}
         # A tenant can change the class of a VolumeSnapshot, but not that of its content.
@@ -293,7 +318,8 @@ async def _expire(kube: KubeClient, snapshot_class: Manifest, snapshot: Manifest
         # The minimum age spares only ready snapshots, and a tenant can provoke an error in one whose content is intact.
         is_intact = content is not None and (content.get("status") or {}).get("readyToUse")
         only_looks_failed = is_intact and not (snapshot.get("status") or {}).get("readyToUse")
-        if is_same_class and spec["deletionPolicy"] == "Retain" and not only_looks_failed:
+        is_exempt = content is not None and abandoned.never_expires(content)
+        if is_same_class and spec["deletionPolicy"] == "Retain" and not only_looks_failed and not is_exempt:
             change = {"spec": {"deletionPolicy": "Delete"}}
             await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", change)
             # The snapshot controller reads the policy from its cache, so the deletion waits for the next round.
