@@ -119,7 +119,7 @@ def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[s
 
 def is_reconfiguring(context: PlanContext) -> bool:
     """Return whether a pod may still run with a previous configuration, and so with another backup target."""
-    if (live := context.workload(_name(context.settings))) is None:
+    if (live := context.observed.get("StatefulSet", _name(context.settings))) is None:
         return False
     annotations = live["spec"]["template"]["metadata"].get("annotations") or {}
     return annotations.get(_CONFIG_HASH) != _hash_configuration(context) or is_restarting(live)
