@@ -188,7 +188,7 @@ class Administrator(ClientMachine):
         await self.until("all volumes are removed", lambda: all(e.directory for e in self.tables.entries.values()))
         tables = self.tables
         assert not (tables.snapshots or tables.held or tables.segments or tables.freed or tables.dependants)
-        assert not tables.homes
+        await self.until("all facts are removed", lambda: not self.tables.homes)
 
     async def check_nothing_leaks(self) -> None:
         """Delete everything, and check that no chunk or layer file remains either."""

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from curve_storage.block.chunkserver.copyset import writer_table
 from curve_storage.client import metadata_backup
 from curve_storage.errors import FailedPrecondition, Unavailable
 from curve_storage.mds.copyset_rpc import CopysetCaller
@@ -135,6 +136,32 @@ def test_snapshot_that_only_a_skipped_copyset_has_recorded_returns_with_it(rollb
         await admin.restore_metadata({})
         await admin.settle()
         assert await read_everything(admin) == {"/v": "bbb.", "/v@s": "aaa."}
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("new_leader", [False, True])
+def test_volume_that_was_removed_while_a_home_was_down_stays_removed(
+    new_leader: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer_table, "MAX_TOMBSTONES", 1)
+
+    async def create_and_remove(admin: Administrator, path: str, *down: tuple[int, int]) -> None:
+        await admin.create(path, "....")
+        with unreachable(*down):
+            await admin.delete(path)
+            await admin.until("it is removed", lambda: all(each.directory for each in admin.tables.entries.values()))
+            if down and new_leader:
+                await admin.crash_during_request("mds")
+
+    async def scenario(admin: Administrator) -> None:
+        await create_and_remove(admin, "/v", (1, 1))
+        await asyncio.sleep(30)
+        for number in range(3):
+            await create_and_remove(admin, f"/later{number}")
+        await admin.restore_metadata(admin.back_up_metadata())
+        assert "v" not in [each.name for each in admin.tables.entries.values()]
+        await admin.check_nothing_leaks()
 
     run_scenario(scenario)
 

@@ -25,11 +25,13 @@ from curve_storage.errors import (
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds import feature_level, health
 from curve_storage.mds.restore import filesystems, load_backup, procedure
-from curve_storage.mds.restore.inventory import ClusterInventory
+from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
+from curve_storage.mds.restore.segments import SegmentLayout
 from curve_storage.mds.state.records import (
     DELETING,
     CopysetRecord,
     CounterRecord,
+    EntryRecord,
     FilesystemRecord,
     LevelRecord,
     MountRecord,
@@ -46,6 +48,7 @@ from curve_storage.mds.view.builder import PENDING, RETIRED
 from curve_storage.mds.view.reports import DiskState
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import OpenedVolume
+from curve_storage.mds.volumes.facts import VolumeFacts
 from curve_storage.proto import filesystems_pb2
 from curve_storage.units import GiB
 from curve_storage.wire.inventory import DELETED, Inventory, PartitionInventory, SegmentPart
@@ -667,6 +670,24 @@ async def test_restore_rejects_corrupt_foreign_or_unforced_backup(scene: Restore
     with pytest.raises(FailedPrecondition, match="belongs to cluster another"):
         load_backup.check_restorable(scene.term.context, "another", disks, force=True)
     load_backup.check_restorable(scene.term.context, mine, disks, force=False)
+
+
+@pytest.mark.parametrize("original", [(9, 1), (9, 9, 1, 2), (9, 1, 9, 2, 9, 3), (9, 1, 2, 3)])
+def test_chunks_that_were_given_up_and_rewritten_win_over_a_returning_copyset(original: tuple[int, ...]) -> None:
+    first, facts = chunk_ids.first_chunk(1, 0), VolumeFacts(EntryRecord(id=7, parent=1, name="a"), "/a", [], [])
+
+    def restore(chunks: Iterable[tuple[int, int]], skipped: list[tuple[int, int]] | None) -> list[int]:
+        masks = defaultdict[int, int](int)
+        for position, copyset in chunks:
+            masks[copyset] |= 1 << position
+        parts = {(1, copyset): SegmentPart(7, first, mask, mask) for copyset, mask in masks.items()}
+        layout = SegmentLayout(Tables(), facts, VolumeTraces(has_data={first: True}, found={first: parts}), skipped)
+        layout.place(0)
+        return list(layout.puts[0].copyset_ids())
+
+    chunks = [(position, original[position % len(original)]) for position in range(64)]
+    replaced = restore([each for each in chunks if each[1] != 9], [(1, 9)])
+    assert restore([*chunks, *enumerate(replaced)], None) == replaced
 
 
 def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:

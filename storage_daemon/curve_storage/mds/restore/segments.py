@@ -111,10 +111,11 @@ class SegmentLayout:
         parts = self._traces.found[first]
         places = _locate(parts)
         self.is_ambiguous |= sum(each.allocated.bit_count() for each in parts.values()) > len(places)
-        used = sorted(set(places.values()))
-        copysets = [places.get(position, used[position % len(used)])[1] for position in range(CHUNKS_PER_SEGMENT)]
+        # One copyset takes all missing chunks, so that it has more than any that may return; see `_locate`.
+        pool, _ = substitute = min(places.values())
+        copysets = [places.get(position, substitute)[1] for position in range(CHUNKS_PER_SEGMENT)]
         segment = SegmentRecord(
-            volume=self._entry.id, index=chunk_ids.index_of(first), pool=used[0][0], first_chunk=first,
+            volume=self._entry.id, index=chunk_ids.index_of(first), pool=pool, first_chunk=first,
             copysets=pack_ids(copysets), born=self._entry.sn,
         )  # fmt: skip
         segment = self._with_birth(segment)

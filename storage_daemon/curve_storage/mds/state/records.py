@@ -286,7 +286,7 @@ class FreedSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
 
 
 class HomeRecord(EtcdRecord, frozen=True, kw_only=True):
-    """Where the facts of a volume are kept. See `volumes.facts`.
+    """Where the facts of a volume are kept. See `volumes.facts`. It outlives the volume while a home is down.
 
     Attributes:
         copysets: The (pool ID, copyset ID) of every copyset that may have a version of them.

@@ -93,6 +93,8 @@ class FactRecorder:
         # The digest of what this term has recorded for each volume. It is empty while the outcome is unknown.
         self._recorded: dict[int, bytes] = {}
         self._deleted_pools = -1
+        # The removed volumes whose facts are still in a home.
+        self._removed: set[int] = set()
 
     async def record(self, volume: int, timeout: float) -> None:
         """Return once a copyset has committed the volume's present facts, or raise Unavailable."""
@@ -128,6 +130,7 @@ class FactRecorder:
         directories = [each for each in changed if each in tables.entries and tables.entries[each].directory]
         if directories or self._deleted_pools != len(tables.deleted_pools):
             self._deleted_pools = len(tables.deleted_pools)
+            self._removed |= tables.homes.keys() - tables.entries.keys()
             changed.update(tables.entries)
             changed.difference_update(each.id for each in tables.entries.values() if each.directory)
         # A random choice keeps the volumes of an unavailable poolset from holding up the others.
@@ -136,6 +139,10 @@ class FactRecorder:
             chosen = self._context.rng.sample(chosen, _VOLUMES_PER_RUN)
         async for volumes in batches(chosen, _CONCURRENT_VOLUMES):
             await gather_all([self._catch_up(volume) for volume in volumes])
+        # A volume without an entry may then be one that only the skipped copysets know.
+        if self._removed and not restore_findings.has_skipped(tables):
+            async for volumes in batches(sorted(self._removed), _CONCURRENT_VOLUMES):
+                await gather_all([self._finish_removal(volume) for volume in volumes])
 
     async def _catch_up(self, volume: int) -> None:
         self._tables.changed_facts.discard(volume)
@@ -218,12 +225,28 @@ class FactRecorder:
     async def removal(self, volume: int, timeout: float) -> AsyncIterator[None]:
         """Delete a volume's facts from its homes, and record no more while the caller deletes the volume's entry.
 
-        An unavailable home is left out, because it may be lost. The others remember that the volume was deleted.
+        An unavailable home may be lost, so it is left to `run_once`. Until then, the others remember the removal.
         """
         async with self._locks.hold(volume):
-            if (home := self._tables.homes.get(volume)) is not None:
-                available = [key for key in home.copysets if self._is_available(key)]
-                await gather_all([self._caller.delete(volume, key, [], timeout) for key in available])
-                await self._context.state.commit(delete=[home])
+            is_done = await self._delete_facts(volume, timeout)
             yield
             self._recorded.pop(volume, None)
+            if not is_done:
+                self._removed.add(volume)
+
+    async def _finish_removal(self, volume: int) -> None:
+        if volume in self._tables.entries or await self._delete_facts(volume, _TIMEOUT_SECONDS):
+            self._removed.discard(volume)
+
+    async def _delete_facts(self, volume: int, timeout: float) -> bool:
+        """Delete a volume's facts from the homes that are available, and return whether no home is left."""
+        if (home := self._tables.homes.get(volume)) is None:
+            return True
+        available = [key for key in home.copysets if self._is_available(key)]
+        await gather_all([self._caller.delete(volume, key, [], timeout) for key in available])
+        left = tuple(key for key in home.copysets if key in self._tables.copysets and key not in available)
+        if not left:
+            await self._context.state.commit(delete=[home])
+        elif left != home.copysets:
+            await self._context.state.commit(replace(home, copysets=left))
+        return not left
