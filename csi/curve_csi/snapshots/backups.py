@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.snapshots import claims, handles
 from curve_csi.spec.labels import CREATOR_LABEL
-from curve_storage.client.backups import BackupClient, to_exception
+from curve_storage.client.backups import BackupClient, name_tag, to_exception
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NoBackupStore, Unavailable
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
@@ -108,7 +108,7 @@ class Backups(ABC):
             backup: pb.Backup | None = await self._client.rpc.Get(pb.BackupRef(backup=key))
         else:
             backup = await self._named(key) if key else None
-        if backup is None and (damaged := describe_unreadable(await self.find())):
+        if backup is None and (damaged := describe_unreadable(await self.find(key if name_tag(key) else ""))):
             raise FailedPrecondition(
                 f"cannot find the backup, and {damaged[0]}",
                 where=csi_id,
@@ -126,7 +126,7 @@ class Backups(ABC):
         return backup
 
     async def find(self, name: str = "") -> list[pb.Backup]:
-        """Return the backups, oldest first. If a name is given, return only those with that name."""
+        """Return the backups, oldest first. A name selects those that have it, or are unreadable and have its tag."""
         return [each for each in await self._client.list_backups(name=name) if each.state != pb.STATE_DELETING]
 
     async def delete(self, backup: pb.Backup) -> None:

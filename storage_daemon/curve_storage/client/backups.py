@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import re
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, cast
@@ -19,6 +21,7 @@ from curve_storage.rpc.mds_client import MdsClient
 
 RESERVED_LABEL = "snapshotclone.reserved"
 """The label of a snapshot that was taken for a backup that has yet to start. The service deletes it if none does."""
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _POLL_SECONDS = 0.25
 _OUTAGE_SECONDS = 120.0
 """How long `wait` tolerates that no instance of the service responds."""
@@ -27,6 +30,14 @@ _OUTAGE_SECONDS = 120.0
 def reserved_name(backup_name: str) -> str:
     """Return the name under which a snapshot is reserved for the backup with this name."""
     return f"snapshotclone-for-{backup_name}"
+
+
+def name_tag(backup_name: str) -> bytes:
+    """Return the four bytes by which a backup's ID shows its name even if its index is unread or unreadable.
+
+    Only a name that contains a UUID has a tag, as those from Kubernetes do. Other names could be guessed from it.
+    """
+    return hashlib.sha256(backup_name.encode()).digest()[:4] if _UUID.search(backup_name) else b""
 
 
 def to_exception(error: pb.Error) -> CurveError:

@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.client.backups import name_tag
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone import format
@@ -55,10 +56,15 @@ class Catalog:
     async def list_page(
         self, wanted: Filter, *, after: str = "", series: str = "", name: str = "", limit: int = 0
     ) -> tuple[list[pb.Backup], bool]:
-        """Return about `limit` or BACKUPS_PER_PAGE backups with IDs above `after`, and whether more may follow."""
+        """Return about `limit` or BACKUPS_PER_PAGE backups with IDs above `after`, and whether more may follow.
+
+        An unreadable backup matches a `name` whose tag is in its ID.
+        """
+        tag = name_tag(name)
 
         def matches(header: BackupHeader) -> bool:
-            return name in ("", header.name) and wanted(header)
+            may_have_name = bool(tag and not header.name and format.with_tag([header.id], tag))
+            return (may_have_name or name in ("", header.name)) and wanted(header)
 
         # A task that finishes during the listing must not be missed both there and among the tasks.
         before, repository, limit = self._list_changing(), self._context.repository, limit or BACKUPS_PER_PAGE

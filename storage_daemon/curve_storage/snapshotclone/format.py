@@ -219,6 +219,7 @@ def in_batches(pieces: Iterable[P], limit: int = CHUNK_SIZE) -> Iterator[list[P]
 def make_id(random: bytes, cluster_id: str, volume_id: int | str, volume_created_ms: int) -> str:
     """Return a backup ID that consists of eight random bytes and the volume's series.
 
+    The random bytes must end with the tag of the backup's name, if that has one (see `client.backups.name_tag`).
     The creation time is part of the series because a rebuilt cluster may repeat both its own ID and its volumes' IDs.
     For a quota directory, pass its path and the creation time of its file system.
     """
@@ -238,6 +239,12 @@ def series_of(backup_id: str) -> str:
 def uploader_of(backup_id: str) -> bytes:
     """Return the random part of the ID, with which the ID of each attempt to upload this backup begins."""
     return uuid.UUID(backup_id).bytes[:8]
+
+
+def with_tag(backup_ids: Iterable[str], tag: bytes) -> set[str]:
+    """Return the IDs of the backups whose name may have this tag."""
+    text = tag.hex("-", 2)
+    return {each for each in backup_ids if each.startswith(text, 9)}
 
 
 def attempt_of(pack: bytes) -> bytes:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import chain
+
 from msgspec.structs import replace
 
+from curve_storage.client.backups import name_tag
 from curve_storage.errors import CurveError
-from curve_storage.snapshotclone.format import BackupHeader, series_of
+from curve_storage.snapshotclone.format import BackupHeader, series_of, with_tag
 
 _SHARED_FIELDS = ("cluster_id", "volume_path", "owner", "poolset", "filesystem", "key", "labels", "volume_labels")
 
@@ -39,6 +42,8 @@ class KnownBackups:
         """Return the IDs in one series, or else those that may have a name, or else all."""
         if series:
             return set(self.by_series.get(series, ()))
+        if tag := name_tag(name):
+            return with_tag(chain(self._unread, self.refusals), tag).union(self._by_name.get(name, ()))
         return self._unread.union(self._by_name.get(name, ())) if name else set().union(*self.by_series.values())
 
     def add(self, backup_id: str) -> None:

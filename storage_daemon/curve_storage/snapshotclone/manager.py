@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from curve_storage.client.backups import reserved_name, to_exception
+from curve_storage.client.backups import name_tag, reserved_name, to_exception
 from curve_storage.errors import (
     AlreadyExists,
     Cancelled,
@@ -97,7 +97,8 @@ class Manager:
         else:
             source, created_ms = await self._describe_source(request.volume, request.sn)
         subject = request.directory or source.volume_id
-        backup_id = format.make_id(secrets.token_bytes(8), source.cluster_id, subject, created_ms)
+        tag = name_tag(name)
+        backup_id = format.make_id(secrets.token_bytes(8 - len(tag)) + tag, source.cluster_id, subject, created_ms)
         series = format.series_of(backup_id)
         async with self.context.lock(f"{series}@{name}"):
             siblings = await self.catalog.list_backups(series=series)

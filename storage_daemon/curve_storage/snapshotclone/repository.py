@@ -166,7 +166,11 @@ class Repository:
     async def read_index(self, backup_id: str) -> Index:
         """Return a backup's index. Raise NotFound or one of UNREADABLE."""
         try:
-            index = await self._read_index(backup_id, "index")
+            try:
+                index = await self._read_index(backup_id, "index")
+            except Corruption:
+                # The first reply may have been damaged on its way.
+                index = await self._read_index(backup_id, "index")
         except Corruption as error:
             self.known.invalidate(backup_id)
             _report(error)

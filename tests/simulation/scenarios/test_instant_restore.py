@@ -26,6 +26,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Cancelled, Corruption, CurveError, FailedPrecondition, Fenced, InUse, PermissionDenied
 from curve_storage.mds.api import restore_service
+from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.instant_restores import SILENCE_SECONDS
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone import instant_restore
@@ -167,7 +168,10 @@ async def test_csi_driver_returns_a_volume_before_its_data_is_copied(admin: Admi
         Get=partial(api.Get, context=None), Restore=partial(api.Restore, context=None)
     )
     await admin.create("/v", "abcd")
-    content = csi.VolumeContentSource(snapshot={"snapshot_id": BACKUP_BY_UUID + await service.back_up("/v")})
+    backup = await service.back_up("/v", name := "snapshot-0b7c1a52-6f0e-4c0b-9d55-3f1f6f1c2a77")
+    service.manager.context.repository.known.invalidate_all()
+    assert [each.id for each in await service.manager.catalog.list_backups(name=name)] == [backup]
+    content = csi.VolumeContentSource(snapshot={"snapshot_id": BACKUP_BY_UUID + backup})
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
         first, repeated = [
@@ -267,6 +271,74 @@ async def test_restore_continues_after_the_metadata_and_its_task_are_lost(admin:
     await service.finish(task.id)
     await admin.snapshot("/new@done")
     await admin.expect({"/new@done": "wbcd"})
+
+
+@simulated
+async def test_restore_ends_again_without_its_backup_if_its_end_is_lost_with_etcd(admin: Administrator) -> None:
+    metadata = admin.back_up_metadata()
+    service, backup, task = await paused_restore(admin)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(FactRecorder, "_catch_up", lambda *_: asyncio.sleep(0))
+        writer, service.store.away = await admin.open("/new"), False
+        await service.finish(task.id)
+        await writer.write(0, b"w" * BLOCK_SIZE)
+        await service.delete(backup)
+        await admin.restore_metadata(metadata)
+    assert (await describe(admin)).HasField("restore")
+    await writer.close()
+    await admin.expect({"/new": "wbcd"})
+    await service.manager.resume_restores()
+    await service.finish(task.id)
+    await admin.snapshot("/new@done")
+    await admin.expect({"/new@done": "wbcd"})
+
+
+@simulated
+async def test_late_requests_of_a_deposed_instance_change_nothing(admin: Administrator) -> None:
+    service, _, task = await paused_restore(admin)
+    late = instant_restore.Restorer(service.runner.get_run(task.id))
+
+    async def repeat_everything() -> None:
+        for offset in OFFSETS:
+            await late._restore([offset // PIECE_BYTES])
+
+    await admin.write("/new", "w...")
+    service.store.away = False
+    await repeat_everything()
+    await service.finish(task.id)
+    await admin.snapshot("/new@s")
+    await admin.write("/new", ".x.x")
+    await repeat_everything()
+    await admin.expect({"/new": "wxcx", "/new@s": "wbcd"})
+    await admin.rollback("/new@s")
+    await repeat_everything()
+    await admin.expect({"/new": "wbcd"})
+    await admin.delete_everything()
+    with pytest.raises(CurveError):
+        await repeat_everything()
+    await admin.check_nothing_leaks()
+    await late.close()
+
+
+@simulated
+async def test_one_garbled_reply_for_the_index_fails_no_read(admin: Administrator) -> None:
+    service, backup, _ = await paused_restore(admin)
+    get, garbled = service.store.get, []
+
+    async def garble_once(name: str, offset: int, length: int) -> bytes:
+        data = bytes(await get(name, offset, length))
+        if name == f"index/{backup}" and not garbled:
+            garbled.append(name)
+            return data[:-1]
+        return data
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(service.store, "get", garble_once)
+        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        await service.runner.redirect((await describe(admin)).restore.task)
+        service.store.away = False
+        volume = await admin.open("/new")
+        assert bytes(await volume.read(0, BLOCK_SIZE)) == b"a" * BLOCK_SIZE and garbled
 
 
 @simulated

@@ -1,6 +1,7 @@
 """Mix writes, backups and deletions with rollbacks, crashes and a bucket that fails, lies and is tampered with.
 
-Every backup that is listed as complete must restore exactly, or fail and name an object that was really harmed.
+Every backup that is listed as complete must restore exactly, or fail and name an object that was really harmed. So must
+each block of a volume that is written and read throughout, while an instant restore fills it.
 """
 
 from __future__ import annotations
@@ -10,19 +11,21 @@ import copy
 import random
 from collections import Counter
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import pytest
 
+from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts
 from curve_storage.encryption import Sealer
-from curve_storage.errors import CurveError
+from curve_storage.errors import Corruption, CurveError
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone import backup_steps, format, uploader
+from curve_storage.snapshotclone.instant_restore import DAMAGE_RETRY_SECONDS, Losses, Restorer
 from curve_storage.snapshotclone.repository import checkpoint_name
 from curve_storage.snapshotclone.tasks import TargetVolume
-from curve_storage.units import MiB
+from curve_storage.units import BLOCK_SIZE, MiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.cluster.world import StorageMachine, World
@@ -33,8 +36,17 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
 ACTIONS = {
     "write": 5, "back_up": 6, "delete": 2, "collect": 3, "restore": 2, "tamper": 2, "change_the_bucket": 2,
     "crash_service": 1, "crash_daemon": 1, "save_machines": 1, "roll_back_machines": 1, "save_metadata": 1,
-    "restore_metadata": 1,
+    "restore_metadata": 1, "use_instant": 5, "finish_instant": 1,
 }  # fmt: skip
+
+
+class Instant(NamedTuple):
+    """A volume from an instant restore, and what it must contain."""
+
+    path: str
+    task: str
+    index: str
+    contents: str
 
 
 class Run:
@@ -53,18 +65,28 @@ class Run:
         self.world.chunkservers += [StorageMachine(self.world, number + 1) for number in range(3)]
         self.admin = Administrator(self.world, self._continue)
         self.bucket = MemoryBucket(self.rng, latency=0.02)
-        mixed = [*ACTIONS, *self.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=27)]
+        mixed = [*ACTIONS, *self.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=31)]
         self.left = actions or ["back_up", *self.rng.sample(mixed, len(mixed))]
         self.expected: dict[str, str] = {}
         self.harmed: set[str] = set()
         self.kept: set[str] = set()
         self.counts = Counter[str]()
+        self.instant: Instant | None = None
+        self._may_copy = False
         self._letters = iter("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789")
         self._machines: Any = None
         self._metadata: dict[str, bytes] = {}
 
     def run(self) -> Counter[str]:
-        run_to_end(self.admin, simulated(self.world))
+        restore = Restorer._restore
+
+        async def restore_when_allowed(restorer: Restorer, numbers: list[int], is_background: bool = False) -> Losses:
+            while is_background and not self._may_copy:
+                await asyncio.sleep(0.5)
+            return await restore(restorer, numbers, is_background=is_background)
+
+        with patch.object(Restorer, "_restore", restore_when_allowed):
+            run_to_end(self.admin, simulated(self.world))
         return self.counts
 
     async def _continue(self, admin: Administrator) -> None:
@@ -81,6 +103,7 @@ class Run:
         self.bucket.failures = self.bucket.lies = 0
         self.bucket.refused = set()
         await self.service.collect()
+        await self.finish_instant()
         complete = await self._complete()
         assert all(f"index/{each}" in self.harmed for each in self.kept - {backup.id for backup in complete})
         for backup in complete:
@@ -121,11 +144,59 @@ class Run:
         self.counts["restored exactly"] += 1
         return True
 
+    async def _check_block(self, instant: Instant, number: int) -> None:
+        volume = await self.admin.open(instant.path, read_only=True)
+        try:
+            block = bytes(await volume.read(OFFSETS[number], BLOCK_SIZE))
+            assert block == instant.contents[number].encode() * BLOCK_SIZE, f"{block[:1]!r} instead of {instant}"
+            self.counts["read exactly"] += 1
+        except Corruption as error:
+            assert self.bucket.lies or any(name in str(error) for name in self.harmed), error
+        finally:
+            await volume.close()
+
     # ---- Actions
 
     async def write(self) -> None:
         letter = next(self._letters)
         await self.admin.write("/v", letter + "".join(self.rng.choice((letter, ".")) for _ in OFFSETS[1:]))
+
+    async def use_instant(self) -> None:
+        """Start an instant restore if there is none. Write to its volume, let it copy for a moment, and read."""
+        if self.instant is None and (backups := await self._complete()):
+            backup, path = self.rng.choice(backups), f"/instant-{self.rng.getrandbits(32)}"
+            with suppress(CurveError):
+                task = await self.service.manager.restore(backup.id, TargetVolume(path=path), instant=True)
+                self.instant = Instant(path, task.id, f"index/{backup.id}", self.expected[backup.name])
+        if self.instant is None:
+            return
+        contents, number = self.instant.contents, self.rng.randrange(len(OFFSETS))
+        letter = next(self._letters)
+        await self.admin.write(self.instant.path, ("." * number + letter).ljust(len(OFFSETS), "."))
+        self.instant = self.instant._replace(contents=contents[:number] + letter + contents[number + 1 :])
+        self._may_copy = True
+        await asyncio.sleep(self.rng.choice((0, 0, 1)))
+        self._may_copy = False
+        await self._check_block(self.instant, self.rng.randrange(len(OFFSETS)))
+
+    async def finish_instant(self) -> None:
+        if (instant := self.instant) is None:
+            return
+        self._may_copy, runner = True, self.service.runner
+        await self.service.manager.resume_restores()
+        for _ in range(2 * int(DAMAGE_RETRY_SECONDS)):
+            if not (run := runner.get_run(instant.task)):
+                break
+            if run.waiting and run.waiting.code == Corruption.code:
+                break
+            await asyncio.sleep(1)
+        else:
+            raise AssertionError(f"{instant} does not end: {run.waiting}")
+        self._may_copy = False
+        for number in range(len(OFFSETS)):
+            await self._check_block(instant, number)
+        await self.admin.delete(instant.path)
+        self.instant = None
 
     async def back_up(self, *, wait: bool = True) -> str | None:
         self.expected[name := f"backup-{len(self.expected)}"] = await self.admin.read("/v")
@@ -137,7 +208,8 @@ class Run:
             return backup
         # The request may still take effect, and must do so before the next write.
         for task in self.service.runner.list_tasks():
-            await self._finish(task.id)
+            if not task.instant:
+                await self._finish(task.id)
         return None
 
     async def delete(self) -> None:
@@ -198,14 +270,17 @@ class Run:
 
     async def save_machines(self) -> None:
         disks = [copy.deepcopy((each.disk.root, each.disk._journal)) for each in self.world.chunkservers]
-        self._machines = self.world.etcd.backup(), disks, self._metadata
+        self._machines = self.world.etcd.backup(), disks, self._metadata, self.instant
 
     async def roll_back_machines(self) -> None:
         def roll_back() -> None:
             processes = [*self.world.processes(), self.admin.process]
             for process in processes:
                 self.world.kill(process, power=False)
-            etcd, disks, self._metadata = self._machines
+            etcd, disks, self._metadata, self.instant = self._machines
+            # The bucket is not rolled back, so a restore that is unfinished again may have lost its backup.
+            if self.instant and self.instant.index not in self.bucket.objects:
+                self.instant = None
             self.world.etcd.restore(etcd)
             for machine, saved in zip(self.world.chunkservers, disks, strict=True):
                 machine.disk.root, machine.disk._journal = copy.deepcopy(saved)
@@ -243,3 +318,12 @@ def test_backup_after_a_rollback_of_all_machines_has_the_new_data(monkeypatch: p
     monkeypatch.setattr(VolumeCuts, "stamp_of", lambda self, version: b"the same in both histories")
     with pytest.raises(AssertionError, match="instead of"):
         Run(1, list(actions)).run()
+
+
+def test_instant_restore_survives_every_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+    faults = ["save_machines", "restore_metadata", "crash_service", "delete", "collect", "roll_back_machines"]
+    actions = ["write", "back_up", *(each for fault in faults for each in ("use_instant", fault))]
+    assert Run(1, actions).run()["read exactly"] == len(faults) + len(OFFSETS)
+    monkeypatch.setattr(AllocationTable, "check_restored", lambda *_: None)
+    with pytest.raises(AssertionError, match="instead of"):
+        Run(1, ["back_up", *["use_instant"] * 4]).run()

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
+import uuid
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from curve_csi.block.snapshots.backups import BlockBackups
+from curve_csi.snapshots.handles import BACKUP_BY_NAME
+from curve_storage.client.backups import name_tag
 from curve_storage.encryption import Sealer
+from curve_storage.errors import FailedPrecondition, NotFound
 from curve_storage.keyring import Keyring
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone import catalog, format, repository
@@ -58,6 +63,33 @@ async def test_backups_with_another_key_are_not_downloaded_for_each_lookup() -> 
     assert len(await backups.list_backups(name="recovered")) == 1
     service.repository.sealer = Sealer(Keyring("k1", {**KEYRING.keys, **OTHER_KEYRING.keys}))
     assert len(await backups.list_backups(name="b9")) == 1
+
+
+async def test_unread_and_unreadable_backups_delay_and_block_only_lookups_of_their_own_name() -> None:
+    service, names = Service(), [f"snapshot-{uuid.uuid4()}" for _ in range(3)]
+    store(service, 50), store(service, 50, OTHER_KEYRING)
+    intact, damaged = (format.make_id(os.urandom(4) + name_tag(name), "own", 1, 0) for name in names[:2])
+    service.bucket.objects[f"index/{intact}"] = format.encode_index(
+        Index(BackupHeader(id=intact, name=names[0])), service.sealer
+    )
+    service.bucket.objects[f"index/{damaged}"] = bytes(100)
+    backups = catalog_of(service)
+    assert [each.id for each in await backups.list_backups(name=names[0])] == [intact]
+    assert service.bucket.requests["get"] == 1
+
+    driver = BlockBackups(Mock(backups=backups))
+    for _ in range(2):
+        with pytest.raises(NotFound):
+            await driver.get(BACKUP_BY_NAME + names[2])
+        with pytest.raises(FailedPrecondition, match=damaged):
+            await driver.get(BACKUP_BY_NAME + names[1])
+        # Any of the unreadable backups may have a name that has no tag.
+        with pytest.raises(FailedPrecondition, match="unreadable"):
+            await driver.get(BACKUP_BY_NAME + "nightly")
+
+
+def test_id_reveals_nothing_about_a_name_that_can_be_guessed() -> None:
+    assert not name_tag("nightly") and not name_tag("20261231-120000")
 
 
 async def test_pages_have_each_backup_once_and_read_only_their_own(monkeypatch: pytest.MonkeyPatch) -> None:

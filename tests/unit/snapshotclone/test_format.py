@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import tracemalloc
 from typing import Any
 
 import msgspec
@@ -17,7 +18,7 @@ from curve_storage.keyring import Keyring
 from curve_storage.snapshotclone import format
 from curve_storage.snapshotclone.format import PIECE_BYTES, Blob, Content, Index, Page, Piece
 from curve_storage.snapshotclone.volume_steps import nonzero_ranges
-from curve_storage.units import GiB, KiB
+from curve_storage.units import GiB, KiB, MiB, TiB
 from tests.unit.snapshotclone.rig import KEYRING
 
 HEADER = format.BackupHeader(id=format.make_id(b"12345678", "cluster", 7, 1), name="a", size=GiB, labels={"c": "db"})
@@ -183,3 +184,18 @@ def test_restore_skips_only_runs_of_zeros() -> None:
     unit = 64 * KiB
     data = bytes(2 * unit - 1) + b"ab" + bytes(2 * unit) + b"c"
     assert list(nonzero_ranges(data)) == [(unit, 3 * unit), (4 * unit, len(data))]
+
+
+def test_index_takes_the_documented_memory() -> None:
+    index, size = index_of(), 128 * GiB
+    for key in range(size // format.VOLUME_PAGE_BYTES):
+        uses = {format.DATA_PACK + (16 * key + step).to_bytes(16): 16 * MiB for step in range(17)}
+        index.packs |= uses
+        index.pages.append(replace(PAGE, key=key, uses=uses))
+    data = format.encode_index(index, Sealer())
+    tracemalloc.start()
+    try:
+        index, used = format.decode_index(data, HEADER.id, Sealer()), tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert used * TiB / size < 24 * MiB
