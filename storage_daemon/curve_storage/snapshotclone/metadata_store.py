@@ -136,7 +136,7 @@ class MetadataStore:
             raise InvalidArgument(
                 f"there are backups of several clusters: {', '.join(sorted(newest))}",
                 where=self.where,
-                todo="Select one with --cluster. `curve status` shows the cluster that the disks belong to",
+                todo="Select one with --cluster-id. `curve status` shows the cluster that the disks belong to",
             )
         if not newest:
             raise NotFound(

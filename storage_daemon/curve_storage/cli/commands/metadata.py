@@ -165,7 +165,7 @@ def restore(
     ] = False,
     whose: Annotated[
         str,
-        typer.Option("--cluster", metavar="ID", help="The cluster to restore, if the target has backups of several."),
+        typer.Option("--cluster-id", metavar="ID", help="The cluster that made the backup, if there are several."),
     ] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
