@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "1189d0631cada1bc8f622eab6fc7a5143b963707"
+PREVIOUS_COMMIT = "03852cf1603e76f20731ec0d98fc3a9cb1462efb"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
