@@ -84,7 +84,7 @@ async def test_expiry_overrides_retain_only_if_the_class_allows_it(
     change: tuple[str, str],
 ) -> None:
     assert classes[name]["deletionPolicy"] == "Retain"
-    content = {"spec": {"deletionPolicy": policy, "volumeSnapshotClassName": former_class or name}}
+    content = {"metadata": {}, "spec": {"deletionPolicy": policy, "volumeSnapshotClassName": former_class or name}}
     replies = {
         **classes,
         name: classes[name] if annotated else {**classes[name], "metadata": {}},
@@ -132,7 +132,7 @@ async def test_intact_backup_stays_in_the_bucket_if_only_its_volume_snapshot_fai
     spec = {"deletionPolicy": "Retain", "volumeSnapshotClassName": "curve-backup"}
     replies = {
         "volumesnapshots": {"items": [broken, backup(2, "curve-backup")]},
-        "snapcontent-uid1": {"spec": spec, "status": {"readyToUse": True}},
+        "snapcontent-uid1": {"metadata": {}, "spec": spec, "status": {"readyToUse": True}},
     }
     assert [*dict(await reconciled("curve-backup", 2, classes | replies))] == [DELETE, ("PATCH", "status")]
 
