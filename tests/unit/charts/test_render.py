@@ -160,7 +160,7 @@ def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) 
             **{name: ["list"] for name in ("curvesnapshotschedules", "persistentvolumeclaims")},
             "curvesnapshotschedules/status": ["patch"],
             "volumesnapshotclasses": ["get"],
-            "volumesnapshotcontents": ["get", "patch"],
+            "volumesnapshotcontents": ["get", "list", "patch", "delete"],
             "volumesnapshots": ["list", "create", "patch", "delete"],
         }, "all that it may do outside of them"
 
