@@ -39,7 +39,9 @@ def test_cluster_recovers_from_lost_etcd_member_under_load(site: LifecycleInstal
     run_scenario(site, "lose-member")
 
 
-@pytest.mark.parametrize("name", ["upgrade-driver", "drain-1", "replace-disk", "lose-node", "restore"])
+@pytest.mark.parametrize(
+    "name", ["upgrade-driver", "drain-1", "replace-disk", "lose-node", "restore", "backup", "restore-target"]
+)
 def test_lifecycle_scenario_completes_under_load(site: LifecycleInstallation, name: str) -> None:
     run_scenario(site, name)
 
