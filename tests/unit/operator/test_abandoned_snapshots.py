@@ -270,3 +270,21 @@ async def test_more_snapshots_than_one_sweep_examines_expire_but_none_early(monk
     site.delete_namespace()
     assert len(await site.run(60)) == 6
     assert not await site.run(200)
+
+
+@pytest.mark.parametrize("deleter", ["schedule", "tenant"])
+async def test_backup_can_be_kept_after_its_schedule_has_begun_to_delete_it(deleter: str) -> None:
+    site = Kubernetes(keep=1)
+    await site.run(10)
+    site.take()
+    await site.run_schedule()
+    assert site.objects[CONTENT][site.first]["spec"]["deletionPolicy"] == "Delete"
+    site.objects[CONTENT][site.first]["metadata"]["annotations"][NEVER_EXPIRE] = "true"
+    if deleter == "schedule":
+        for _ in range(2):
+            await site.run_schedule()
+    else:
+        site.schedule["spec"]["suspend"] = True
+        await site.run(1)
+        await site.delete("", SNAPSHOT, site.first)
+    assert site.first in site.data and site.first not in site.objects[SNAPSHOT]

@@ -76,7 +76,8 @@ class Selection:
     """The contents that a sweep must examine. All contents together may not fit into the operator's memory.
 
     Attributes:
-        class_names: The classes of all contents that schedules have caused.
+        class_names: The classes of all contents that schedules have caused, and of those in `endangered`.
+        endangered: The class of each content, by name, that must never expire but has the policy Delete.
         imported: The handles of the snapshots for which somebody has created a content.
         longest: The highest `ANNOTATION_KEEP` in each series, if that exceeds the default.
     """
@@ -85,6 +86,7 @@ class Selection:
         self.observed = observed
         self.contents: list[Content] = []
         self.class_names: set[str] = set()
+        self.endangered: dict[str, str] = {}
         self.imported: set[str] = set()
         self.longest: dict[str, int] = {}
         self._rng = rng
@@ -94,6 +96,9 @@ class Selection:
         """Take a VolumeSnapshotContent into account."""
         if handle := item["spec"]["source"].get("snapshotHandle"):
             self.imported.add(handle)
+        if is_endangered(item) and (class_name := item["spec"].get("volumeSnapshotClassName")):
+            self.endangered[item["metadata"]["name"]] = class_name
+            self.class_names.add(class_name)
         if (content := parse_content(item)) is None:
             return
         self.class_names.add(content.class_name)
@@ -123,6 +128,12 @@ class SweepPlan:
 def never_expires(item: Mapping[str, Any]) -> bool:
     """Return whether an administrator has exempted a VolumeSnapshotContent from expiry."""
     return ANNOTATION_NEVER_EXPIRE in (item["metadata"].get("annotations") or {})
+
+
+def is_endangered(item: Mapping[str, Any]) -> bool:
+    """Return whether a VolumeSnapshotContent is exempt from expiry, yet would be deleted with its VolumeSnapshot."""
+    is_live = "deletionTimestamp" not in item["metadata"]
+    return is_live and never_expires(item) and item["spec"]["deletionPolicy"] == "Delete"
 
 
 def parse_content(item: Mapping[str, Any]) -> Content | None:

@@ -101,7 +101,10 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
         key: None if spec.suspend else covered.get(spec.volume_snapshot_class_name) for key, spec in specs.items()
     }
     planned = await asyncio.to_thread(abandoned.plan_sweep, selection, classes, managed, now)
-    changes = [partial(_annotate_content, kube, *each) for each in planned.annotate.items()]
+    # A schedule may have set the policy Delete and then stopped short of the deletion.
+    expiring = {name for name, each in classes.items() if each.delete_expired}
+    changes = [partial(_retain, kube, name) for name, each in selection.endangered.items() if each in expiring]
+    changes += [partial(_annotate_content, kube, *each) for each in planned.annotate.items()]
     changes += [partial(_expire_abandoned, kube, each, each.uid in labels) for each in planned.expired]
     if failure := await _attempt_all(changes):
         raise failure
@@ -123,6 +126,11 @@ async def _annotate_content(kube: KubeClient, name: str, annotations: dict[str, 
         await kube.patch(
             names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", {"metadata": {"annotations": annotations}}
         )
+
+
+async def _retain(kube: KubeClient, name: str) -> None:
+    with suppress(NotFound):
+        await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", {"spec": {"deletionPolicy": "Retain"}})
 
 
 async def _expire_abandoned(kube: KubeClient, content: abandoned.Content, has_snapshot: bool) -> None:
@@ -312,6 +320,9 @@ async def _expire(kube: KubeClient, snapshot_class: Manifest, snapshot: Manifest
     if (snapshot_class["metadata"].get("annotations") or {}).get(ANNOTATION_DELETE_EXPIRED) == "true":
         name = _content_name(snapshot)
         content = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotContent", name)
+        if content is not None and abandoned.is_endangered(content):
+            await _retain(kube, name)
+            return
         spec = content["spec"] if content is not None else {}
         # A tenant can change the class of a VolumeSnapshot, but not that of its content.
         is_same_class = spec.get("volumeSnapshotClassName") == snapshot_class["metadata"]["name"]
