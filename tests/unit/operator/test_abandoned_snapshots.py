@@ -60,7 +60,8 @@ class Kubernetes:
         snapshot["metadata"]["creationTimestamp"] = retention.timestamp(self.now)
         snapshot["status"] = {"readyToUse": True}
         status = {"readyToUse": True, "snapshotHandle": f"backup.{name}"}
-        self.objects[CONTENT][name] = {"metadata": {"name": name, "annotations": {}}, "spec": spec, "status": status}
+        metadata = {"name": name, "annotations": {}, "creationTimestamp": retention.timestamp(self.now)}
+        self.objects[CONTENT][name] = {"metadata": metadata, "spec": spec, "status": status}
         self.data.add(name)
         return name
 
@@ -288,3 +289,18 @@ async def test_backup_can_be_kept_after_its_schedule_has_begun_to_delete_it(dele
         await site.run(1)
         await site.delete("", SNAPSHOT, site.first)
     assert site.first in site.data and site.first not in site.objects[SNAPSHOT]
+
+
+async def test_failed_backup_that_completes_before_its_deletion_is_retained_again() -> None:
+    site = Kubernetes()
+    snapshot, content = site.objects[SNAPSHOT][site.first], site.objects[CONTENT][site.first]
+    snapshot["status"], content["status"]["readyToUse"] = {"error": {"message": "the bucket is unreachable"}}, False
+    site.take()
+    await site.run_schedule()
+    assert site.objects[CONTENT][site.first]["spec"]["deletionPolicy"] == "Delete"
+    site.objects[SNAPSHOT][site.first]["status"] = {"readyToUse": True}
+    site.objects[CONTENT][site.first]["status"]["readyToUse"] = True
+    await site.run_schedule()
+    await site.run(1)
+    await site.delete("", SNAPSHOT, site.first)
+    assert site.first in site.data

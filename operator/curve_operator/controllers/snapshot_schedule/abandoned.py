@@ -7,6 +7,7 @@ are gone. The state is kept on the VolumeSnapshotContent, which outlives the nam
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -78,6 +79,8 @@ class Selection:
     Attributes:
         class_names: The classes of all contents that schedules have caused, and of those in `endangered`.
         endangered: The class of each content, by name, that must never expire but has the policy Delete.
+        released: The class and the creation time, by name, of each complete snapshot that has the policy Delete and
+            still has its VolumeSnapshot.
         imported: The handles of the snapshots for which somebody has created a content.
         longest: The highest `ANNOTATION_KEEP` in each series, if that exceeds the default.
     """
@@ -87,6 +90,7 @@ class Selection:
         self.contents: list[Content] = []
         self.class_names: set[str] = set()
         self.endangered: dict[str, str] = {}
+        self.released: dict[str, tuple[str, str]] = {}
         self.imported: set[str] = set()
         self.longest: dict[str, int] = {}
         self._rng = rng
@@ -102,6 +106,10 @@ class Selection:
         if (content := parse_content(item)) is None:
             return
         self.class_names.add(content.class_name)
+        is_complete = (item.get("status") or {}).get("readyToUse")
+        is_released = item["spec"].get("deletionPolicy") == "Delete" and content.uid in self.observed.labels
+        if is_complete and is_released:
+            self.released[content.name] = sys.intern(content.class_name), item["metadata"]["creationTimestamp"]
         if _DAYS.fullmatch(content.keep) and int(content.keep) > self.get_longest(content.series):
             self.longest[content.series] = int(content.keep)
         is_in_use = content.uid in self.observed.labels and content.handle in self.observed.bound
@@ -181,6 +189,20 @@ def plan_sweep(
         if changes := {key: new or None for key, old, new in values if new != old}:
             result.annotate[each.name] = changes
     return result
+
+
+def find_unprotected(selection: Selection, classes: Mapping[str, SnapshotClass], now: datetime) -> list[str]:
+    """Return the contents that must get the policy Retain back, because they are exempt or below the minimum age.
+
+    A schedule sets the policy Delete one round before it deletes a VolumeSnapshot. In between, a failed backup may
+    complete, or an administrator may exempt it.
+    """
+    expiring = {name: each for name, each in classes.items() if each.delete_expired}
+    found = [name for name, class_name in selection.endangered.items() if class_name in expiring]
+    for name, (class_name, created) in selection.released.items():
+        if class_name in expiring and not Ages(now).has_reached(created, expiring[class_name].minimum_days):
+            found.append(name)
+    return found
 
 
 def _keep_of(observed: Observed, content: Content) -> str:

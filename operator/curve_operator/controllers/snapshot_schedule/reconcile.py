@@ -101,9 +101,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
         key: None if spec.suspend else covered.get(spec.volume_snapshot_class_name) for key, spec in specs.items()
     }
     planned = await asyncio.to_thread(abandoned.plan_sweep, selection, classes, managed, now)
-    # A schedule may have set the policy Delete and then stopped short of the deletion.
-    expiring = {name for name, each in classes.items() if each.delete_expired}
-    changes = [partial(_retain, kube, name) for name, each in selection.endangered.items() if each in expiring]
+    changes = [partial(_retain, kube, name) for name in abandoned.find_unprotected(selection, classes, now)]
     changes += [partial(_annotate_content, kube, *each) for each in planned.annotate.items()]
     changes += [partial(_expire_abandoned, kube, each, each.uid in labels) for each in planned.expired]
     if failure := await _attempt_all(changes):
