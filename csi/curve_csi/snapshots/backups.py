@@ -108,12 +108,16 @@ class Backups(ABC):
             backup: pb.Backup | None = await self._client.rpc.Get(pb.BackupRef(backup=key))
         else:
             backup = await self._named(key) if key else None
-        if backup is None and (damaged := describe_unreadable(await self.find(key if name_tag(key) else ""))):
-            raise FailedPrecondition(
-                f"cannot find the backup, and {damaged[0]}",
-                where=csi_id,
-                todo="Repair that backup, or delete it with `curve backup delete`",
-            )
+        if backup is None:
+            # One listing must decide, because an index that was unreadable a moment ago may be readable now.
+            found = await self.find(key if name_tag(key) else "")
+            backup = _newest_own([each for each in found if key and each.name == key])
+            if backup is None and (damaged := describe_unreadable(found)):
+                raise FailedPrecondition(
+                    f"cannot find the backup, and {damaged[0]}",
+                    where=csi_id,
+                    todo="Repair that backup, or delete it with `curve backup delete`",
+                )
         if backup is None or backup.state == pb.STATE_DELETING:
             raise handles.not_found("backup", csi_id)
         # An unreadable backup has no name, and its kind is unknown.
@@ -143,4 +147,9 @@ class Backups(ABC):
         return bool(backup.filesystem) == self.shared
 
     async def _named(self, name: str) -> pb.Backup | None:
-        return next((each for each in reversed(await self.find(name)) if CREATOR_LABEL in each.labels), None)
+        return _newest_own(await self.find(name))
+
+
+def _newest_own(backups: list[pb.Backup]) -> pb.Backup | None:
+    """Return the last of the backups that a driver has created."""
+    return next((each for each in reversed(backups) if CREATOR_LABEL in each.labels), None)

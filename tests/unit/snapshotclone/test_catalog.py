@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import uuid
+from contextlib import suppress
 from typing import Any
 from unittest.mock import Mock
 
@@ -12,6 +13,7 @@ import pytest
 
 from curve_csi.block.snapshots.backups import BlockBackups
 from curve_csi.snapshots.handles import BACKUP_BY_NAME
+from curve_csi.spec.labels import CREATOR_LABEL
 from curve_storage.client.backups import name_tag
 from curve_storage.encryption import Sealer
 from curve_storage.errors import FailedPrecondition, NotFound
@@ -86,6 +88,24 @@ async def test_unread_and_unreadable_backups_delay_and_block_only_lookups_of_the
         # Any of the unreadable backups may have a name that has no tag.
         with pytest.raises(FailedPrecondition, match="unreadable"):
             await driver.get(BACKUP_BY_NAME + "nightly")
+
+
+@pytest.mark.parametrize("name", ["nightly", f"snapshot-{uuid.UUID(int=1)}"])
+async def test_backup_that_becomes_readable_during_a_lookup_is_not_reported_as_absent(name: str) -> None:
+    service, key = Service(), format.make_id((bytes(8) + name_tag(name))[-8:], "own", 1, 0)
+    header = BackupHeader(id=key, name=name, labels={CREATOR_LABEL: "driver"})
+    service.bucket.objects[f"index/{key}"] = bytes(100)
+    backups = catalog_of(service)
+
+    async def list_backups(name: str) -> list[pb.Backup]:
+        found = await backups.list_backups(name=name)
+        service.bucket.objects[f"index/{key}"] = format.encode_index(Index(header), service.sealer)
+        return found
+
+    driver = BlockBackups(Mock(backups=Mock(list_backups=list_backups)))
+    with suppress(FailedPrecondition):
+        await driver.get(BACKUP_BY_NAME + name)
+    assert (await driver.get(BACKUP_BY_NAME + name)).id == key
 
 
 def test_id_reveals_nothing_about_a_name_that_can_be_guessed() -> None:
