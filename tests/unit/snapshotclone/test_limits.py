@@ -80,7 +80,7 @@ async def test_backup_with_a_missing_key_is_read_once_until_the_keyring_or_the_o
 async def test_backups_that_keep_failing_hold_up_no_other(
     failing: int, had_error: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(context, "FAILING_TURN_SECONDS", 0.05, raising=False)
+    monkeypatch.setattr(context, "FAILING_TURN_SECONDS", 0.05)
     monkeypatch.setattr(context, "Backoff", lambda *_: SimpleNamespace(next=lambda: 0.02))
     service, volumes = Service(), [Volume(number) for number in range(failing + 1)]
     runs = [service.begin(volume) for volume in volumes]
