@@ -16,7 +16,10 @@ _PERCENT_STEP = 10
 
 
 class RestoreEvents:
-    """Records the events of the volumes that are being restored. `driver` is the name of the block driver."""
+    """Reports the progress of instant restores as Kubernetes events on their PVCs.
+
+    `driver` is the name of the CSI driver for block volumes.
+    """
 
     def __init__(self, cluster: Cluster, objects: KubeObjects, driver: str) -> None:
         self._cluster = cluster

@@ -56,8 +56,9 @@ class Catalog:
     async def list_page(
         self, wanted: Filter, *, after: str = "", series: str = "", name: str = "", limit: int = 0
     ) -> tuple[list[pb.Backup], bool]:
-        """Return about `limit` or BACKUPS_PER_PAGE backups with IDs above `after`, and whether more may follow.
+        """Return one page of backups in order of ID, and whether more may follow.
 
+        The page starts after the ID `after`, and has about `limit` backups, or BACKUPS_PER_PAGE by default.
         An unreadable backup matches a `name` whose tag is in its ID.
         """
         tag = name_tag(name)

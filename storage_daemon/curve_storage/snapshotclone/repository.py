@@ -106,8 +106,9 @@ class Repository:
     # ---- Indexes
 
     async def list_ids(self, series: str = "", name: str = "") -> set[str]:
-        """Return the IDs of the backups that have an index: those of a series, those that may have a name, or all.
+        """Return the IDs of the complete backups in the store.
 
+        `series` limits them to the backups of one volume. `name` excludes those that are known to have another name.
         In a store with thousands of backups, changes by other processes take up to some minutes to appear.
         """
         if (now := asyncio.get_running_loop().time()) >= self._listing_due:

@@ -273,7 +273,10 @@ async def test_probe_notices_a_store_that_does_not_keep_list_or_return_objects(m
 
 
 async def test_checkpoint_does_not_pass_for_the_index_of_its_backup() -> None:
-    """Whoever can write to the store could otherwise make a backup restore as an empty volume, without any key."""
+    """Test that a checkpoint is rejected if it was copied over the index of its backup.
+
+    Otherwise, anyone with write access to the store could make the backup restore as an empty volume.
+    """
     service, volume = Service(), Volume()
     volume.fill(0)
     backup, objects = await service.back_up(volume), service.bucket.objects

@@ -308,7 +308,10 @@ async def _mark(kube: KubeClient, namespace: str, name: str, deleted: str | None
 
 
 def _content_name(snapshot: Manifest) -> str:
-    """Return the name that the snapshot controller uses. Unlike that in the status, it cannot be another's content."""
+    """Return the name of a VolumeSnapshot's VolumeSnapshotContent.
+
+    The name is derived from the UID, because the one in the status could refer to the content of another snapshot.
+    """
     return f"snapcontent-{snapshot['metadata']['uid']}"
 
 

@@ -59,7 +59,10 @@ class RestoreWaiter:
         )
 
     async def _fetch(self, request: backups_pb2.FetchRequest) -> CurveError | None:
-        """Request the blocks once, and return why they are still missing, or None. Raise if the session has ended."""
+        """Ask the snapshotclone service once to copy blocks from the backup into the volume.
+
+        Returns None on success, or else the reason for the delay. Raises the session's error if that has ended.
+        """
         async with self._slots:
             if self._calls.fatal_error is not None:
                 raise self._calls.fatal_error

@@ -48,7 +48,10 @@ def calling_node() -> str:
 
 
 async def record_facts(term: LeaderTerm, volumes: Iterable[int], context: Context[Any, Any]) -> None:
-    """Record the facts of volumes in the copysets, so that their changes survive a loss of etcd. Raise Unavailable."""
+    """Copy the metadata of volumes to the chunkservers, so that their latest changes survive a loss of etcd.
+
+    Raises Unavailable if no copyset has committed the copy in time.
+    """
     await term.run(gather_all([term.facts.record(volume, time_left(context)) for volume in volumes]))
 
 

@@ -40,7 +40,7 @@ INTERVAL_SECONDS = 1.0
 COPIES = 2
 _MAX_HOMES = 8
 _CANDIDATES = 64
-"""How many copysets one attempt examines in order to find available homes on different disks."""
+"""The maximum number of copysets that are examined when choosing where to store a copy of a volume's records."""
 _TIMEOUT_SECONDS = 1.0
 _RETRY_SECONDS = 0.1
 _CONCURRENT_VOLUMES = 8
