@@ -28,12 +28,16 @@ class SegmentPart(msgspec.Struct, array_like=True, gc=False):
     Attributes:
         allocated: The chunks that the MDS has allocated here.
         written: Those of them that have data, now or in a snapshot, or that read from a source.
+        generations: The position and the generation of each chunk whose generation is not 0. Giving up skipped data
+            allocates all chunks of a segment again, with a generation that is higher than all earlier ones. If a
+            skipped copyset returns, its chunks are therefore recognized as outdated.
     """
 
     volume: int
     first_chunk: int
     allocated: int
     written: int
+    generations: tuple[tuple[int, int], ...] = ()
 
 
 class PartitionInventory(msgspec.Struct, array_like=True):

@@ -91,21 +91,41 @@ def test_skipped_data_is_never_read_as_zeros_and_returns_with_its_copyset(second
     run_scenario(scenario)
 
 
-@pytest.mark.parametrize("rewritten", [False, True])
+async def give_up(admin: Administrator, backup: dict[str, bytes]) -> None:
+    await restore_skipping(admin, backup)
+    await admin.call(admin.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+
+
+@pytest.mark.parametrize("has_segment", [False, True], ids=["backup without the segment", "backup with the segment"])
 @pytest.mark.parametrize("lost", [1, 2])
-def test_volume_is_usable_after_its_skipped_data_is_given_up(lost: int, rewritten: bool) -> None:
+def test_copyset_that_returns_after_its_data_was_given_up_changes_nothing(lost: int, has_segment: bool) -> None:
     async def scenario(admin: Administrator) -> None:
-        backup = admin.back_up_metadata()
+        before = admin.back_up_metadata()
         await admin.create("/v", "aaa.")
-        is_second = copyset_of_second_chunk(admin) == (1, lost)
+        after, is_second = admin.back_up_metadata(), copyset_of_second_chunk(admin) == (1, lost)
         with unreachable((1, lost)):
-            await restore_skipping(admin, backup)
-            await admin.call(admin.mds.metadata.Accept, metadata_pb2.AcceptRequest())
-            await admin.expect({"/v": "aa.." if is_second else "..a."})
-            if rewritten:
-                await admin.write("/v", "bbb.")
-        await admin.restore_metadata(backup)
-        await admin.expect({"/v": "bbb." if rewritten else "aaa."})
+            await give_up(admin, before)
+        for contents in ("aa.." if is_second else "..a.", "bbb."):
+            await admin.restore_metadata(after if has_segment else before)
+            await admin.expect({"/v": contents})
+            await admin.write("/v", "bbb.")
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("first", [1, 2])
+def test_latest_writes_survive_when_two_copysets_are_given_up_in_turn_and_return(first: int) -> None:
+    async def scenario(admin: Administrator) -> None:
+        backups = [admin.back_up_metadata()]
+        await admin.create("/v", "aaa.")
+        for lost, contents in ((first, "bbb."), (3 - first, "ccc."), (first, "ddd.")):
+            backups.append(admin.back_up_metadata())
+            with unreachable((1, lost)):
+                await give_up(admin, backups[0])
+                await admin.write("/v", contents)
+            for backup in backups:
+                await admin.restore_metadata(backup)
+                await admin.expect({"/v": contents})
 
     run_scenario(scenario)
 

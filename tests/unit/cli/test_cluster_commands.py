@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import shlex
 import sys
@@ -25,10 +26,12 @@ from curve_storage.clock import ManualClock
 from curve_storage.config import EtcdConfig
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
 from curve_storage.mds.api import convert
+from curve_storage.mds.api.backup_service import MetadataService
 from curve_storage.mds.api.cluster_service import AdminService, ScheduleService, TopologyService
 from curve_storage.mds.api.volume_service import NamespaceService
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
 from curve_storage.proto import backups_pb2, filesystems_pb2, mds_pb2
 from curve_storage.units import GiB, MiB, format_quantity, parse_size
@@ -94,6 +97,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
         topology=DirectStub(TopologyService(made)),
         schedule=DirectStub(ScheduleService(made)),
         admin=DirectStub(AdminService(made)),
+        metadata=DirectStub(MetadataService(made, AsyncMock())),
         backup_locator=SimpleNamespace(Locate=AsyncMock(return_value=backups_pb2.LocateReply())),
         close=partial(asyncio.sleep, 0),
     )
@@ -261,3 +265,15 @@ def test_drain_requested_by_the_operator_waits_for_a_destination(site: Site) -> 
     request = mds_pb2.SetChunkServerStateRequest(chunkserver_id=1, admin=mds_pb2.ADMIN_STATE_PENDING)
     asyncio.run(DirectStub(TopologyService(site)).SetChunkServerState(request))
     assert site.admin_state(1) == PENDING
+
+
+def test_accept_asks_before_it_gives_up_skipped_data(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    context = site.term().context
+    monkeypatch.setattr(sys, "stdin", io.StringIO("n\n"))
+    asyncio.run(context.state.commit(restore_findings.pool_found(2, "b"), restore_findings.copysets_skipped(1, "1/1")))
+    assert "Permanently give up" in site.curve("metadata accept", status=1)
+    assert len(context.tables.findings) == 2
+    site.curve("metadata accept 2")
+    assert len(context.tables.findings) == 1
+    site.curve("metadata accept --yes")
+    assert not context.tables.findings

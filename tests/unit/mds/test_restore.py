@@ -7,6 +7,7 @@ import copy
 import uuid
 from collections import defaultdict
 from collections.abc import Awaitable, Iterable, Mapping
+from itertools import product
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -673,21 +674,28 @@ async def test_restore_rejects_corrupt_foreign_or_unforced_backup(scene: Restore
 
 
 @pytest.mark.parametrize("original", [(9, 1), (9, 9, 1, 2), (9, 1, 9, 2, 9, 3), (9, 1, 2, 3)])
-def test_chunks_that_were_given_up_and_rewritten_win_over_a_returning_copyset(original: tuple[int, ...]) -> None:
+def test_restore_finds_the_latest_placement_after_any_series_of_losses(original: tuple[int, ...]) -> None:
     first, facts = chunk_ids.first_chunk(1, 0), VolumeFacts(EntryRecord(id=7, parent=1, name="a"), "/a", [], [])
 
-    def restore(chunks: Iterable[tuple[int, int]], skipped: list[tuple[int, int]] | None) -> list[int]:
-        masks = defaultdict[int, int](int)
-        for position, copyset in chunks:
-            masks[copyset] |= 1 << position
-        parts = {(1, copyset): SegmentPart(7, first, mask, mask) for copyset, mask in masks.items()}
-        layout = SegmentLayout(Tables(), facts, VolumeTraces(has_data={first: True}, found={first: parts}), skipped)
+    def restore(generations: dict[tuple[int, int], int], lost: int | None) -> tuple[list[int], bool]:
+        parts: dict[tuple[int, int], SegmentPart] = {}
+        for (position, copyset), generation in generations.items():
+            if copyset != lost:
+                part = parts.setdefault((1, copyset), SegmentPart(7, first, 0, 0))
+                part.written = part.allocated = part.allocated | 1 << position
+                part.generations += ((position, generation),) if generation else ()
+        traces = VolumeTraces(has_data={first: True}, found={first: parts})
+        layout = SegmentLayout(Tables(), facts, traces, None if lost is None else [(1, lost)])
         layout.place(0)
-        return list(layout.puts[0].copyset_ids())
+        return list(layout.puts[0].copyset_ids()), bool(layout.incomplete)
 
-    chunks = [(position, original[position % len(original)]) for position in range(64)]
-    replaced = restore([each for each in chunks if each[1] != 9], [(1, 9)])
-    assert restore([*chunks, *enumerate(replaced)], None) == replaced
+    for losses in product(sorted(set(original)), repeat=3):
+        generations = {(position, original[position % len(original)]): 0 for position in range(64)}
+        for generation, lost in enumerate(losses, 1):
+            placement, is_incomplete = restore(generations, lost)
+            assert is_incomplete
+            generations |= dict.fromkeys(enumerate(placement), generation)
+            assert restore(generations, None) == (placement, False)
 
 
 def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:

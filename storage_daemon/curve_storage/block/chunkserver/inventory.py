@@ -21,6 +21,7 @@ async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Invent
     written = {*copyset.chunks.ids(), *copyset.deferred.chunks()}
     written.update(chunk for chunk, stack in layers.stacks.items() if stack.layers or stack.origin)
     parts: dict[tuple[int, int], SegmentPart] = {}
+    generations = copyset.allocations.generations.copy()
     async for allocations in batches(copyset.allocations.volumes.copy().items(), _CHUNKS_PER_STEP):
         for chunk, volume in allocations:
             position = chunk % CHUNKS_PER_SEGMENT
@@ -28,5 +29,7 @@ async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Invent
                 part = parts[volume, chunk - position] = SegmentPart(volume, chunk - position, 0, 0)
             part.allocated |= 1 << position
             part.written |= (chunk in written) << position
+            if generation := generations.get(chunk):
+                part.generations += ((position, generation),)
     inventory.segments = list(parts.values())
     return inventory

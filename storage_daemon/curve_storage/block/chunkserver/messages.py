@@ -44,11 +44,13 @@ class AllocateMeta(msgspec.Struct):
     """The header of the MDS's request that tells a copyset which chunks it has allocated to which volumes.
 
     `chunks` holds (chunk, volume) pairs. With `unrestored`, their contents are in a backup (see `wire.restores`).
+    For `generation`, see `wire.inventory.SegmentPart`.
     """
 
     group: int
     chunks: list[tuple[int, int]]
     unrestored: bool = False
+    generation: int = 0
 
 
 def decode(kind: type[StructT], meta: Buffer) -> StructT:

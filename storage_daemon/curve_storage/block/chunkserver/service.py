@@ -326,7 +326,7 @@ class ChunkService:
         """Handle the MDS's request to record which volume each of a copyset's chunks is allocated to."""
         meta = decode(AllocateMeta, request.meta)
         self._group(meta.group)
-        header, payload = commands.allocate(meta.chunks, meta.unrestored)
+        header, payload = commands.allocate(meta.chunks, meta.unrestored, meta.generation)
         self._host.submit(meta.group, header, payload, partial(self._reply_to_mutation, request))
 
     def fill(self, request: Request) -> None:

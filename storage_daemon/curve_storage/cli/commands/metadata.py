@@ -21,7 +21,7 @@ from curve_storage.cli.commands.filesystem import (
 )
 from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options
 from curve_storage.cli.commands.volume import parse_labels
-from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size
 from curve_storage.client import metadata_backup
 from curve_storage.client.backups import BackupClient
@@ -228,10 +228,14 @@ def status(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> 
 @app.command("accept")
 def accept(
     ids: Annotated[list[int] | None, typer.Argument(metavar="ID", help="Default: all except file systems.")] = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before giving up data.")] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Accept the findings of a restore. This gives up the data in any copysets that it has skipped."""
-    run_on_cluster(config, lambda cluster: cluster.mds.metadata.Accept(pb.AcceptRequest(ids=ids or ())))
+    """Accept the findings of a restore. This permanently gives up the data in any copysets that it has skipped."""
+    findings = call_mds(config, lambda mds: mds.metadata.GetState(pb.Empty())).findings
+    if not yes and any(each.kind.endswith("_skipped") and (not ids or each.id in ids) for each in findings):
+        typer.confirm("Permanently give up the data in the skipped copysets, even if their disks return?", abort=True)
+    call_mds(config, lambda mds: mds.metadata.Accept(pb.AcceptRequest(ids=ids or ())))
 
 
 @app.command("adopt")

@@ -33,8 +33,10 @@ class VolumeTraces:
         epoch: The highest epoch that has written to it or fenced it.
         sn: The highest snapshot number that the MDS has announced.
         cut_version: The highest version of a cut.
+        generation: The highest generation of any of its chunks.
         has_data: For each of its segments that is not freed, by first chunk, whether it has data now or in a snapshot.
-        found: The parts of the segments that the restored metadata lacks, by first chunk and copyset.
+        found: The parts of the segments that the restored metadata lacks or may place wrongly, by first chunk and
+            copyset.
         freed: The parts of the segments that the restored metadata has freed, as long as none of them has data.
     """
 
@@ -45,6 +47,7 @@ class VolumeTraces:
     epoch: int = 0
     sn: int = 0
     cut_version: int = 0
+    generation: int = 0
     has_data: dict[int, bool] = field(default_factory=dict)
     found: dict[int, dict[CopysetKey, SegmentPart]] = field(default_factory=dict)
     freed: dict[int, dict[CopysetKey, SegmentPart]] = field(default_factory=dict)
@@ -59,12 +62,15 @@ class ClusterInventory:
         partitions: The file system partitions on the metaservers, each with its copyset.
         level: The highest feature level that any copyset has reached.
         unreached: The error for each copyset that did not respond.
+        reallocated: The volume ID and first chunk of the segments that have a chunk with a generation, and that the
+            restored metadata has. It may name copysets for them that have been given up since.
     """
 
     volumes: defaultdict[int, VolumeTraces] = field(default_factory=lambda: defaultdict(VolumeTraces))
     partitions: list[tuple[CopysetKey, PartitionInventory]] = field(default_factory=list)
     level: int = 0
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
+    reallocated: set[tuple[int, int]] = field(default_factory=set)
 
 
 async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], inventory: ClusterInventory) -> None:
@@ -106,6 +112,11 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
     async for parts in batches(reply.segments):
         for part in parts:
             traces = inventory.volumes[part.volume]
+            is_recorded = _is_recorded(tables, part)
+            if part.generations:
+                traces.generation = max(traces.generation, *(generation for _, generation in part.generations))
+                if is_recorded:
+                    inventory.reallocated.add((part.volume, part.first_chunk))
             # A freed segment that has data is looked at again, with all its parts.
             if (part.volume, part.first_chunk) in tables.freed and part.first_chunk not in traces.found:
                 traces.freed.setdefault(part.first_chunk, {})[key] = part
@@ -113,7 +124,7 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
                     continue
                 traces.found[part.first_chunk] = traces.freed.pop(part.first_chunk)
             traces.has_data[part.first_chunk] = bool(part.written) or traces.has_data.get(part.first_chunk, False)
-            if not _is_recorded(tables, part):
+            if not is_recorded or (part.volume, part.first_chunk) in inventory.reallocated:
                 traces.found.setdefault(part.first_chunk, {})[key] = part
 
 

@@ -131,7 +131,9 @@ class RestoreProcedure:
         async with self._context.locks.hold(finding.id):
             every = chain(tables.segments_of(finding.id).values(), tables.held_segments(finding.id))
             segments = [each for each in every if each.first_chunk in finding.segments]
-            await self._allocations.announce(finding.id, segments, timeout)
+            # Serial numbers keep increasing across restores, as generations must.
+            generation = await chunk_ids.reserve(self._context)
+            await self._allocations.announce(finding.id, segments, timeout, generation=generation)
             await self._context.state.commit(delete=[finding])
 
     # ---- Chunkservers and copysets
@@ -181,13 +183,25 @@ class RestoreProcedure:
         await asyncio.sleep(_POLL_INTERVAL)
 
     async def _take_inventory(self) -> ClusterInventory:
-        context, cluster_inventory = self._context, ClusterInventory()
-        keys = sorted(context.tables.copysets)
+        """Collect the inventory of all copysets, and repeat that if it reveals segments that were allocated again.
+
+        The parts of recorded segments are not kept, to save memory, but all parts of such a segment are needed.
+        """
+        known: set[tuple[int, int]] = set()
         while True:
-            await inventory.collect(context.tables, self._caller, keys, cluster_inventory)
+            cluster_inventory = ClusterInventory(reallocated=set(known))
+            await self._ask_copysets(cluster_inventory)
+            if cluster_inventory.reallocated == known:
+                return cluster_inventory
+            known = cluster_inventory.reallocated
+
+    async def _ask_copysets(self, cluster_inventory: ClusterInventory) -> None:
+        keys = sorted(self._context.tables.copysets)
+        while True:
+            await inventory.collect(self._context.tables, self._caller, keys, cluster_inventory)
             keys = sorted(cluster_inventory.unreached)
             if not keys or self._skips_unreachable():
-                return cluster_inventory
+                return
             await self._wait_for(cluster_inventory.unreached)
 
     def _skipped_copysets(self) -> list[CopysetKey]:
@@ -203,6 +217,7 @@ class RestoreProcedure:
         tables, now = context.tables, context.next_epoch(0)
         traces = cluster_inventory.volumes.values()
         serials = [0, *(chunk_ids.serial_of(max(each.found, default=0)) for each in traces)]
+        serials += [each.generation for each in traces]
         for facts in restored.values():
             serials += [facts.entry.without_pending_clone().first_serial, *(s.end_serial for s in facts.snapshots[-1:])]
         seen = {

@@ -36,13 +36,13 @@ def _serial(segment: SegmentRecord) -> int:
 
 
 def _locate(parts: Mapping[CopysetKey, SegmentPart]) -> dict[int, CopysetKey]:
-    """Return the copyset of each allocated chunk of a segment, by its position."""
-    # A chunk that was given up with its copyset is allocated a second time. The copyset with its data counts. If both
-    # have data, the second has the newer, and is recognized by having more chunks: it has kept its own.
-    ordered = sorted(parts.items(), key=lambda each: (each[1].allocated.bit_count(), each[0]))
-    masks = [(key, part.allocated) for key, part in ordered]
-    masks += [(key, part.written) for key, part in ordered if len(parts) > 1]
-    return {position: key for key, mask in masks for position in range(CHUNKS_PER_SEGMENT) if mask >> position & 1}
+    """Return the copyset in which each allocated chunk of a segment has its highest generation, by its position."""
+    claims = []
+    for key, part in parts.items():
+        generations = dict(part.generations)
+        positions = (position for position in range(CHUNKS_PER_SEGMENT) if part.allocated >> position & 1)
+        claims += [(generations.get(position, 0), position, key) for position in positions]
+    return {position: key for _, position, key in sorted(claims)}
 
 
 class SegmentLayout:
@@ -51,7 +51,7 @@ class SegmentLayout:
     Attributes:
         puts: The records to store.
         deletes: The records to delete first.
-        incomplete: The first chunk of each segment in use that has chunks in a skipped copyset.
+        incomplete: The first chunk of each segment in use that may have chunks in a skipped copyset.
         is_ambiguous: The writer may know other chunks than were chosen: an index has several segments without data,
             or a chunk is in two copysets.
     """
@@ -111,7 +111,6 @@ class SegmentLayout:
         parts = self._traces.found[first]
         places = _locate(parts)
         self.is_ambiguous |= sum(each.allocated.bit_count() for each in parts.values()) > len(places)
-        # One copyset takes all missing chunks, so that it has more than any that may return; see `_locate`.
         pool, _ = substitute = min(places.values())
         copysets = [places.get(position, substitute)[1] for position in range(CHUNKS_PER_SEGMENT)]
         segment = SegmentRecord(
@@ -119,7 +118,9 @@ class SegmentLayout:
             copysets=pack_ids(copysets), born=self._entry.sn,
         )  # fmt: skip
         segment = self._with_birth(segment)
-        if len(places) == CHUNKS_PER_SEGMENT:
+        # After skipped data has been given up once, a skipped copyset may have a later generation of any chunk.
+        may_be_outdated = self._unreached is not None and any(each.generations for each in parts.values())
+        if len(places) == CHUNKS_PER_SEGMENT and not may_be_outdated:
             return segment, True
         if self._unreached is None or self._is_pending(segment):
             return segment, self._is_pending(segment)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from array import array
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import groupby
 
 import msgspec
@@ -31,25 +31,35 @@ class ChunkAllocations:
         self._turnstile = Turnstile()
 
     async def announce(
-        self, volume: int, segments: Iterable[SegmentRecord], timeout: float, *, unrestored: bool = False
+        self,
+        volume: int,
+        segments: Iterable[SegmentRecord],
+        timeout: float,
+        *,
+        unrestored: bool = False,
+        generation: int = 0,
     ) -> None:
         """Announce the chunks of a volume's new segments to their copysets. Call this before storing them in etcd.
 
-        With `unrestored`, they cannot be read until they are written or filled from a backup.
+        With `unrestored`, they cannot be read until they are written or filled from a backup. A `generation` supersedes
+        earlier allocations of the same chunks; see `wire.inventory.SegmentPart`.
 
         Raises:
             Unavailable: A copyset cannot be reached within `timeout` seconds.
         """
         by_copyset = await chunks_by_copyset(segments)
+        options = {"unrestored": unrestored, "generation": generation}
         await gather_all(
-            [self._send(key, volume, chunks, timeout, unrestored) for key, chunks in sorted(by_copyset.items())]
+            [self._send(key, volume, chunks, timeout, options) for key, chunks in sorted(by_copyset.items())]
         )
 
-    async def _send(self, key: CopysetKey, volume: int, chunks: array[int], timeout: float, unrestored: bool) -> None:
+    async def _send(
+        self, key: CopysetKey, volume: int, chunks: array[int], timeout: float, options: Mapping[str, int]
+    ) -> None:
         for start in range(0, len(chunks), _MAX_CHUNKS_PER_REQUEST):
             await self._turnstile.wait()
             pairs = [(chunk, volume) for chunk in chunks[start : start + _MAX_CHUNKS_PER_REQUEST]]
-            meta = msgspec.msgpack.encode({"group": group_id(*key), "chunks": pairs, "unrestored": unrestored})
+            meta = msgspec.msgpack.encode({"group": group_id(*key), "chunks": pairs, **options})
             await self._caller.request(key, MessageType.ALLOCATE, meta, timeout)
 
 

@@ -20,13 +20,15 @@ class AllocationTable:
     Attributes:
         volumes: The volume ID of each allocated chunk ID, whether or not the chunk is written.
         unrestored: The mask of the blocks that are still only in a backup, for each chunk that has any.
+        generations: The generation of each chunk that was allocated again; see `wire.inventory.SegmentPart`.
     """
 
-    __slots__ = ("unrestored", "volumes")
+    __slots__ = ("generations", "unrestored", "volumes")
 
     def __init__(self) -> None:
         self.volumes: dict[int, int] = {}
         self.unrestored: dict[int, int] = {}
+        self.generations: dict[int, int] = {}
 
     def permits(self, chunk: int, volume: int) -> bool:
         """Return whether the volume may change the chunk."""
@@ -36,13 +38,15 @@ class AllocationTable:
         """Return whether the chunk is allocated to another volume. True is reliable even on a lagging replica."""
         return self.volumes.get(chunk, volume) != volume
 
-    def add(self, allocations: Iterable[tuple[int, int]], unrestored: bool = False) -> None:
+    def add(self, allocations: Iterable[tuple[int, int]], unrestored: bool = False, generation: int = 0) -> None:
         """Record the (chunk ID, volume ID) allocations that the MDS has sent. An allocated chunk keeps its volume."""
         for chunk, volume in allocations:
             # A repeated request must not mark blocks that have been written since.
             if unrestored and chunk not in self.volumes:
                 self.unrestored[chunk] = ALL_BLOCKS
             self.volumes.setdefault(chunk, volume)
+            if generation > self.generations.get(chunk, 0):
+                self.generations[chunk] = generation
 
     def check_restored(self, chunk: int, offset: int, length: int) -> None:
         """Raise NotRestored if a range of a chunk has unrestored blocks."""
@@ -62,6 +66,7 @@ class AllocationTable:
     def remove_volume(self, volume: int) -> None:
         self.volumes = {chunk: owner for chunk, owner in self.volumes.items() if owner != volume}
         self.unrestored = {chunk: blocks for chunk, blocks in self.unrestored.items() if chunk in self.volumes}
+        self.generations = {chunk: each for chunk, each in self.generations.items() if chunk in self.volumes}
 
     def dump(self) -> dict[str, Any]:
         """Return the chunk allocations as a dictionary for a checkpoint."""
@@ -72,9 +77,12 @@ class AllocationTable:
         if self.unrestored:
             # The inverse is empty for most chunks.
             state["restored"] = {chunk: to_bitmap(blocks ^ ALL_BLOCKS) for chunk, blocks in self.unrestored.items()}
+        if self.generations:
+            state["generations"] = dict(self.generations)
         return state
 
     def restore(self, state: dict[str, Any]) -> None:
         """Replace all chunk allocations with those in `state`, which `dump` produced for a checkpoint."""
         self.volumes = dict(zip(array("Q", state["chunks"]), array("Q", state["volumes"]), strict=True))
         self.unrestored = {chunk: to_mask(bitmap) ^ ALL_BLOCKS for chunk, bitmap in state.get("restored", {}).items()}
+        self.generations = dict(state.get("generations", {}))

@@ -8,7 +8,7 @@ followed by:
 - WRITEV: the batch's `VectorMeta` and extents, unchanged.
 - FENCE: the volume and the epoch.
 - DELETE_VOLUME: the volume, and the deleted volumes whose tombstones expire. The payload lists the chunk IDs.
-- ALLOCATE, ALLOCATE_UNRESTORED: nothing. The payload holds (chunk, volume) pairs.
+- ALLOCATE, ALLOCATE_UNRESTORED: the generation. The payload holds (chunk, volume) pairs.
 - FILL: the volume, the chunk, the offset and the length. The payload is the data, or empty for zeros.
 
 `layer_commands` describes the commands for snapshots, clones and the facts of volumes.
@@ -48,6 +48,7 @@ FILL: Final = 17
 PREFIX: Final = Struct("<BB")
 _FENCE: Final = Struct("<QQ")
 _VOLUME: Final = Struct("<Q")
+_GENERATION: Final = Struct("<Q")
 _ALLOCATION: Final = Struct("<QQ")
 _FILL: Final = Struct("<QQQQ")
 
@@ -99,15 +100,18 @@ def parse_delete_volume(header: bytes, payload: Buffer) -> tuple[int, Sequence[i
     return volume, chunks, expired
 
 
-def allocate(allocations: Iterable[tuple[int, int]], unrestored: bool = False) -> tuple[bytes, bytes]:
+def allocate(
+    allocations: Iterable[tuple[int, int]], unrestored: bool = False, generation: int = 0
+) -> tuple[bytes, bytes]:
     """Encode the Raft command that allocates chunks, given as (chunk, volume) pairs, as a header and a payload."""
-    header = PREFIX.pack(ALLOCATE_UNRESTORED if unrestored else ALLOCATE, VERSION)
+    header = PREFIX.pack(ALLOCATE_UNRESTORED if unrestored else ALLOCATE, VERSION) + _GENERATION.pack(generation)
     return header, b"".join([_ALLOCATION.pack(chunk, volume) for chunk, volume in allocations])
 
 
-def parse_allocate(payload: Buffer) -> list[tuple[int, int]]:
-    """Decode the payload of an ALLOCATE command into its (chunk, volume) pairs."""
-    return [(chunk, volume) for chunk, volume in _ALLOCATION.iter_unpack(payload)]
+def parse_allocate(header: bytes, payload: Buffer) -> tuple[int, list[tuple[int, int]]]:
+    """Decode an ALLOCATE command into its generation and its (chunk, volume) pairs."""
+    (generation,) = _GENERATION.unpack_from(header, PREFIX.size)
+    return generation, [(chunk, volume) for chunk, volume in _ALLOCATION.iter_unpack(payload)]
 
 
 def fill(volume: int, chunk: int, offset: int, length: int) -> bytes:

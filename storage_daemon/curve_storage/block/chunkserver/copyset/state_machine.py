@@ -371,10 +371,10 @@ class Copyset:
             volume, chunk, offset, length = commands.parse_fill(header)
             return self._fill(volume, chunk, offset, length, payload)
         if op == commands.ALLOCATE or op == commands.ALLOCATE_UNRESTORED:
-            pairs = commands.parse_allocate(payload)
+            generation, pairs = commands.parse_allocate(header, payload)
             # A request that was delayed past the deletion of its volume must not leave entries behind.
             live = [pair for pair in pairs if self.writers.epoch(pair[1]) != DELETED]
-            self.allocations.add(live, op == commands.ALLOCATE_UNRESTORED)
+            self.allocations.add(live, op == commands.ALLOCATE_UNRESTORED, generation)
             return None
         error = commands.unknown_command_error(header)
         log.error(
