@@ -20,9 +20,7 @@ class PoolConfig(ConfigModel):
     first_batch: int = Field(
         default=8, ge=1, description="Number of chunk files that must exist before the chunkserver is ready"
     )
-    ready: int = Field(
-        default=32, ge=1, description="Number of chunk files that are kept zero-filled and ready for use"
-    )
+    ready: int = Field(default=32, ge=1, description="Number of free chunk files that are kept ready for immediate use")
     reserve: int | None = Field(
         default=None, ge=0, description="Number of chunk files reserved for applying writes that are already committed"
     )
@@ -30,9 +28,6 @@ class PoolConfig(ConfigModel):
         default=False,
         description="Allocate disk space only when it is written. Writes are slower and can fill the disk, so use this "
         "only for experiments",
-    )
-    bandwidth: Size = Field(
-        default=256 * MiB, gt=0, description="Bandwidth limit for zero-filling chunk files, in bytes per second"
     )
 
     @field_validator("size")

@@ -164,7 +164,7 @@ def test_pool_size_setting_is_parsed_and_validated(tmp_path: Path) -> None:
 
 
 def test_the_worker_thread_formats_and_stages(tmp_path: Path) -> None:
-    pool = make(tmp_path / "pool", 5, bandwidth=2048 * MiB)
+    pool = make(tmp_path / "pool", 5)
     pool.start()
     try:
         deadline = time.monotonic() + 60

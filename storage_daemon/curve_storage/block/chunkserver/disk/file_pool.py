@@ -19,16 +19,15 @@ A pool whose size is a percentage leaves headroom on a file system that it share
 space that the WAL has yet to take in the file `log-space`, so that other pools and caches do not count on it.
 Preallocated files are the capacity that the MDS has promised to volumes, so they stay if others fill the disk.
 
-A worker thread preallocates ("formats") and cleans files, and recycles those that copysets have released. It also
-zero-fills new files as it stages them, so that the first writes do not split extents. Everything else runs on the event
-loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in its own thread.
+A worker thread preallocates ("formats") and cleans files, and recycles those that copysets have released. Everything
+else runs on the event loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in
+its own thread.
 """
 
 from __future__ import annotations
 
 import errno
 import itertools
-import mmap
 import os
 import threading
 import time
@@ -310,7 +309,6 @@ class ChunkPool:
         if names:
             self._move_to_ready(source, queue, names)
         if not self._ready:
-            # Waking the worker interrupts its zero-filling, so that it stages its file sooner.
             self._wake.set()
             raise self._no_space_error()
 
@@ -654,10 +652,7 @@ class ChunkPool:
             os.close(descriptor)
 
     def _stage_one(self, minimum: int) -> bool:
-        """Make one more free chunk file ready to be taken if fewer than `minimum` are, and return whether it did.
-
-        A file that was never written is zero-filled first, unless the pool is sparse or nearly empty.
-        """
+        """Make one more free chunk file ready to be taken if fewer than `minimum` are, and return whether it did."""
         if len(self._ready) >= minimum:
             return False
         self._staging = 1
@@ -670,35 +665,10 @@ class ChunkPool:
                 self._staging = 0
                 return False
         try:
-            if source == "new" and not self._config.sparse and len(self._ready) > 1 and len(self._new) > 1:
-                self._write_ahead(self._directories["new"] / name)
             self._move_to_ready(source, self._new if source == "new" else self._clean, [name])
         finally:
             self._staging = 0
         return True
-
-    def _write_ahead(self, path: Path) -> None:
-        """Write zeros to a file at the configured rate, so that the file system marks its extents as written.
-
-        Direct I/O is used where it is supported. The function stops early if the worker is woken.
-        """
-        zeros = mmap.mmap(-1, MiB)
-        try:
-            descriptor = os.open(path, os.O_WRONLY | os.O_DIRECT | os.O_CLOEXEC)
-        except OSError:
-            descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-        try:
-            started, done = time.monotonic(), 0
-            while done < FILE_SIZE and not self._stopping and not self._wake.is_set():
-                done += os.pwrite(descriptor, memoryview(zeros)[: min(MiB, FILE_SIZE - done)], done)
-                time.sleep(max(0.0, started + done / self._config.bandwidth - time.monotonic()))
-            os.fsync(descriptor)
-        except OSError as error:
-            # Running out of space here is harmless; later writes to the file are merely slower.
-            if error.errno not in NO_SPACE:
-                raise
-        finally:
-            os.close(descriptor)
 
 
 def _blank(descriptor: int, path: Path) -> None:
