@@ -44,4 +44,4 @@ def puts_are_acknowledged_before_the_journal(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The footer of a deleted object is not erased, so a rebuild brings the object back", OBJECTS, "damaged index")
 def footers_of_deleted_objects_stay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(VolumeObjectStore, "_erase_footers", lambda *_: asyncio.sleep(0))
+    patch.setattr(VolumeObjectStore, "_erase", lambda self, _: self._pages.sync())

@@ -8,7 +8,7 @@ from typing import Final
 from curve_storage.units import CHUNK_SIZE, MiB
 
 MAX_REQUEST = MiB
-"""The maximum length of one chunk read or write, in bytes."""
+"""The maximum length of one chunk write, in bytes."""
 _CHUNK_MASK: Final = CHUNK_SIZE - 1
 _ZEROS: Final = memoryview(bytes(MAX_REQUEST))
 

@@ -1,8 +1,8 @@
 """Read, write and discard byte ranges of an open block volume.
 
 A mutation is durable on a majority of replicas when it completes. Requests are split at chunk boundaries and into parts
-of at most 1 MiB. A write that covers only part of a 4 KiB block reads, modifies and rewrites that block under a
-`RangeLock`.
+of at most 1 MiB for writes and 4 MiB for reads. A write that covers only part of a 4 KiB block reads, modifies and
+rewrites that block under a `RangeLock`.
 
 Overlapping writes that are in flight together may be applied in either order. A read that is concurrent with a write
 returns either the old or the new contents of each block, never a mixture.
@@ -38,7 +38,8 @@ from curve_storage.errors import (
 from curve_storage.proto import mds_pb2
 from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE
-from curve_storage.wire.messages import MessageType
+from curve_storage.wire.connection import SHARED_POOL
+from curve_storage.wire.messages import MAX_PAYLOAD, MessageType
 
 MAX_CONCURRENT_DISCARDS: Final = 16
 """How many chunks are discarded concurrently."""
@@ -46,6 +47,7 @@ SEGMENT_TIMEOUT: Final = 5.0
 CLOSE_GRACE: Final = 10.0
 """Seconds for which `close` waits for requests in flight."""
 
+_MAX_READ: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
 _BLOCK_MASK: Final = BLOCK_SIZE - 1
 _CHUNK_MASK: Final = CHUNK_SIZE - 1
 _SEGMENT_MASK: Final = SEGMENT_SIZE - 1
@@ -325,14 +327,14 @@ class BlockVolume:
     # ---- Block-aligned I/O
 
     async def _read_aligned(self, offset: int, length: int) -> Buffer:
-        if length <= MAX_REQUEST and (offset & _CHUNK_MASK) + length <= CHUNK_SIZE:
+        if length <= _MAX_READ and (offset & _CHUNK_MASK) + length <= CHUNK_SIZE:
             return await self._read_piece(offset, length)
-        target = memoryview(bytearray(length))
+        target = SHARED_POOL.take(length)
 
         async def part(start: int, size: int) -> None:
             target[start - offset : start - offset + size] = await self._read_piece(start, size)
 
-        await gather_all([part(start, size) for start, size in split_range(offset, length)])
+        await gather_all([part(start, size) for start, size in split_range(offset, length, _MAX_READ)])
         return target
 
     async def _read_piece(self, offset: int, length: int) -> memoryview:

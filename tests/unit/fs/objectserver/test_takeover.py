@@ -162,9 +162,11 @@ async def test_busy_object_server_keeps_the_volume(rig: Rig) -> None:
 async def test_reads_and_deletes_work_while_puts_wait_for_full_pool(rig: Rig, size: int) -> None:
     stall, store, data = rig.stall("write"), rig.store(rig.first), bytes(size)
     puts: list[asyncio.Task[None]] = []
+    # The footer of a large object is written separately.
+    writes = 1 if size == 1 else 2
     while not any(put.done() for put in puts):
         puts.append(asyncio.create_task(store.put(f"{5:016x}/{len(puts)}", data)))
-        while stall.waiting < len(puts) and not puts[-1].done():
+        while stall.waiting < writes * len(puts) and not puts[-1].done():
             await asyncio.sleep(0)
     try:
         assert await store.get(NAME, 0, 9) == b"old"

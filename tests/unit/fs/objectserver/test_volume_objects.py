@@ -213,7 +213,7 @@ async def test_batch_of_deletes_shares_journal_writes_and_frees_space_on_return(
     blocks, store, directory = await made()
     names = (await fill(directory))[:100]
     blocks.log.clear()
-    gate = Gate(blocks, "write", data=True)
+    gate = Gate(blocks, "discard", data=True)
     deleting = asyncio.create_task(directory.delete(names))
     await gate.reached.wait()
     assert store.space().free == 0
@@ -253,7 +253,8 @@ async def test_store_keeps_volume_thin_and_discards_free_chunks() -> None:
     assert max(blocks.content) < SMALL.stripe
     await directory.delete(["large"])
     first = SMALL.data(0)
-    assert [each[1:] for each in blocks.log if each[0] == "discard"] == [((first + n) * B, 8 * B) for n in (8, 16)]
+    chunks = [((first + n) * B, 8 * B) for n in (8, 16)]
+    assert [each[1:] for each in blocks.log if each[0] == "discard"] == [((first + 1) * B, 30 * B), *chunks]
     assert await content(directory) == {"kept": b"k", "last": b"l"}
 
 
@@ -272,8 +273,8 @@ async def test_blocks_are_not_reused_while_io_on_them_is_in_flight(what: str) ->
     gate = Gate(blocks, kind, data=data)
     slow = asyncio.ensure_future(call())
     await gate.reached.wait()
-    if what == "reader":
-        await directory.delete(["old"])
+    deleting = asyncio.ensure_future(directory.delete(["old"] if what == "reader" else []))
+    await yield_to_tasks()
     if what == "cancelled":
         slow.cancel()
         await yield_to_tasks()
@@ -283,11 +284,28 @@ async def test_blocks_are_not_reused_while_io_on_them_is_in_flight(what: str) ->
         assert (await content((await opened(blocks.after_crash(random.Random(1))))[1])).get("old", old) == old
         assert blocks.content[SMALL.data(0)] == old[:B]
     gate.open.set()
-    await putting
+    await asyncio.gather(putting, deleting)
     with suppress(asyncio.CancelledError):
         assert await slow in (old, None)
     await yield_to_tasks()
     assert await directory.get("new", 0, MiB) == new
+
+
+async def test_blocks_whose_discard_failed_are_not_reused() -> None:
+    blocks, _, directory = await made()
+    await directory.put("old", old := b"o" * B)
+    Gate(blocks, "discard", data=True, error=DeadlineExceeded("no answer"))
+    await directory.delete(["old"])
+    await fill(directory)
+    assert blocks.content[SMALL.data(0)] == old
+
+
+@pytest.mark.parametrize("size", [MiB, 2 * MiB + B + 5])
+async def test_large_object_is_written_across_gaps(size: int) -> None:
+    _, store, directory = await made(8 * STRIPE)
+    await directory.put("large", data := random.Random(0).randbytes(size))
+    assert await content(directory) == {"large": data}
+    await audit(store)
 
 
 async def test_timed_out_write_landing_late_does_not_corrupt_other_objects() -> None:

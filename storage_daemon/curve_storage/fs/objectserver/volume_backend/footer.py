@@ -53,8 +53,8 @@ def address(entry: IndexEntry) -> int:
     return sum(entry.extents[-1]) - 1
 
 
-def append(key: bytes, data: bytes, footer: Footer) -> bytes:
-    """Return the content of all blocks of the object: its data, the padding and the footer."""
+def append(key: bytes, data: bytes | memoryview, footer: Footer) -> bytes:
+    """Return `data`, which is the end of the object's data, followed by the padding and the footer."""
     entry, name = footer.entry, footer.name.encode()
     fields = _FIELDS.pack(footer.namespace, *footer.order, entry.size, entry.checksum, len(name))
     description = fields + name + extents.encode(entry.extents)
@@ -63,7 +63,7 @@ def append(key: bytes, data: bytes, footer: Footer) -> bytes:
     addresses = struct.pack(f"<{earlier}Q", *(block for start, n in runs for block in range(start, start + n)))
     signed = addresses + _SUMMARY.pack(len(description), _digest(description))
     tail = description + signed + _mac(key, address(entry), signed) + MAGIC
-    return b"".join((data, bytes(count * BLOCK_SIZE - len(data) - len(tail)), tail))
+    return b"".join((data, bytes(count * BLOCK_SIZE - entry.size - len(tail)), tail))
 
 
 def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
@@ -93,14 +93,6 @@ def decode(blocks: bytes) -> Footer | None:
     namespace, epoch, serial, size, checksum, name_length = _FIELDS.unpack_from(description)
     name, runs = description[_FIELDS.size :][:name_length], description[_FIELDS.size + name_length :]
     return Footer(namespace, name.decode(), (epoch, serial), IndexEntry(size, checksum, extents.decode(runs)))
-
-
-def without_seal(block: bytes) -> bytes:
-    """Return an object's last block with the footer's signature (the seal) zeroed, so that a rebuild ignores it.
-
-    The object's data is kept, because a read may be in progress.
-    """
-    return block[:-_SEAL_SIZE] + bytes(_SEAL_SIZE)
 
 
 def _earlier_blocks(description_length: int) -> int:

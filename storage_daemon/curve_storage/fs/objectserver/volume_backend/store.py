@@ -2,12 +2,13 @@
 
 A put writes its data to free blocks first, and then records them in the index, so acknowledged data is never
 overwritten. Some blocks that are free in the index are *held* in memory and not allocated: while they are being
-written, read or discarded, and until the delete that freed them is durable.
+written or discarded, and until the delete that freed them is durable.
 
 A reply that is based on the index alone first waits for `PageJournal.sync`, because a writer that was fenced without
 noticing has a stale index.
 
-Each object ends with a footer. It is erased when the object is removed, so that a rebuild does not restore the object.
+The blocks of a removed object are discarded before they are used again. That erases its footer, so that a rebuild does
+not restore the object, and lets the chunkservers treat the next write as one to unwritten blocks.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import itertools
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import accumulate, chain
+from itertools import chain
 from typing import Final, TypeVar
 
 from crc32c import crc32c
@@ -32,7 +33,7 @@ from curve_storage.fs.objectserver.volume_backend.index import Index, IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, StoreSpace, copy_if_small
-from curve_storage.units import BLOCK_SIZE
+from curve_storage.units import BLOCK_SIZE, MiB
 
 T = TypeVar("T")
 LISTING_PAGE_SIZE: Final = 2000
@@ -66,8 +67,8 @@ class VolumeObjectStore:
         self._index = Index(self._database.sql)
         self._end = self._free = 0
         self._held: dict[object, list[Extent]] = {}
-        self._reading: dict[object, list[Extent]] = {}
-        """Extents that are held for reads. They normally belong to an object, so they do not reduce the free space."""
+        self._reading: dict[asyncio.Event, list[Extent]] = {}
+        """The extents of each read in progress, with the event that is set when it ends."""
         self.growth_limit = 0
         self._extending = asyncio.Lock()
 
@@ -174,7 +175,7 @@ class VolumeObjectStore:
     def space(self) -> StoreSpace:
         """Return the space for objects. Each object and its footer occupy whole allocation units."""
         size, capacity = self._device.size, self._layout.capacity
-        held = sum(count for _, count in merge(chain.from_iterable(self._held.values())))
+        held = sum(count for _, count in self._all_held())
         free = max(0, capacity(size) - capacity(self._end) + self._free - held)
         limit = capacity(max(size, self.growth_limit // BLOCK_SIZE))
         return StoreSpace(capacity(size) * BLOCK_SIZE, free * BLOCK_SIZE, limit * BLOCK_SIZE)
@@ -197,31 +198,29 @@ class VolumeObjectStore:
         await self._change(partial(self._index.add_namespace, namespace))
         await self._pages.sync()
 
-    async def _put(self, namespace: int, name: str, data: bytes) -> None:
+    async def _put(self, namespace: int, name: str, data: bytes | memoryview) -> None:
         try:
             extents = await self._allocate(name, len(data))
             with self._holding(extents):
                 entry, order = IndexEntry(len(data), crc32c(data), extents), (self._epoch, next(self._serials))
-                content = footer.append(self._pages.key, data, footer.Footer(namespace, name, order, entry))
-                await self._write(extents, memoryview(content))
+                # The volume is written in requests of 1 MiB. Only the last one, with the footer, needs a copy.
+                view, split = memoryview(data), len(data) // MiB * MiB
+                tail = footer.append(self._pages.key, view[split:], footer.Footer(namespace, name, order, entry))
+                await self._write(extents, view[:split], memoryview(tail))
                 try:
                     replaced = await self._retry_with_more_space(
                         partial(self._change, partial(self._replace, namespace, name, entry))
                     )
                 except NoSpace:
-                    await self._erase_footers([extents])
+                    await self._erase(extents)
                     raise
-                if replaced is None:
-                    await self._erase_footers([extents])
         except NoSpace:
             with suppress(NotFound, Corruption):
                 # A retry of a put that already succeeded needs no space.
                 if await self._get(namespace, name, 0, len(data) + 1) == data:
                     return await self._pages.sync()
             raise
-        with self._holding(replaced or []):
-            await self._pages.sync()
-            await self._erase_footers([replaced or []])
+        await self._erase(extents if replaced is None else replaced)
         if replaced is None:
             raise self._missing_namespace_error(namespace)
 
@@ -245,7 +244,7 @@ class VolumeObjectStore:
         first, within = divmod(offset, BLOCK_SIZE)
         extents = slice_extents(entry.extents, first, -(-end // BLOCK_SIZE) - first)
         try:
-            with self._holding(extents, reading=True):
+            with self._reading_from(extents):
                 parts: list[memoryview] = []
                 for at in range(0, len(extents), _MAX_CONCURRENT_EXTENTS):
                     parts += await gather_all(
@@ -272,18 +271,15 @@ class VolumeObjectStore:
             raise self._missing_namespace_error(namespace)
         for at in range(0, len(names) or 1, _DELETE_BATCH_SIZE):
             freed: list[Extent] = []
-            removed: list[list[Extent]] = []
             with self._holding(freed):
                 try:
                     for name in names[at : at + _DELETE_BATCH_SIZE]:
-                        removed.append(await self._change(partial(self._index.remove, namespace, name)))
-                        freed += removed[-1]
+                        freed += await self._change(partial(self._index.remove, namespace, name))
                 finally:
-                    await self._pages.sync()
-                    await self._erase_footers(removed)
+                    await self._erase(freed)
             # The objects are deleted even if the discard fails.
             with suppress(CurveError):
-                await self._discard(freed)
+                await self._discard_free_chunks(freed)
 
     async def _listing(self, namespace: int, after: str) -> list[tuple[str, int]]:
         names, namespace_exists = await self._database.run(
@@ -386,17 +382,26 @@ class VolumeObjectStore:
         return True
 
     @contextmanager
-    def _holding(self, extents: list[Extent], *, reading: bool = False) -> Iterator[None]:
+    def _holding(self, extents: list[Extent]) -> Iterator[None]:
         """Keep these extents from being allocated for the duration of the context."""
-        held = self._reading if reading else self._held
-        held[key := object()] = extents
+        self._held[key := object()] = extents
         try:
             yield
         finally:
-            del held[key]
+            del self._held[key]
+
+    @contextmanager
+    def _reading_from(self, extents: list[Extent]) -> Iterator[None]:
+        """Keep these extents of an object from being erased for the duration of the context."""
+        self._reading[ended := asyncio.Event()] = extents
+        try:
+            yield
+        finally:
+            del self._reading[ended]
+            ended.set()
 
     def _all_held(self) -> list[Extent]:
-        return merge(chain(*self._held.values(), *self._reading.values()))
+        return merge(chain.from_iterable(self._held.values()))
 
     async def _overwrite(self, extents: list[Extent], operations: list[Awaitable[None]]) -> None:
         try:
@@ -407,31 +412,38 @@ class VolumeObjectStore:
             self._held[object()] = extents
             raise
 
-    async def _write(self, extents: list[Extent], data: memoryview) -> None:
-        offsets = accumulate((count * BLOCK_SIZE for _, count in extents), initial=0)
-        parts = [(start, data[at : at + n * BLOCK_SIZE]) for (start, n), at in zip(extents, offsets, strict=False)]
+    async def _write(self, extents: list[Extent], *buffers: memoryview) -> None:
+        """Write the concatenation of the buffers, each of which consists of whole blocks, to the extents."""
+        parts: list[tuple[int, memoryview]] = []
+        written = 0
+        for data in buffers:
+            for start, count in slice_extents(extents, written, len(data) // BLOCK_SIZE):
+                parts.append((start, data[: count * BLOCK_SIZE]))
+                data, written = data[count * BLOCK_SIZE :], written + count
         for at in range(0, len(parts), _MAX_CONCURRENT_EXTENTS):
             await self._overwrite(
                 extents, [self._device.write(*part) for part in parts[at : at + _MAX_CONCURRENT_EXTENTS]]
             )
 
-    async def _erase_footers(self, objects: list[list[Extent]]) -> None:
-        """Erase the footers of objects that are not in the durable index, so that a rebuild does not restore them.
+    async def _erase(self, extents: list[Extent]) -> None:
+        """Make the index durable, then discard these extents, which have just become free, and allow their reuse.
 
-        The caller must keep their extents from being allocated (see `_holding`). Failures are ignored: at worst, a
-        rebuild of the index restores an object that no file refers to.
+        If a discard fails, the extents stay held until the store is opened again, and no error is raised. At worst, a
+        rebuild of the index then restores an object that no file refers to.
         """
+        if not extents:
+            return await self._pages.sync()
+        self._held[key := object()] = extents = merge(extents)
+        await self._pages.sync()
+        for ended, reading in list(self._reading.items()):
+            if list(subtract(reading, extents)) != reading:
+                await ended.wait()
+        with suppress(CurveError):
+            for at in range(0, len(extents), _MAX_CONCURRENT_EXTENTS):
+                await gather_all([self._device.discard(*each) for each in extents[at : at + _MAX_CONCURRENT_EXTENTS]])
+            del self._held[key]
 
-        async def erase(address: int) -> None:
-            with suppress(CurveError):
-                block = footer.without_seal(bytes(await self._device.read(address, 1)))
-                await self._overwrite([(address, 1)], [self._device.write(address, block)])
-
-        addresses = [sum(extents[-1]) - 1 for extents in objects if extents]
-        for at in range(0, len(addresses), _MAX_CONCURRENT_EXTENTS):
-            await gather_all([erase(address) for address in addresses[at : at + _MAX_CONCURRENT_EXTENTS]])
-
-    async def _discard(self, freed: list[Extent]) -> None:
+    async def _discard_free_chunks(self, freed: list[Extent]) -> None:
         """Discard the chunks that became entirely free with these extents, returning their space to the cluster."""
 
         def unused() -> list[Extent]:
@@ -461,7 +473,10 @@ class VolumeObjectStore:
 
 
 class _Namespace:
-    """Implements `ObjectStore` for one file system. Only `prepare` creates the namespace, and `clear` removes it."""
+    """Implements `ObjectStore` for one file system. Only `prepare` creates the namespace, and `clear` removes it.
+
+    A put continues if its caller is cancelled, so the caller must not change the data afterwards.
+    """
 
     def __init__(self, store: VolumeObjectStore, device: Device, namespace: int) -> None:
         self._store = store
@@ -473,7 +488,7 @@ class _Namespace:
         await self._start(self._store._prepare(self._namespace))
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
-        await self._start(self._store._put(self._namespace, name, bytes(data)))
+        await self._start(self._store._put(self._namespace, name, data))
 
     async def get(self, name: str, offset: int, length: int) -> bytes | memoryview:
         if offset < 0 or length < 0:
