@@ -7,6 +7,7 @@ export CURVE_CACHE
 unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
 export PATH := $(BIN):$(PATH)
+COMMA := ,
 SUITE := python -m tests.runner.suite
 
 .PHONY: help setup proto crds docs site check unit compiled sim packages tools-packaged tools up down bench bench-peers bench-compare bench-snapshots bench-space bench-stalls bench-footprint bench-kubernetes chaos lifecycle playground lock
@@ -146,7 +147,7 @@ lifecycle: setup ## Run administrative operations under load and report I/O stal
 chaos: tools ## Inject faults under verified load for MINUTES (default 60); SEED repeats a schedule
 	python -m e2e.chaos --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED))
 
-bench: tools compiled ## Compare volumes with the raw disk and with minimal replication; RECORD=1 appends to bench/history.jsonl
+bench: packages etcd compiled ## Compare volumes with the raw disk and with minimal replication; RECORD=1 appends to bench/history.jsonl
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block $(if $(RECORD),--record)
 
 bench-peers: tools compiled ## Compare Curve with Ceph and GlusterFS on the same disk (installs their Debian packages)
@@ -162,9 +163,18 @@ bench-compare: tools ## Compare two commits: make bench-compare A=main~1 B=main 
 bench-space: tools compiled ## Measure compaction, garbage collection and small writes; JOBS=neighbour MINUTES=10 fills a store
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.space $(JOBS) $(if $(MINUTES),--minutes $(MINUTES))
 
-.PHONY: bench-side-by-side
-bench-side-by-side: tools compiled ## Compare the shared file system with an earlier commit, CephFS, GlusterFS and SeaweedFS; RECORD=1 updates the published figures
-	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.side_by_side $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(RECORD),--output bench/side_by_side.json)
+.PHONY: bench-goals bench-side-by-side bench-charts
+SIDE_BY_SIDE = PYTHONPATH=$(CURDIR)/build/compiled python -m bench.side_by_side $(if $(ROUNDS),--rounds $(ROUNDS))
+bench-goals: packages etcd compiled ## Compare volumes and files with an earlier commit and with their goals; JOBS=large_file,git ROUNDS=3 selects a part
+	$(SIDE_BY_SIDE) $(if $(JOBS),--jobs $(JOBS)) $(if $(BASELINE),--baseline $(BASELINE))
+
+bench-side-by-side: packages etcd compiled ## Compare the shared file system with CephFS, GlusterFS and SeaweedFS; RECORD=1 updates the published figures
+	$(SIDE_BY_SIDE) --jobs $(or $(JOBS),files) --systems $(or $(SYSTEMS),curve$(COMMA)cephfs$(COMMA)gluster$(COMMA)seaweedfs) $(if $(RECORD),--output bench/side_by_side.json)
+
+bench-charts: ## Record `make bench` and `make bench-side-by-side`, and draw the README's charts from them
+	$(MAKE) bench RECORD=1
+	$(MAKE) bench-side-by-side RECORD=1
+	python -m bench.harness.chart
 
 bench-snapshots: tools compiled ## Measure snapshots, clones and backups; CEPH=1 compares with Ceph RBD
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block.snapshots $(if $(CEPH),--ceph)

@@ -1,8 +1,8 @@
 """Compare block volumes with the raw disk that stores them (`make bench`). Requires root and fio.
 
-The benchmark starts a playground with three replicas on the disk of --dir, and runs the same fio jobs on these targets:
+The benchmark starts a playground with TLS and three replicas on the disk of --dir. It runs the same fio jobs on:
 - raw: a file on the disk. Its writes may reach only the disk's cache, so `raw_sync` repeats them with O_SYNC.
-- bare, unsynced: a minimal three-way replicator, with and without syncs (see `bench.block.baseline`).
+- bare, unsynced: a minimal three-way replicator without TLS, with and without syncs (see `bench.block.baseline`).
 - fuse: a volume that is attached as a loop device over FUSE.
 - nbd: a volume that is served over NBD.
 

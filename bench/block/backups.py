@@ -46,7 +46,7 @@ async def _measure(playground: Playground, directory: Path, size: int, say: LogF
         chunkservers=1, pool_size=3 * size + 2 * GiB, sparse=True, volumehost=False, backup_store=str(store)
     )
     layout = await playground.up(options, timeout=UP_TIMEOUT)
-    cluster = Cluster(ClientConfig(mds=layout.mds_addresses))
+    cluster = Cluster(ClientConfig(mds=layout.mds_addresses, tls=layout.tls))
     client, rng = BackupClient(cluster.mds, None), random.Random(1)
 
     def stored_mib() -> float:

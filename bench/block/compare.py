@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import fcntl
-import json
 import math
 import os
 import signal
@@ -27,14 +26,16 @@ from typing import Any
 
 from rich.table import Table
 
-from bench.block.compare_worker import SIZE
 from bench.harness import output
-from bench.harness.block_jobs import JOBS, KEYS, run
-from bench.harness.cluster import LogFunction, progress, require
+from bench.harness.block_jobs import JOBS, KEYS, fill, run
+from bench.harness.cluster import LogFunction, benchmark_cluster, passes, progress, require, workspace
 from bench.harness.history import ROOT
+from curve_storage.units import GiB, MiB
 from e2e.testcluster.images import wheel
 from e2e.testcluster.paths import ClusterPaths
 
+SIZE = 512 * MiB
+"""The size in bytes of the area that the jobs read and write."""
 PREFIX = "compare-"
 COMPILED = "build/compiled"
 """Where `--compiled` installs the packages of a checkout. They take precedence over its sources."""
@@ -143,19 +144,15 @@ def _remove_all(build: Path, say: LogFunction) -> None:
 
 
 def environment(place: Path) -> dict[str, str]:
-    """Return an environment that imports Curve from the given checkout."""
-    return {
-        **os.environ,
-        "PYTHONPATH": os.pathsep.join(str(place / source) for source in SOURCES),
-        "PYTHONDONTWRITEBYTECODE": "1",
-    }
+    """Return the variables with which Python imports Curve from the given checkout."""
+    return {"PYTHONPATH": os.pathsep.join(str(place / source) for source in SOURCES)}
 
 
 def verify(place: Path) -> None:
     """Raise RuntimeError if `curve_storage` would be imported from outside the checkout."""
     done = subprocess.run(
         [sys.executable, "-c", "import curve_storage; print(curve_storage.__file__)"],
-        env=environment(place),
+        env=os.environ | environment(place),
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -168,22 +165,15 @@ def verify(place: Path) -> None:
 @contextmanager
 def running_cluster(place: Path, options: argparse.Namespace) -> Iterator[dict[str, str]]:
     """Run a cluster from one checkout, and yield the device or socket path of each target."""
-    # Each commit starts its cluster with its own harness, because module names differ between commits.
-    worker = "bench.side" if (place / "bench" / "side.py").exists() else "bench.block.compare_worker"
-    argv = [sys.executable, "-m", worker, *options.targets, *([f"--dir={options.dir}"] if options.dir else [])]
-    log = place / "side.log"
-    with log.open("w") as told:
-        process = subprocess.Popen(
-            argv, env=environment(place), cwd=place, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=told
-        )
-    try:
-        assert process.stdout is not None
-        if not (ready := process.stdout.readline()):
-            raise RuntimeError(f"the cluster of {place.name} has not started:\n{log.read_text()[-2000:]}")
-        yield dict(json.loads(ready))
-    finally:
-        # Closing its standard input makes the worker tear its cluster down.
-        process.communicate(timeout=900)
+    say = progress(f"{place.name}: ")
+    with (
+        workspace(options.dir, say) as directory,
+        benchmark_cluster(directory, say, pool_size=4 * GiB, environment=environment(place)) as cluster,
+    ):
+        places = {target: cluster.attach(target, 1) for target in options.targets}
+        for target, path in places.items():
+            fill(target, path, size=SIZE, report=directory / "fill.json", passes=passes(SIZE))
+        yield places
 
 
 def one_round(sides: Sequence[Mapping[str, str]], options: argparse.Namespace, report: Path, *, first: int) -> Round:
@@ -206,7 +196,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--jobs", type=output.subset_of(KEYS), default="write_4k_qd1,write_4k_qd32,read_4k_qd1,read_4k_qd32"
     )
-    parser.add_argument("--targets", type=output.subset_of(("nbd", "fuse")), default="nbd", help="some of nbd,fuse")
+    parser.add_argument("--targets", type=output.subset_of(("nbd", "fuse")), default="fuse", help="some of nbd,fuse")
     parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--runtime", type=float, default=1.0, help="seconds per job and round")
     parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
@@ -229,7 +219,7 @@ def main() -> None:
     with checkouts(ROOT / "build", commits, say) as places:
         for place in places:
             if options.prepare:
-                subprocess.run(options.prepare, shell=True, cwd=place, env=environment(place), check=True)
+                subprocess.run(options.prepare, shell=True, cwd=place, env=os.environ | environment(place), check=True)
             if options.compiled:
                 wheel.unpack(ClusterPaths.default(), place / COMPILED, place)
             verify(place)

@@ -98,7 +98,8 @@ def add_copysets(cluster: BenchmarkCluster, wanted: int, report: LogFunction) ->
     """Add a pool to reach `wanted` copysets, wait until all are healthy, and return their number."""
 
     async def work() -> int:
-        client = MdsClient(cluster.playground.layout().mds_addresses, deadline=60.0)
+        layout = cluster.playground.layout()
+        client = MdsClient(layout.mds_addresses, tls=layout.tls, deadline=60.0)
         try:
             pools = (await client.topology.ListPools(mds_pb2.Empty(), timeout=30)).pools
             present = sum(pool.copysets for pool in pools)

@@ -99,7 +99,8 @@ class Log:
 
 async def fence(cluster: BenchmarkCluster, path: str) -> None:
     """Fence the volume's writer by force-attaching the volume to another node, then release it."""
-    client, volume = MdsClient(cluster.playground.layout().mds_addresses), mds.VolumeRef(path=path)
+    layout = cluster.playground.layout()
+    client, volume = MdsClient(layout.mds_addresses, tls=layout.tls), mds.VolumeRef(path=path)
     try:
         await client.namespace.AttachVolume(mds.AttachVolumeRequest(volume=volume, node="other", force=True))
         await client.namespace.ReleaseVolume(mds.ReleaseVolumeRequest(volume=volume))

@@ -76,7 +76,7 @@ class SnapshotBench:
     ) -> None:
         self._options, self._cluster, self._runner = options, cluster, runner
         self._report, self._layout = directory / "fio.json", cluster.playground.layout()
-        self._client = Cluster(ClientConfig(mds=self._layout.mds_addresses), deadline=60)
+        self._client = Cluster(ClientConfig(mds=self._layout.mds_addresses, tls=self._layout.tls), deadline=60)
         self._numbers = count(1)
         self._socket = cluster.attach("nbd", 1, _VOLUME)
         loops = 1 if options.skip_warm_up else passes(options.size)

@@ -18,6 +18,14 @@ class Job:
     unit: str = "IOPS"
     writes: bool = False
 
+    @property
+    def title(self) -> str:
+        """A description such as "4 KiB writes, depth 32"."""
+        kind, size, depth = self.key.split("_")
+        requests = {"mix": "reads and writes", "read": "reads", "write": "writes"}[kind]
+        synced = "synced " if "--fsync=1" in self.arguments else ""
+        return f"{synced}{'4 KiB' if size == '4k' else '1 MiB'} {requests}, depth {depth.removeprefix('qd')}"
+
 
 JOBS: tuple[Job, ...] = (
     # Flushing after each write makes it durable on every target, whatever an acknowledgment means there.
@@ -68,13 +76,25 @@ def target_arguments(target: str, place: str) -> list[str]:
 
 
 def run(
-    job: Job, target: str, place: str, *, size: int, runtime: float, report: Path, extra: tuple[str, ...] = ()
+    job: Job,
+    target: str,
+    place: str,
+    *,
+    size: int,
+    runtime: float,
+    report: Path,
+    extra: tuple[str, ...] = (),
+    once: bool = False,
 ) -> Result:
-    """Run a fio job and return its result, or raise RuntimeError with fio's error message."""
+    """Run a fio job and return its result, or raise RuntimeError with fio's error message.
+
+    The job runs for `runtime` seconds. With `once`, it ends earlier when it has accessed every block once.
+    """
     argv = [
         "fio", f"--name={job.key}", f"--size={size}", "--randrepeat=1", "--refill_buffers", "--group_reporting",
         "--numjobs=1", "--lat_percentiles=1", "--clat_percentiles=0", "--output-format=json", f"--output={report}",
-        f"--runtime={runtime * 1000:.0f}ms", "--time_based", *target_arguments(target, place), *job.arguments, *extra,
+        f"--runtime={runtime * 1000:.0f}ms", *([] if once else ["--time_based"]), *target_arguments(target, place),
+        *job.arguments, *extra,
     ]  # fmt: skip
     done = subprocess.run(argv, capture_output=True, text=True, timeout=runtime + 180)
     text = report.read_text() if report.exists() else ""

@@ -28,26 +28,31 @@ WORKLOADS = {
 """The label of each fio job in the chart, in display order."""
 
 # The layout, in pixels.
-WIDTH, BARS_LEFT, BARS_TOP, MAX_BAR_WIDTH, ROW_HEIGHT = 720, 240, 64, 420, 28
+WIDTH, BARS_LEFT, BARS_TOP, MAX_BAR_WIDTH, ROW_HEIGHT = 760, 280, 84, 420, 28
 
 
-def _frame(title: str, bottom: int) -> list[str]:
+def _frame(title: str, method: str, bottom: int) -> list[str]:
     return [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{bottom + 12}" '
         'font-family="sans-serif" font-size="13" fill="#1f2328">',
         '<rect width="100%" height="100%" rx="6" fill="#fff"/>',
         f'<text x="16" y="26" font-size="15" font-weight="bold">{title}</text>',
+        f'<text x="16" y="45" font-size="12" fill="#59636e">{method}</text>',
     ]
 
 
 def render(run: Mapping[str, Any]) -> str:
-    """Return an SVG bar chart of a run's throughput over NBD, relative to the raw disk."""
-    ratios = {label: run["ratios"][job]["nbd/raw"] for job, label in WORKLOADS.items()}
+    """Return an SVG bar chart of a run's throughput on a loop device, relative to the raw disk."""
+    ratios = {label: run["ratios"][job]["fuse/raw"] for job, label in WORKLOADS.items()}
     scale = MAX_BAR_WIDTH / max(1.0, *ratios.values())
     bottom = BARS_TOP + ROW_HEIGHT * len(ratios)
     raw_disk = round(BARS_LEFT + scale)
+    method = (
+        f"One run on {run['machine']['cores']} cores and one disk. Loop device, "
+        f"{'with' if run.get('tls') else 'without'} TLS. Curve reads from the page cache of its servers."
+    )
     lines = [
-        *_frame("Throughput of a volume with three replicas, relative to the raw disk", bottom),
+        *_frame("Throughput of a volume with three replicas, relative to the raw disk", method, bottom),
         f'<path d="M{raw_disk} {BARS_TOP - 6}V{bottom}" stroke="#8c959f" stroke-dasharray="4"/>',
         f'<text x="{raw_disk}" y="{BARS_TOP - 12}" text-anchor="middle" fill="#59636e">raw disk</text>',
     ]
@@ -68,13 +73,17 @@ def render_latest() -> str:
 
 def render_file_systems() -> str:
     """Return an SVG chart of the recorded rates of the shared file systems. Each row is scaled to its fastest one."""
-    results = json.loads(FILE_RESULTS.read_text())
-    lines = _frame("Shared file systems with three copies of the data", BARS_TOP + ROW_HEIGHT * len(results))
-    column = (WIDTH - BARS_LEFT) // len(FILE_SYSTEMS)
-    lefts = dict(zip(FILE_SYSTEMS, range(BARS_LEFT, WIDTH, column), strict=True))
-    lines += [f'<text x="{lefts[key]}" y="{BARS_TOP - 10}">{name}</text>' for key, name in FILE_SYSTEMS.items()]
+    run = json.loads(FILE_RESULTS.read_text())
+    # Only Curve runs the jobs on volumes.
+    results = {title: found for title, found in run["results"].items() if len(FILE_SYSTEMS.keys() & found) > 1}
+    systems = {key: name for key, name in FILE_SYSTEMS.items() if all(key in found for found in results.values())}
+    bottom = BARS_TOP + ROW_HEIGHT * len(results)
+    lines = _frame("Shared file systems with three copies of the data", run["method"], bottom)
+    column = (WIDTH - BARS_LEFT) // len(systems)
+    lefts = {key: BARS_LEFT + number * column for number, key in enumerate(systems)}
+    lines += [f'<text x="{lefts[key]}" y="{BARS_TOP - 10}">{name}</text>' for key, name in systems.items()]
     for row, (label, found) in enumerate(results.items()):
-        top, best = BARS_TOP + row * ROW_HEIGHT, max(found[system]["rate"] for system in FILE_SYSTEMS)
+        top, best = BARS_TOP + row * ROW_HEIGHT, max(found[system]["rate"] for system in systems)
         lines.append(f'<text x="{BARS_LEFT - 10}" y="{top + 14}" text-anchor="end">{label}</text>')
         for system, left in lefts.items():
             rate, color = found[system]["rate"], "#8ab8ec" if system == "curve" else "#d0d7de"

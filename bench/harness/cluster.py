@@ -14,17 +14,24 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
+from curve_operator.pki import authority
+from curve_storage.config import TlsFiles
 from curve_storage.consensus.config import LogConfig
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import ProcessIdentity, find_marked, terminate
+from curve_storage.rpc.caller_identity import ADMINISTRATOR
+from curve_storage.wire.tls import SERVER_NAME
 
 PREFIX = "curve-bench-"
 _LOCK = "owner"
 UP_TIMEOUT = 180.0
+LOG_SIZE = LogConfig().max_size
+"""The size of a WAL in production, which is larger than the playground's default."""
 
 LogFunction = Callable[[str], None]
 
@@ -91,12 +98,24 @@ def remove_stale_runs(root: Path, report: LogFunction) -> list[Path]:
     return gone
 
 
-def passes(size: int) -> int:
+def passes(size: int, log_size: int = LOG_SIZE) -> int:
     """Return how many times `size` bytes must be written until the chunkservers have created all WAL segments.
 
     Until then the disk writes everything twice. That is a one-time cost, which the jobs should not measure.
     """
-    return -(-LogConfig().max_size // size)
+    return -(-log_size // size)
+
+
+def issue_certificate(directory: Path) -> TlsFiles:
+    """Create a CA as the operator does, and write one certificate for all daemons and clients to `directory`."""
+    now = datetime.now(UTC)
+    issuer = authority.new_authority("bench", now)
+    pair = authority.issue(issuer, "bench", [SERVER_NAME, ADMINISTRATOR.uri], now)
+    files = TlsFiles(ca=directory / "ca.crt", cert=directory / "tls.crt", key=directory / "tls.key")
+    directory.mkdir(parents=True, exist_ok=True)
+    for path, content in ((files.ca, issuer.bundle()), (files.cert, pair.cert), (files.key, pair.key)):
+        path.write_bytes(content)
+    return files
 
 
 class BenchmarkCluster:
@@ -110,6 +129,7 @@ class BenchmarkCluster:
         layout = self.playground.layout()
         environment = {
             **os.environ,
+            **self.playground.environment,
             "CURVE_CLIENT_CONFIG": str(layout.client_file),
             "CURVE_VOLUMEHOST": str(layout.host_socket),
         }
@@ -152,13 +172,21 @@ def benchmark_cluster(
     sparse: bool = False,
     backup_store: str | None = None,
     metaservers: int = 0,
+    log_size: int = LOG_SIZE,
+    tls: bool = True,
+    environment: Mapping[str, str] | None = None,
+    suffix: str = "",
 ) -> Iterator[BenchmarkCluster]:
-    """Run a healthy three-chunkserver cluster in `directory`/playground for the duration of the block."""
-    playground = Playground(directory / "playground", report)
-    # Use the production WAL size instead of the playground's smaller default.
+    """Run a healthy three-chunkserver cluster in `directory`/playground`suffix` for the duration of the block.
+
+    Like a cluster on Kubernetes, it uses tokens and, by default, mutual TLS. `environment` has additional variables
+    for the daemons and the CLI, such as a PYTHONPATH with the packages of another commit.
+    """
+    playground = Playground(directory / f"playground{suffix}", report, environment)
     options = PlaygroundOptions(
         pool_size=pool_size,
-        log_size=LogConfig().max_size,
+        log_size=log_size,
+        tls=issue_certificate(directory / f"tls{suffix}") if tls else None,
         volumehost=volumehost,
         sparse=sparse,
         backup_store=backup_store,

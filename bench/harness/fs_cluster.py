@@ -9,7 +9,7 @@ import socket
 import sys
 import time
 import urllib.request
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -98,8 +98,12 @@ def volume_store(
     allocation_unit: int = BLOCK_SIZE,
     on_started: Callable[[int], None] = lambda pid: None,
     http: str = "127.0.0.1:0",
+    variables: Mapping[str, str] | None = None,
 ) -> Iterator[str]:
-    """Run one object server on a new volume of `size` bytes that does not grow, and yield the store's location."""
+    """Run one object server on a new volume of `size` bytes that does not grow, and yield the store's location.
+
+    `variables` are added to the server's environment.
+    """
     request = mds_pb2.CreateVolumeRequest(path=f"/{name}", size=size, labels={VOLUME_LABEL: name})
     on_cluster(layout, lambda cluster: cluster.mds.namespace.CreateVolume(request))
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -115,10 +119,12 @@ def volume_store(
         "advertise": address,
         "http": http,
         "keyring": str(layout.keyring),
+        **layout.tls_section,
     }
     file, log = layout.directory / "config" / f"{name}.yaml", layout.logs / f"{name}.log"
     file.write_text(yaml.safe_dump(config))
     environment = {key: value for key, value in os.environ.items() if not key.startswith("CURVE_")}
+    environment.update(variables or {})
     # With the mark, stopping the playground also stops a server that a killed run has left.
     environment[MARK] = layout.state.mark
     server = spawn([sys.executable, "-m", DAEMON_MODULES["objectserver"], "--config", str(file)], log, environment)

@@ -18,6 +18,20 @@ OF_BASELINE = Goal(0.7, 0.9)
 # The throughput of a loop device over FUSE as a fraction of the same job over NBD.
 FUSE_OF_NBD = Goal(0.7, 0.9)
 
+BASELINE_COMMIT = "d37afd9a"
+"""The last commit before large data was written once and read directly. The next goals are multiples of its rates."""
+LARGE_FILE_WRITES = 2.0
+LARGE_FILE_READS = 1.5
+RANDOM_READS = 3.5
+UNWRITTEN_BLOCK_WRITES = 1.5
+SMALL_REQUESTS = 1.25
+NO_LOSS = 0.95
+
+MAX_DISK_WRITES = 3.5
+"""The bytes that all replicas together may write to disk for each byte of new data."""
+MIN_SHARE_WITH_TLS = 0.7
+"""The rate of large reads and writes with TLS, as a fraction of their rate without it."""
+
 
 def verdict(goal: Goal | None, value: float | None) -> str:
     """Rate a value where higher is better as "aim", "met" or "missed", or "" if there is nothing to compare."""

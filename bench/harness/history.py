@@ -75,7 +75,8 @@ def entry(
 ) -> dict[str, Any]:
     """Build a history entry from results in the format of `build/bench.json`.
 
-    Its `disk` field holds the raw disk and baseline figures of the same run.
+    Its `disk` field holds the raw disk and baseline figures of the same run. Entries without `tls` were recorded
+    before the benchmarks used TLS.
     """
     values: dict[str, dict[str, float]] = {}
     disk: dict[str, float] = {}
@@ -91,6 +92,7 @@ def entry(
         "version": VERSION,
         "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", when),
         **source,
+        "tls": True,
         "machine": dict(machine),
         "disk": disk,
         "values": values,

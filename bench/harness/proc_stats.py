@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -67,6 +68,18 @@ def read_process(pid: int) -> CpuUsage:
         voluntary += more[0]
         involuntary += more[1]
     return CpuUsage(user, system, voluntary, involuntary)
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return a process's CPU time with the precision of the scheduler, or raise OSError if it has exited."""
+    # This is the clock ID that clock_getcpuclockid(3) returns, which Python does not provide.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def bytes_written(pid: int) -> int:
+    """Return the bytes that a process has sent to a disk or left for writeback, or raise OSError if it has exited."""
+    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(counters["write_bytes"]) - int(counters["cancelled_write_bytes"])
 
 
 def read(processes: Mapping[ProcessIdentity, str]) -> dict[ProcessIdentity, CpuUsage]:

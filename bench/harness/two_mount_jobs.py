@@ -1,7 +1,8 @@
 """Workloads for two mounts of one shared file system.
 
 Data is written through the first mount and read through the second, so that cold reads have to ask the servers.
-Each workload yields steps. The caller measures a step before it requests the next one.
+Each workload yields steps. The caller measures a step before it requests the next one. `scale` is a factor
+for the sizes and the numbers of files.
 """
 
 from __future__ import annotations
@@ -9,27 +10,33 @@ from __future__ import annotations
 import os
 import random
 import shutil
+import sqlite3
 import subprocess
 import sysconfig
 import tarfile
 import tempfile
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TypeVar
 
+from bench.harness import goals
+from bench.harness.steps import Step
 from curve_storage.units import KiB, MiB
 
+T = TypeVar("T")
 _BLOCK = random.Random(1).randbytes(MiB)
 _MAX_TREE_FILES = 1200
+_WORKERS = 4
+_LIBRARY = Path(sysconfig.get_path("stdlib"))
 
 
-class Step(NamedTuple):
-    """A measured piece of work. `amount` is its number of files, operations or MiB, as the title says."""
-
-    title: str
-    amount: int
-    run: Callable[[], object]
+def scaled(count: int, scale: float) -> int:
+    """Return `count` times `scale` as a positive multiple of the number of parallel workers."""
+    return max(1, round(count * scale / _WORKERS)) * _WORKERS
 
 
 def sync_directory(path: Path) -> None:
@@ -56,24 +63,46 @@ def _write_large(path: Path, mebibytes: int) -> None:
         os.fsync(file)
 
 
-def creates(first: Path, second: Path) -> Iterator[Step]:
-    yield Step("Create empty files (files/s)", 2000, lambda: _create(first, range(2000)))
+def _read_large(path: Path, mebibytes: int) -> None:
+    with path.open("rb", buffering=0) as file:
+        _verify(sum(block == _BLOCK for block in iter(lambda: file.read(MiB), b"")) == mebibytes, path)
 
 
-def shared_directory(first: Path, second: Path) -> Iterator[Step]:
+def _read_randomly(path: Path, mebibytes: int, count: int) -> None:
+    with path.open("rb", buffering=0) as file:
+        for start in random.Random(2).sample(range(0, mebibytes * MiB, 4 * KiB), count):
+            _verify(os.pread(file.fileno(), 4 * KiB, start) == _BLOCK[start % MiB : start % MiB + 4 * KiB], path)
+
+
+def _in_parallel(work: Callable[[T], object], items: Iterable[T]) -> None:
+    with ThreadPoolExecutor(_WORKERS) as pool:
+        list(pool.map(work, items))
+
+
+def _sources(scale: float) -> list[Path]:
+    # A relocated Python can have dangling links.
+    found = sorted(file for file in _LIBRARY.rglob("*.py") if "site-packages" not in file.parts and file.exists())
+    return found[: scaled(_MAX_TREE_FILES, scale)]
+
+
+def creates(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    count = scaled(2000, scale)
+    yield Step("Create empty files (files/s)", count, lambda: _create(first, range(count)))
+
+
+def shared_directory(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    count = scaled(600, scale)
+
     def both() -> None:
         with ThreadPoolExecutor(2) as pool:
-            list(pool.map(_create, (first, second), (range(300), range(300, 600))))
+            list(pool.map(_create, (first, second), (range(count // 2), range(count // 2, count))))
 
-    yield Step("Create from two mounts (files/s)", 600, both)
+    yield Step("Create from two mounts (files/s)", count, both)
 
 
-def tree(first: Path, second: Path) -> Iterator[Step]:
+def tree(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     """Extract, list, read and remove the sources of Python's standard library."""
-    library = Path(sysconfig.get_path("stdlib"))
-    # A relocated Python can have dangling links.
-    sources = sorted(file for file in library.rglob("*.py") if "site-packages" not in file.parts and file.exists())
-    del sources[_MAX_TREE_FILES:]
+    sources = _sources(scale)
     count, size = len(sources), sum(file.stat().st_size for file in sources)
 
     def extract(archive: str) -> None:
@@ -89,7 +118,7 @@ def tree(first: Path, second: Path) -> Iterator[Step]:
     with tempfile.NamedTemporaryFile() as archive:
         with tarfile.open(archive.name, "w", dereference=True) as members:
             for file in sources:
-                members.add(file, "tree" / file.relative_to(library))
+                members.add(file, "tree" / file.relative_to(_LIBRARY))
         yield Step("tar x (files/s)", count, lambda: extract(archive.name))
     yield Step("ls -lR, cold (files/s)", count, list_all)
     yield Step("Read small files, cold (files/s)", count, read_all)
@@ -107,7 +136,7 @@ def _make_small_directories(top: Path) -> list[str]:
     return paths
 
 
-def small_directories(first: Path, second: Path) -> Iterator[Step]:
+def small_directories(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     """Walk one tree like `find`, and check the files of another by their names like `git status`."""
     paths = _make_small_directories(first / "walked")
 
@@ -122,62 +151,172 @@ def small_directories(first: Path, second: Path) -> Iterator[Step]:
     yield Step("stat without listing, cold (files/s)", len(paths), check)
 
 
-def large_file(first: Path, second: Path) -> Iterator[Step]:
-    def read() -> None:
-        with (second / "large").open("rb", buffering=0) as file:
-            _verify(sum(block == _BLOCK for block in iter(lambda: file.read(MiB), b"")) == 256, second)
-
-    yield Step("1 MiB writes and fsync (MiB/s)", 256, lambda: _write_large(first / "large", 256))
-    yield Step("1 MiB reads, cold (MiB/s)", 256, read)
-
-
-def _prepare_random_reads(first: Path, second: Path, title: str, count: int) -> Step:
-    def read() -> None:
-        with (second / "random").open("rb", buffering=0) as file:
-            for start in random.Random(2).sample(range(0, 128 * MiB, 4 * KiB), count):
-                _verify(os.pread(file.fileno(), 4 * KiB, start) == _BLOCK[start % MiB : start % MiB + 4 * KiB], second)
-
-    _write_large(first / "random", 128)
-    return Step(title, count, read)
+def large_file(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    size = scaled(256, scale)
+    yield Step(
+        "1 MiB writes and fsync (MiB/s)",
+        size,
+        lambda: _write_large(first / "large", size),
+        goals.LARGE_FILE_WRITES,
+        writes_new_data=True,
+    )
+    yield Step("1 MiB reads, cold (MiB/s)", size, lambda: _read_large(second / "large", size), goals.LARGE_FILE_READS)
 
 
-def random_reads(first: Path, second: Path) -> Iterator[Step]:
-    yield _prepare_random_reads(first, second, "4 KiB random reads, cold (1/s)", 300)
+def four_large_files(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    size, names = scaled(256, scale), [str(number) for number in range(_WORKERS)]
+    yield Step(
+        "1 MiB writes, four writers (MiB/s)",
+        size,
+        lambda: _in_parallel(lambda name: _write_large(first / name, size // _WORKERS), names),
+        goals.LARGE_FILE_WRITES,
+        writes_new_data=True,
+    )
+    yield Step(
+        "1 MiB reads, cold, four readers (MiB/s)",
+        size,
+        lambda: _in_parallel(lambda name: _read_large(second / name, size // _WORKERS), names),
+        goals.LARGE_FILE_READS,
+    )
 
 
-def many_random_reads(first: Path, second: Path) -> Iterator[Step]:
-    """Read the same file as `random_reads`, but for long enough that prefetching has an effect."""
-    yield _prepare_random_reads(first, second, "3,000 random reads of 4 KiB, cold (1/s)", 3000)
+def random_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    size, count, path = scaled(128, scale), scaled(300, scale), second / "random"
+    _write_large(first / path.name, size)
+    yield Step("4 KiB random reads, cold (1/s)", count, lambda: _read_randomly(path, size, count), goals.RANDOM_READS)
 
 
-def synced_appends(first: Path, second: Path) -> Iterator[Step]:
+def many_random_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    """Read the same file as `random_reads`, but for long enough that caching or prefetching can have an effect."""
+    size, count, path = scaled(128, scale), scaled(3000, scale), second / "random"
+    _write_large(first / path.name, size)
+    yield Step("3,000 random reads of 4 KiB, cold (1/s)", count, lambda: _read_randomly(path, size, count))
+
+
+def disk_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    """Read files that neither the mount nor the servers have in the page cache."""
+    size, count = scaled(96, scale), scaled(300, scale)
+    for name in "large", "random":
+        _write_large(first / name, size)
+    yield Step(
+        "1 MiB reads from disk (MiB/s)",
+        size,
+        lambda: _read_large(second / "large", size),
+        goals.LARGE_FILE_READS,
+        from_disk=True,
+    )
+    yield Step(
+        "4 KiB random reads from disk (1/s)",
+        count,
+        lambda: _read_randomly(second / "random", size, count),
+        goals.RANDOM_READS,
+        from_disk=True,
+    )
+
+
+def synced_appends(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    count = scaled(300, scale)
+
     def append() -> None:
         with (first / "log").open("ab", buffering=0) as file:
-            for _ in range(300):
+            for _ in range(count):
                 file.write(_BLOCK[: 4 * KiB])
                 os.fsync(file)
 
-    yield Step("4 KiB append and fsync (1/s)", 300, append)
+    yield Step("4 KiB append and fsync (1/s)", count, append)
 
 
-def database_pages(first: Path, second: Path) -> Iterator[Step]:
-    image, rng = bytearray(_BLOCK * 32), random.Random(3)
+def database_pages(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    size, count = scaled(32, scale), scaled(1000, scale)
+    image, rng = bytearray(_BLOCK * size), random.Random(3)
 
     def overwrite() -> None:
         with (first / "pages").open("r+b", buffering=0) as file:
-            for _ in range(1000):
+            for _ in range(count):
                 start, page = rng.randrange(0, len(image), 8 * KiB), rng.randbytes(8 * KiB)
                 image[start : start + len(page)] = page
                 os.pwrite(file.fileno(), page, start)
                 os.fsync(file)
 
-    _write_large(first / "pages", 32)
-    yield Step("8 KiB overwrite and fsync (1/s)", 1000, overwrite)
-    yield Step("Read that file, cold (MiB/s)", 32, lambda: _verify((second / "pages").read_bytes() == image, second))
+    _write_large(first / "pages", size)
+    yield Step("8 KiB overwrite and fsync (1/s)", count, overwrite)
+    yield Step("Read that file, cold (MiB/s)", size, lambda: _verify((second / "pages").read_bytes() == image, second))
 
 
-DEFAULT_JOBS = {
-    job.__name__: job
-    for job in (creates, shared_directory, tree, large_file, random_reads, synced_appends, database_pages)
-}
+def _git(directory: Path, *arguments: str) -> str:
+    # The user's configuration could turn on caches or hooks.
+    environment = os.environ | {"GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_SYSTEM": os.devnull}
+    command = ["git", "-c", "user.name=bench", "-c", "user.email=bench@example.com", *arguments]
+    return subprocess.run(command, cwd=directory, env=environment, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def git(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    """Clone a repository with a part of Python's standard library, and check its status on both mounts."""
+    sources, runs = _sources(scale / 2), 5
+
+    def status(mount: Path, count: int) -> None:
+        for _ in range(count):
+            _verify(not _git(mount / "clone", "--no-optional-locks", "status", "--porcelain"), mount)
+
+    def clone(origin: str) -> None:
+        _git(first, "clone", "-q", "--no-local", origin, "clone")
+        sync_directory(first)
+
+    with tempfile.TemporaryDirectory() as origin:
+        _git(Path(origin), "init", "-q")
+        _git(Path(origin), f"--work-tree={_LIBRARY}", "add", "--force", *map(str, sources))
+        _git(Path(origin), "commit", "-q", "-m", "Sources")
+        yield Step("git clone (files/s)", len(sources), lambda: clone(origin))
+    # Git rereads every file that is as new as the index, until it has written the index in a later second.
+    time.sleep(1)
+    _git(first / "clone", "status")
+    sync_directory(first / "clone" / ".git")
+    yield Step("git status, warm (files/s)", runs * len(sources), lambda: status(first, runs), goals.SMALL_REQUESTS)
+    yield Step("git status, other mount, cold (files/s)", len(sources), lambda: status(second, 1))
+    yield Step("git status, other mount, warm (files/s)", runs * len(sources), lambda: status(second, runs))
+
+
+def sqlite(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    """Commit single rows with SQLite's default settings, which create, sync and delete a journal each time."""
+    count = scaled(100, scale)
+    with closing(sqlite3.connect(first / "database", isolation_level=None)) as database:
+        database.execute("CREATE TABLE events (payload BLOB)")
+
+        def commit() -> None:
+            for _ in range(count):
+                database.execute("INSERT INTO events VALUES (?)", (_BLOCK[:200],))
+
+        yield Step("SQLite commits (1/s)", count, commit, goals.SMALL_REQUESTS)
+    with closing(sqlite3.connect(second / "database")) as database:
+        _verify(database.execute("SELECT count(*) FROM events").fetchone() == (count,), second)
+
+
+def data_loader(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    """Read samples of 128 KiB in random order with parallel readers, as the training of a model does."""
+    count, rng = scaled(400, scale), random.Random(4)
+
+    def content(number: int) -> bytes:
+        start = number % (512 * KiB)
+        return _BLOCK[start : start + 128 * KiB]
+
+    def write(number: int) -> None:
+        with (first / str(number)).open("wb", buffering=0) as file:
+            file.write(content(number))
+            os.fsync(file)
+
+    def read(number: int) -> None:
+        _verify((second / str(number)).read_bytes() == content(number), second)
+
+    _in_parallel(write, range(count))
+    sync_directory(first)
+    for epoch in "first", "second":
+        order = rng.sample(range(count), count)
+        yield Step(f"Data loader, {epoch} epoch (files/s)", count, partial(_in_parallel, read, order))
+
+
+_DEFAULT = (
+    creates, shared_directory, tree, large_file, four_large_files, random_reads, disk_reads, synced_appends,
+    database_pages, git, sqlite, data_loader,
+)  # fmt: skip
+DEFAULT_JOBS = {job.__name__: job for job in _DEFAULT}
 JOBS = DEFAULT_JOBS | {job.__name__: job for job in (many_random_reads, small_directories)}

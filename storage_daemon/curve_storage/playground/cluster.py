@@ -19,6 +19,7 @@ from grpc.aio import AioRpcError
 
 from curve_storage import keyring
 from curve_storage.client.backups import BackupClient
+from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.objectstore import location
 from curve_storage.playground import cleanup, state
@@ -80,6 +81,7 @@ class PlaygroundOptions:
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.
         fs_worker: Settings of the maintenance worker. They apply from its next start.
+        tls: A server certificate with the administrator role, which all daemons and clients of a new playground use.
     """
 
     chunkservers: int | None = None
@@ -95,6 +97,7 @@ class PlaygroundOptions:
     places: Mapping[str, state.Place] | None = None
     file_cache: Mapping[str, bool | float | str] | None = None
     fs_worker: Mapping[str, int | float | str] | None = None
+    tls: TlsFiles | None = None
 
 
 @dataclass(frozen=True)
@@ -110,10 +113,16 @@ class ProcessStatus:
 
 
 class Playground:
-    """A local cluster in `directory`. `progress` is called with a message for each step."""
+    """A local cluster in `directory`.
 
-    def __init__(self, directory: Path, progress: Progress = lambda _text: None) -> None:
+    `progress` is called with a message for each step. `environment` has additional variables for the daemons.
+    """
+
+    def __init__(
+        self, directory: Path, progress: Progress = lambda _text: None, environment: Mapping[str, str] | None = None
+    ) -> None:
         self.directory = directory.absolute()
+        self.environment = dict(environment or {})
         self._progress = progress
         # The processes that the current `up` has started.
         self._started: set[str] = set()
@@ -196,7 +205,7 @@ class Playground:
             began = time.time()
             self._started = set(self.start_missing(layout))
             deadline = time.monotonic() + timeout
-            client = MdsClient(layout.mds_addresses, deadline=2.0)
+            client = MdsClient(layout.mds_addresses, tls=layout.tls, deadline=2.0)
             try:
                 await self._wait_for_mds(layout, client, deadline)
                 await self._wait_for_pool(layout, client, deadline)
@@ -218,7 +227,7 @@ class Playground:
         Each process is recorded in the state file before the next one is started.
         """
         started = []
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("CURVE_")}
+        environment = {k: v for k, v in os.environ.items() if not k.startswith("CURVE_")} | self.environment
         environment[MARK] = layout.state.mark
         unrecorded = [
             known for known in find_marked(layout.state.mark) if known not in self._recorded_processes(layout)
@@ -256,6 +265,7 @@ class Playground:
                 sparse=options.sparse,
                 volumehost=options.volumehost is not False,
                 places=places,
+                tls=options.tls.model_dump(mode="json") if options.tls else {},
             )
             self._check_space(known)
         else:
@@ -424,7 +434,7 @@ class Playground:
 
     async def _wait_for_snapshotclone(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
         async def answers() -> str | None:
-            service = BackupClient(client, None)
+            service = BackupClient(client, layout.tls)
             await (service.list_backups() if layout.state.backup_store else service.rpc.ListTasks(mds_pb2.Empty()))
             return None
 

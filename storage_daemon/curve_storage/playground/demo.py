@@ -164,7 +164,7 @@ async def run_demo(directory: Path, reporter: Reporter, *, timeout: float) -> De
     layout = await playground.up(options, timeout=timeout)
     reporter.done(f"The playground is healthy: {layout.describe()}")
     dashboard = BackgroundDashboard(layout)
-    cluster = Cluster(ClientConfig(mds=layout.mds_addresses))
+    cluster = Cluster(ClientConfig(mds=layout.mds_addresses, tls=layout.tls))
     demo = _Demo(playground, cluster, reporter, timeout)
     try:
         await demo.remove_data()

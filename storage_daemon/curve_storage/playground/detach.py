@@ -20,7 +20,7 @@ _UNMOUNT_TIMEOUT = 45.0
 async def detach_all(layout: PlaygroundLayout, progress: Callable[[str], None]) -> list[str]:
     """Forcibly unmount and detach everything that the volume host serves, and return a message for each failure."""
     problems = []
-    client = MdsClient(layout.mds_addresses, deadline=3.0)
+    client = MdsClient(layout.mds_addresses, tls=layout.tls, deadline=3.0)
     try:
         async with unix_channel(layout.host_socket) as channel:
             host, list_request = volumehost_pb2_grpc.VolumeHostStub(channel), volumehost_pb2.ListRequest()

@@ -13,6 +13,7 @@ from typing import Any
 
 import yaml
 
+from curve_storage.config import TlsFiles
 from curve_storage.errors import NotFound, ResourceExhausted
 from curve_storage.playground.state import PlaygroundState
 from curve_storage.units import GiB, MiB
@@ -192,6 +193,15 @@ class PlaygroundLayout:
         return [self.address(f"mds{n}.grpc") for n in range(1, MDS_COUNT + 1)]
 
     @property
+    def tls(self) -> TlsFiles | None:
+        return TlsFiles.model_validate(self.state.tls) if self.state.tls else None
+
+    @property
+    def tls_section(self) -> dict[str, Any]:
+        """The part of a configuration file that turns TLS on, which is empty for a playground without TLS."""
+        return {"tls": self.state.tls} if self.state.tls else {}
+
+    @property
     def socket_too_long(self) -> bool:
         needed = _MOUNT_SOCKET if self.state.metaservers else _NEEDED_SOCKET
         return len(os.fsencode(self.directory / needed)) > MAX_SOCKET_PATH_BYTES
@@ -217,7 +227,7 @@ class PlaygroundLayout:
         if self.state.snapshotclone:
             self.rest_users.mkdir(mode=0o700, exist_ok=True)
             self._yaml("config/snapshotclone.yaml", self._snapshotclone())
-        self._yaml("config/client.yaml", {"mds": self.mds_addresses})
+        self._yaml("config/client.yaml", {"mds": self.mds_addresses, **self.tls_section})
         if self.state.volumehost:
             self.host_root.mkdir(exist_ok=True)
             self._yaml("config/volumehost.yaml", self._volumehost())
@@ -263,6 +273,7 @@ class PlaygroundLayout:
             "http": self.address(f"mds{n}.http"),
             "etcd": {"endpoints": [self.address("etcd.client")]},
             "keyring": str(self.keyring),
+            **self.tls_section,
             **({"file_store": str(self.objects)} if self.state.metaservers else {}),
         }
 
@@ -276,7 +287,8 @@ class PlaygroundLayout:
         return self._with_replicas(f"metaserver{n}", n, self.directory / f"metaserver{n}")
 
     def _fs_worker(self) -> dict[str, Any]:
-        return {"mds": self.mds_addresses, "http": self.address("fs-worker.http"), **self.state.fs_worker}
+        http = self.address("fs-worker.http")
+        return {"mds": self.mds_addresses, "http": http, **self.tls_section, **self.state.fs_worker}
 
     def _with_replicas(self, name: str, n: int, data: Path) -> dict[str, Any]:
         return {
@@ -290,6 +302,7 @@ class PlaygroundLayout:
             "zone": f"z{n}",
             "log": {"segment_size": LOG_SEGMENT, "max_size": self.state.log_size},
             "keyring": str(self.keyring),
+            **self.tls_section,
         }
 
     def _snapshotclone(self) -> dict[str, Any]:
@@ -303,6 +316,7 @@ class PlaygroundLayout:
             "store": {"location": self.state.backup_store} if self.state.backup_store else None,
             "encryption_keys": self.state.encryption_keys or None,
             "rest": {"listen": self.address("snapshotclone.rest"), "users": str(self.rest_users)},
+            **self.tls_section,
         }
 
     def _volumehost(self) -> dict[str, Any]:

@@ -48,6 +48,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
         places: The processes that do not use the default address, namespace or data directory.
         file_cache: The `file_cache` settings of the volume host.
         fs_worker: The settings of the maintenance worker that differ from its defaults.
+        tls: The paths of the TLS files that all daemons and clients use, or nothing if they use no TLS.
     """
 
     version: int = 1
@@ -66,6 +67,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     places: dict[str, Place] = {}
     file_cache: dict[str, bool | float | str] = {}
     fs_worker: dict[str, int | float | str] = {}
+    tls: dict[str, str] = {}
 
     def place(self, name: str) -> Place:
         return self.places.get(name, _DEFAULT_PLACE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -145,8 +146,7 @@ def test_compared_checkout_takes_precedence_over_installed_package(tmp_path: Pat
     package.mkdir(parents=True)
     (package / "__init__.py").write_text("")
     compare.verify(tmp_path)
-    (package / "__init__.py").unlink()
-    package.rmdir()
+    shutil.rmtree(package)
     with pytest.raises(RuntimeError, match="not what would be measured"):
         compare.verify(tmp_path)
 
