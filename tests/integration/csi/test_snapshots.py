@@ -255,6 +255,7 @@ def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
     async def has_succeeded(now: datetime) -> bool:
         async with connect() as kube:
             await reconcile.reconcile_all(kube, now)
+            await reconcile.sweep(kube, now)
         status = site.get(schedule)["status"]
         return status.get("lastSuccessfulTime", "never") == status.get("lastScheduleTime")
 

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import copy
 import tracemalloc
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
 from curve_operator.controllers.snapshot_schedule import abandoned, plan, reconcile, retention
-from curve_storage.errors import Unavailable
+from curve_storage.errors import Aborted, Unavailable
 
 NEVER_EXPIRE = "operator.curve.io/never-expire"
 CONTENT, SNAPSHOT = "VolumeSnapshotContent", "VolumeSnapshot"
 CLASSES = {
     "backup": {reconcile.ANNOTATION_DELETE_EXPIRED: "true"},
+    "brief": {reconcile.ANNOTATION_DELETE_EXPIRED: "true", reconcile.ANNOTATION_MINIMUM_DAYS: "0"},
     "archive": {},
     "local": {},
 }
@@ -27,6 +29,8 @@ class Kubernetes:
     def __init__(self, class_name: str = "backup", **spec: Any) -> None:
         self.now = datetime(2027, 1, 1, tzinfo=UTC)
         self.broken = ""
+        self.held: set[str] = set()
+        """The VolumeSnapshots that a finalizer keeps after their deletion."""
         self.class_name = class_name
         self.schedule = {
             "metadata": {
@@ -61,6 +65,7 @@ class Kubernetes:
         snapshot["status"] = {"readyToUse": True}
         status = {"readyToUse": True, "snapshotHandle": f"backup.{name}"}
         metadata = {"name": name, "annotations": {}, "creationTimestamp": retention.timestamp(self.now)}
+        metadata["resourceVersion"] = 1
         self.objects[CONTENT][name] = {"metadata": metadata, "spec": spec, "status": status}
         self.data.add(name)
         return name
@@ -83,7 +88,7 @@ class Kubernetes:
         self.schedule.setdefault("status", {})["lastScheduleTime"] = retention.timestamp(self.now)
         volumes = {"pv": {"name": "pv", "driver": "block", "handle": "h"}}
         status = await reconcile._reconcile(kube, self.schedule, volumes, self.now)
-        assert status.phase == "Active" and status.last_successful_time
+        assert self.broken or (status.phase == "Active" and status.last_successful_time)
         self.schedule["status"] = status.model_dump(by_alias=True) | {"observedGeneration": 1}
 
     async def list_custom(self, _kind: str) -> Any:
@@ -98,22 +103,39 @@ class Kubernetes:
 
     async def get(self, _api: str, kind: str, name: str) -> Any:
         if kind == CONTENT:
-            return self.objects[kind].get(name.removeprefix("snapcontent-"))
+            return copy.deepcopy(self.objects[kind].get(name))
         return (
             {"metadata": {"name": name, "annotations": CLASSES[name]}, "driver": "block"} if name in CLASSES else None
         )
 
     async def patch(self, _api: str, kind: str, name: str, _namespace: str, body: Any) -> None:
         item = self.objects[kind][name.removeprefix("snapcontent-")]
-        merged = item["metadata"]["annotations"] | body.get("metadata", {}).get("annotations", {})
-        item["metadata"]["annotations"] = {key: value for key, value in merged.items() if value is not None}
+        metadata, changes = item["metadata"], body["metadata"]
+        if changes.get("resourceVersion") not in (None, metadata.get("resourceVersion")):
+            raise Aborted("the object has been modified")
+        for field in ("annotations", "labels"):
+            merged = metadata.get(field, {}) | changes.get(field, {})
+            metadata[field] = {key: value for key, value in merged.items() if value is not None}
         item["spec"].update(body.get("spec", {}))
+        assert "spec" not in body or name not in self.objects[SNAPSHOT], "a tenant could delete the backup now"
 
     async def delete(self, _api: str, kind: str, name: str, _namespace: str = "") -> None:
+        if kind == SNAPSHOT and name in self.held:
+            self.objects[kind][name]["metadata"]["deletionTimestamp"] = retention.timestamp(self.now)
+            return
         if self.objects[CONTENT][name]["spec"]["deletionPolicy"] == "Delete":
             self.data.remove(name)
             del self.objects[CONTENT][name]
         self.objects[kind].pop(name, None)
+
+    def exempt(self, name: str) -> None:
+        metadata = self.objects[CONTENT][name]["metadata"]
+        metadata["annotations"][NEVER_EXPIRE] = "true"
+        metadata["resourceVersion"] += 1
+
+    def set_failed(self, name: str) -> None:
+        self.objects[SNAPSHOT][name]["status"] = {"error": {"message": "the bucket is unreachable"}}
+        self.objects[CONTENT][name]["status"]["readyToUse"] = False
 
 
 @pytest.mark.parametrize(("spec", "days"), [({}, 30), ({"keepDeletedDays": 90}, 90), ({"keepDeletedDays": 1}, 7)])
@@ -221,16 +243,26 @@ async def test_backup_can_be_kept_while_the_sweep_that_would_delete_it_is_runnin
     assert await site.run(2)
 
 
-@pytest.mark.parametrize("is_raised_later", [False, True])
-async def test_last_backup_keeps_its_days_if_the_namespace_is_deleted_before_a_sweep(is_raised_later: bool) -> None:
-    site = Kubernetes()
-    if is_raised_later:
-        await site.run_schedule()
-        site.schedule["metadata"]["generation"] = 2
-    site.schedule["spec"]["keepDeletedDays"] = 90
+async def test_last_backup_keeps_its_days_if_the_namespace_is_deleted_before_a_sweep() -> None:
+    site = Kubernetes(keepDeletedDays=90)
+    site.schedule["status"] = {"observedGeneration": 1}
     await site.run_schedule()
     site.delete_namespace()
     assert await site.run(90)
+    assert not await site.run(1)
+
+
+@pytest.mark.parametrize(("before", "after"), [(30, 90), (60, 90), (10, 20), (10, 30)])
+async def test_days_that_are_raised_just_before_the_deletion_hold_for_all_backups(before: int, after: int) -> None:
+    site = Kubernetes(keepDeletedDays=before)
+    site.take()
+    await site.run_schedule()
+    await site.run(1)
+    site.schedule["metadata"]["generation"] = 2
+    site.schedule["spec"]["keepDeletedDays"] = after
+    await site.run_schedule()
+    site.delete_namespace()
+    assert len(await site.run(after)) == 2
     assert not await site.run(1)
 
 
@@ -273,34 +305,98 @@ async def test_more_snapshots_than_one_sweep_examines_expire_but_none_early(monk
     assert not await site.run(200)
 
 
-@pytest.mark.parametrize("deleter", ["schedule", "tenant"])
-async def test_backup_can_be_kept_after_its_schedule_has_begun_to_delete_it(deleter: str) -> None:
-    site = Kubernetes(keep=1)
+async def surplus_backup(**spec: Any) -> Kubernetes:
+    """Return a schedule whose next round expires its first backup."""
+    site = Kubernetes(keep=1, **spec)
     await site.run(10)
     site.take()
+    return site
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_expired_backup_is_deleted_by_the_first_sweep_after_its_volume_snapshot(has_failed: bool) -> None:
+    site = await surplus_backup()
+    expired = site.first
+    if has_failed:
+        site.set_failed(expired := site.take())
+        site.take()
+    site.held = {expired}
     await site.run_schedule()
-    assert site.objects[CONTENT][site.first]["spec"]["deletionPolicy"] == "Delete"
-    site.objects[CONTENT][site.first]["metadata"]["annotations"][NEVER_EXPIRE] = "true"
-    if deleter == "schedule":
-        for _ in range(2):
-            await site.run_schedule()
-    else:
-        site.schedule["spec"]["suspend"] = True
+    assert expired in await site.run(1)
+    del site.objects[SNAPSHOT][expired]
+    assert expired not in await site.run(1)
+
+
+@pytest.mark.parametrize("moment", ["before the sweep", "just before the policy changes"])
+async def test_backup_can_be_kept_after_its_schedule_has_begun_to_delete_it(moment: str) -> None:
+    site = await surplus_backup()
+    site.held, patch = {site.first}, site.patch
+    await site.run_schedule()
+
+    async def exempt_first(*arguments: Any) -> None:
+        if "spec" in arguments[-1]:
+            site.exempt(site.first)
+        await patch(*arguments)
+
+    site.patch = exempt_first
+    if moment == "before the sweep":
+        site.exempt(site.first)
+    site.held = set()
+    await site.delete("", SNAPSHOT, site.first)
+    with suppress(Aborted):
         await site.run(1)
-        await site.delete("", SNAPSHOT, site.first)
-    assert site.first in site.data and site.first not in site.objects[SNAPSHOT]
+    assert site.first in await site.run(40)
 
 
-async def test_failed_backup_that_completes_before_its_deletion_is_retained_again() -> None:
-    site = Kubernetes()
-    snapshot, content = site.objects[SNAPSHOT][site.first], site.objects[CONTENT][site.first]
-    snapshot["status"], content["status"]["readyToUse"] = {"error": {"message": "the bucket is unreachable"}}, False
+@pytest.mark.parametrize("moment", ["before the round", "before the sweep", "during the sweep"])
+async def test_backup_that_seemed_to_have_failed_but_is_complete_stays_as_an_abandoned_one(moment: str) -> None:
+    site = await surplus_backup()
+    site.set_failed(site.first)
+    status, get = site.objects[CONTENT][site.first]["status"], site.get
+    status["readyToUse"] = moment == "before the round"
+    await site.run_schedule()
+    status["readyToUse"] = moment != "during the sweep"
+
+    async def complete_first(api: str, kind: str, name: str) -> Any:
+        status["readyToUse"] |= kind == CONTENT
+        return await get(api, kind, name)
+
+    site.get = complete_first
+    assert site.first not in site.objects[SNAPSHOT] and site.first in await site.run(30)
+    assert site.first not in await site.run(1)
+
+
+@pytest.mark.parametrize(("own_class", "days"), [("backup", 6), ("archive", 100)])
+async def test_tenant_cannot_shorten_the_minimum_age_with_another_class(own_class: str, days: int) -> None:
+    site = Kubernetes("brief", keep=1)
+    site.objects[CONTENT][site.first]["spec"]["volumeSnapshotClassName"] = own_class
     site.take()
     await site.run_schedule()
-    assert site.objects[CONTENT][site.first]["spec"]["deletionPolicy"] == "Delete"
-    site.objects[SNAPSHOT][site.first]["status"] = {"readyToUse": True}
-    site.objects[CONTENT][site.first]["status"]["readyToUse"] = True
-    await site.run_schedule()
-    await site.run(1)
-    await site.delete("", SNAPSHOT, site.first)
-    assert site.first in site.data
+    assert site.first not in site.objects[SNAPSHOT] and site.first in await site.run(days)
+
+
+@pytest.mark.parametrize("takes_effect", [False, True])
+@pytest.mark.parametrize("step", range(4))
+async def test_expiry_that_is_interrupted_at_any_step_ends_later(step: int, takes_effect: bool) -> None:
+    site, steps = await surplus_backup(), iter(range(1000))
+    site.schedule["status"], site.broken = {"observedGeneration": 1}, "one request"
+
+    def interrupted(change: Any) -> Any:
+        async def call(*arguments: Any) -> None:
+            is_progress = abandoned.ANNOTATION_ABANDONED in str(arguments[-1])
+            fails = not is_progress and next(steps) == step
+            if takes_effect or not fails:
+                await change(*arguments)
+            if fails:
+                raise Unavailable("the API server does not answer")
+
+        return call
+
+    site.patch, site.delete = interrupted(site.patch), interrupted(site.delete)
+    for _ in range(2):
+        await site.run_schedule()
+        with suppress(Unavailable):
+            await site.run(1)
+    is_label_lost = (step, takes_effect) in ((0, True), (1, False))
+    assert next(steps) > step and (site.first in site.data) == is_label_lost
+    assert len(await site.run(30)) == 1 and site.first not in site.data

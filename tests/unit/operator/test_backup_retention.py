@@ -9,12 +9,12 @@ import pytest
 from aiohttp import test_utils, web
 
 from curve_kube.client import RestClient
-from curve_operator.controllers.snapshot_schedule import reconcile, retention
+from curve_operator.controllers.snapshot_schedule import abandoned, reconcile, retention
 from curve_operator.kube.client import KubeClient
 from tests.support.chart_objects import rendered
 from tests.support.service_account import without_tls
 
-RELEASE = ("PATCH", "snapcontent-uid1")
+LABEL = ("PATCH", "snapcontent-uid1")
 DELETE = ("DELETE", "night1")
 
 
@@ -43,7 +43,7 @@ async def reconciled(class_name: str, day: int, replies: dict[str, Any]) -> list
     schedule = {
         "metadata": {"name": "daily", "namespace": "shop", "generation": 1},
         "spec": {"schedule": "@daily", "keep": 1, "volumeSnapshotClassName": class_name},
-        "status": {"lastScheduleTime": "2027-01-02T00:00:00Z"},
+        "status": {"lastScheduleTime": "2027-01-02T00:00:00Z", "observedGeneration": 1},
     }
     replies = {
         "curvesnapshotschedules": {"items": [schedule]},
@@ -65,36 +65,20 @@ async def reconciled(class_name: str, day: int, replies: dict[str, Any]) -> list
 
 
 @pytest.mark.parametrize("name", ["curve-backup", "curve-fs-backup"])
-@pytest.mark.parametrize(
-    ("annotated", "policy", "former_class", "change"),
-    [
-        (True, "Retain", None, RELEASE),
-        (True, "Delete", None, DELETE),
-        (True, None, None, DELETE),
-        (False, "Retain", None, DELETE),
-        (True, "Retain", "archive", DELETE),
-    ],
-)
+@pytest.mark.parametrize("annotated", [True, False])
 async def test_expiry_overrides_retain_only_if_the_class_allows_it(
-    classes: dict[str, Any],
-    name: str,
-    annotated: bool,
-    policy: str | None,
-    former_class: str | None,
-    change: tuple[str, str],
+    classes: dict[str, Any], name: str, annotated: bool
 ) -> None:
     assert classes[name]["deletionPolicy"] == "Retain"
-    content = {"metadata": {}, "spec": {"deletionPolicy": policy, "volumeSnapshotClassName": former_class or name}}
     replies = {
         **classes,
         name: classes[name] if annotated else {**classes[name], "metadata": {}},
         "volumesnapshots": {"items": [backup(1, name), backup(2, name)]},
-        "snapcontent-uid1": policy and content,
     }
     changes = dict(await reconciled("curve-backup", 2, replies))
-    assert list(changes) == [change, ("PATCH", "status")]
-    if change == RELEASE:
-        assert changes[RELEASE] == {"spec": {"deletionPolicy": "Delete"}}
+    assert list(changes) == [DELETE, *[LABEL] * annotated, ("PATCH", "status")]
+    if annotated:
+        assert changes[LABEL] == {"metadata": {"labels": {abandoned.LABEL_EXPIRED: "ready"}}}
 
 
 @pytest.mark.parametrize(
@@ -125,16 +109,6 @@ async def test_young_backup_stays_whatever_the_schedule_says(classes: dict[str, 
     items = [backup(night, "curve-backup", "2026-12-27T00:00:00Z") for night in (1, 2)]
     changes = await reconciled("curve-backup", 2, {**classes, "curve-backup": own, "volumesnapshots": {"items": items}})
     assert [change for change, _ in changes] == [("PATCH", "status")]
-
-
-async def test_intact_backup_stays_in_the_bucket_if_only_its_volume_snapshot_fails(classes: dict[str, Any]) -> None:
-    broken = backup(1, "curve-backup") | {"status": {"error": {"message": "provoked"}}}
-    spec = {"deletionPolicy": "Retain", "volumeSnapshotClassName": "curve-backup"}
-    replies = {
-        "volumesnapshots": {"items": [broken, backup(2, "curve-backup")]},
-        "snapcontent-uid1": {"metadata": {}, "spec": spec, "status": {"readyToUse": True}},
-    }
-    assert [*dict(await reconciled("curve-backup", 2, classes | replies))] == [DELETE, ("PATCH", "status")]
 
 
 async def test_history_of_a_deleted_claim_is_marked(classes: dict[str, Any]) -> None:

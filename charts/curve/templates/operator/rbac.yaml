@@ -83,7 +83,7 @@ rules:
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
   verbs: [list, create, patch, delete]
-# The deletion policy of an expired backup changes from Retain to Delete. A deleted namespace leaves only the contents.
+# An expired backup is deleted through its content, which outlives the VolumeSnapshot and the namespace.
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshotcontents]
   verbs: [get, list, patch, delete]

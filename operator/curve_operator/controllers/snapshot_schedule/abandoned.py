@@ -2,12 +2,12 @@
 
 A snapshot is abandoned if its VolumeSnapshot was deleted, as with its namespace, or if both its schedule and its PVC
 are gone. The state is kept on the VolumeSnapshotContent, which outlives the namespace and which tenants cannot change.
+A retained backup keeps the policy Retain until its VolumeSnapshot is gone, so a tenant never triggers its deletion.
 """
 
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -25,6 +25,11 @@ ANNOTATION_ABANDONED = f"{names.GROUP}/abandoned-days"
 """DAYS/TIME: the snapshot had been abandoned for DAYS at TIME. Days are counted one by one, because clocks can jump."""
 ANNOTATION_NEVER_EXPIRE = f"{names.GROUP}/never-expire"
 """Set by an administrator, with any value, to keep a backup. The operator never writes it."""
+LABEL_EXPIRED = f"{names.GROUP}/expired"
+"""A schedule has deleted the VolumeSnapshot, which was "ready" or had "failed", so `keepDeletedDays` does not apply.
+
+This is not an annotation, because the snapshot controller replaces those with a cached copy during the deletion.
+"""
 FOREVER = "forever"
 MAX_EXAMINED = 50_000
 """The limit on the contents that one sweep holds in memory. Of more, it examines a random sample."""
@@ -37,7 +42,7 @@ class Content:
     """A VolumeSnapshotContent, with the `namespace`, name and `uid` of its VolumeSnapshot.
 
     `series` is equal for the snapshots that one schedule has taken of one PVC. `handle` identifies the volume,
-    and `snapshot_handle` the snapshot.
+    and `snapshot_handle` the snapshot. `keep`, `abandoned` and `expired` are the values of its annotations and label.
     """
 
     name: str
@@ -50,6 +55,9 @@ class Content:
     snapshot_handle: str
     keep: str
     abandoned: str
+    expired: str
+    created: str
+    ready: bool
 
 
 Managed = Mapping[tuple[str, str], Collection[str] | None]
@@ -77,20 +85,15 @@ class Selection:
     """The contents that a sweep must examine. All contents together may not fit into the operator's memory.
 
     Attributes:
-        class_names: The classes of all contents that schedules have caused, and of those in `endangered`.
-        endangered: The class of each content, by name, that must never expire but has the policy Delete.
-        released: The class and the creation time, by name, of each complete snapshot that has the policy Delete and
-            still has its VolumeSnapshot.
+        class_names: The classes of all contents that schedules have caused.
         imported: The handles of the snapshots for which somebody has created a content.
-        longest: The highest `ANNOTATION_KEEP` in each series, if that exceeds the default.
+        longest: The highest `ANNOTATION_KEEP` in each series that has any.
     """
 
     def __init__(self, observed: Observed, rng: Random) -> None:
         self.observed = observed
         self.contents: list[Content] = []
         self.class_names: set[str] = set()
-        self.endangered: dict[str, str] = {}
-        self.released: dict[str, tuple[str, str]] = {}
         self.imported: set[str] = set()
         self.longest: dict[str, int] = {}
         self._rng = rng
@@ -100,17 +103,10 @@ class Selection:
         """Take a VolumeSnapshotContent into account."""
         if handle := item["spec"]["source"].get("snapshotHandle"):
             self.imported.add(handle)
-        if is_endangered(item) and (class_name := item["spec"].get("volumeSnapshotClassName")):
-            self.endangered[item["metadata"]["name"]] = class_name
-            self.class_names.add(class_name)
         if (content := parse_content(item)) is None:
             return
         self.class_names.add(content.class_name)
-        is_complete = (item.get("status") or {}).get("readyToUse")
-        is_released = item["spec"].get("deletionPolicy") == "Delete" and content.uid in self.observed.labels
-        if is_complete and is_released:
-            self.released[content.name] = sys.intern(content.class_name), item["metadata"]["creationTimestamp"]
-        if _DAYS.fullmatch(content.keep) and int(content.keep) > self.get_longest(content.series):
+        if _DAYS.fullmatch(content.keep) and int(content.keep) > self.longest.get(content.series, 0):
             self.longest[content.series] = int(content.keep)
         is_in_use = content.uid in self.observed.labels and content.handle in self.observed.bound
         if is_in_use and not content.abandoned and content.keep == _keep_of(self.observed, content):
@@ -121,9 +117,6 @@ class Selection:
         elif (position := self._rng.randrange(self._candidates)) < MAX_EXAMINED:
             self.contents[position] = content
 
-    def get_longest(self, series: str) -> int:
-        return self.longest.get(series, DEFAULT_KEEP_DELETED_DAYS)
-
 
 @dataclass(frozen=True)
 class SweepPlan:
@@ -133,20 +126,9 @@ class SweepPlan:
     expired: list[Content] = field(default_factory=list)
 
 
-def never_expires(item: Mapping[str, Any]) -> bool:
-    """Return whether an administrator has exempted a VolumeSnapshotContent from expiry."""
-    return ANNOTATION_NEVER_EXPIRE in (item["metadata"].get("annotations") or {})
-
-
-def is_endangered(item: Mapping[str, Any]) -> bool:
-    """Return whether a VolumeSnapshotContent is exempt from expiry, yet would be deleted with its VolumeSnapshot."""
-    is_live = "deletionTimestamp" not in item["metadata"]
-    return is_live and never_expires(item) and item["spec"]["deletionPolicy"] == "Delete"
-
-
 def parse_content(item: Mapping[str, Any]) -> Content | None:
     """Summarize a VolumeSnapshotContent, or return None if it is being deleted, is exempt, or is not a schedule's."""
-    metadata, spec = item["metadata"], item["spec"]
+    metadata, spec, status = item["metadata"], item["spec"], item.get("status") or {}
     reference, annotations = spec["volumeSnapshotRef"], metadata.get("annotations") or {}
     match = _SCHEDULED_NAME.fullmatch(reference.get("name", ""))
     # One that an administrator or Velero has created for an existing snapshot has no volume handle.
@@ -155,7 +137,7 @@ def parse_content(item: Mapping[str, Any]) -> Content | None:
         or not spec["source"].get("volumeHandle")
         or not reference.get("uid")
         or "deletionTimestamp" in metadata
-        or never_expires(item)
+        or ANNOTATION_NEVER_EXPIRE in annotations
     ):
         return None
     return Content(
@@ -166,9 +148,12 @@ def parse_content(item: Mapping[str, Any]) -> Content | None:
         series=f"{reference['namespace']}/{match[1]}",
         class_name=spec.get("volumeSnapshotClassName", ""),
         handle=spec["source"]["volumeHandle"],
-        snapshot_handle=(item.get("status") or {}).get("snapshotHandle", ""),
+        snapshot_handle=status.get("snapshotHandle", ""),
         keep=annotations.get(ANNOTATION_KEEP, ""),
         abandoned=annotations.get(ANNOTATION_ABANDONED, ""),
+        expired=(metadata.get("labels") or {}).get(LABEL_EXPIRED, ""),
+        created=metadata["creationTimestamp"],
+        ready=bool(status.get("readyToUse")),
     )
 
 
@@ -182,8 +167,10 @@ def plan_sweep(
         if _DAYS.fullmatch(keep or "0") and _is_abandoned(selection, classes, managed, each):
             days, time = _count_days(each.abandoned, Ages(now))
             abandoned = f"{days}/{time}"
-            # The newest snapshot may have been abandoned before anything was recorded on it.
-            if days >= max(int(keep or selection.get_longest(each.series)), classes[each.class_name].minimum_days):
+            minimum = classes[each.class_name].minimum_days
+            # The schedule records a change at once, but only on the newest snapshot.
+            longest = max(int(keep or DEFAULT_KEEP_DELETED_DAYS), selection.longest.get(each.series, 0))
+            if days >= max(longest, minimum) or _is_expiry_confirmed(each, minimum, Ages(now)):
                 result.expired.append(each)
         values = ((ANNOTATION_KEEP, each.keep, keep), (ANNOTATION_ABANDONED, each.abandoned, abandoned))
         if changes := {key: new or None for key, old, new in values if new != old}:
@@ -191,18 +178,14 @@ def plan_sweep(
     return result
 
 
-def find_unprotected(selection: Selection, classes: Mapping[str, SnapshotClass], now: datetime) -> list[str]:
-    """Return the contents that must get the policy Retain back, because they are exempt or below the minimum age.
+def _is_expiry_confirmed(content: Content, minimum_days: int, ages: Ages) -> bool:
+    """Return whether a schedule has expired a snapshot, and its content agrees.
 
-    A schedule sets the policy Delete one round before it deletes a VolumeSnapshot. In between, a failed backup may
-    complete, or an administrator may exempt it.
+    A failed backup may have completed since. A tenant can also change a VolumeSnapshot's class or provoke an error.
     """
-    expiring = {name: each for name, each in classes.items() if each.delete_expired}
-    found = [name for name, class_name in selection.endangered.items() if class_name in expiring]
-    for name, (class_name, created) in selection.released.items():
-        if class_name in expiring and not Ages(now).has_reached(created, expiring[class_name].minimum_days):
-            found.append(name)
-    return found
+    if content.ready:
+        return content.expired == "ready" and ages.has_reached(content.created, minimum_days)
+    return bool(content.expired)
 
 
 def _keep_of(observed: Observed, content: Content) -> str:

@@ -12,7 +12,7 @@ import re
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -71,7 +71,7 @@ async def keep_sweeping(kube: KubeClient, clock: Clock) -> None:
 
 
 async def sweep(kube: KubeClient, now: datetime) -> None:
-    """Age the snapshots whose schedule or namespace is gone, and delete the expired ones. Raises the first error."""
+    """Age the abandoned snapshots, and delete the data of all expired backups. Raises the first error."""
     labels: dict[str, str] = {}
 
     def note_label(item: Manifest) -> None:
@@ -101,8 +101,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
         key: None if spec.suspend else covered.get(spec.volume_snapshot_class_name) for key, spec in specs.items()
     }
     planned = await asyncio.to_thread(abandoned.plan_sweep, selection, classes, managed, now)
-    changes = [partial(_retain, kube, name) for name in abandoned.find_unprotected(selection, classes, now)]
-    changes += [partial(_annotate_content, kube, *each) for each in planned.annotate.items()]
+    changes = [partial(_patch_content, kube, name, annotations=each) for name, each in planned.annotate.items()]
     changes += [partial(_expire_abandoned, kube, each, each.uid in labels) for each in planned.expired]
     if failure := await _attempt_all(changes):
         raise failure
@@ -119,32 +118,26 @@ async def _visit_all(kube: KubeClient, kind: str, visit: Callable[[Manifest], No
     await kube.list(names.SNAPSHOT_API, kind, keep=keep)
 
 
-async def _annotate_content(kube: KubeClient, name: str, annotations: dict[str, str | None]) -> None:
+async def _patch_content(kube: KubeClient, name: str, **metadata: Mapping[str, str | None]) -> None:
     with suppress(NotFound):
-        await kube.patch(
-            names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", {"metadata": {"annotations": annotations}}
-        )
-
-
-async def _retain(kube: KubeClient, name: str) -> None:
-    with suppress(NotFound):
-        await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", {"spec": {"deletionPolicy": "Retain"}})
+        await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", {"metadata": metadata})
 
 
 async def _expire_abandoned(kube: KubeClient, content: abandoned.Content, has_snapshot: bool) -> None:
     """Delete the VolumeSnapshot. If that is gone and has left its content, delete the content and its data."""
-    # A long sweep may have listed it many minutes ago.
-    current = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name)
-    if current is None or abandoned.never_expires(current):
+    # A long sweep may have listed it many minutes ago. It may have been exempted or have completed since.
+    item = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name)
+    if item is None or (current := abandoned.parse_content(item)) is None or current.ready != content.ready:
         return
     if has_snapshot:
         await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", content.snapshot, content.namespace)
         EXPIRED_SNAPSHOTS.inc()
     else:
-        change = {"metadata": {"annotations": {_BEING_DELETED: "yes"}}, "spec": {"deletionPolicy": "Delete"}}
+        metadata = {"annotations": {_BEING_DELETED: "yes"}, "resourceVersion": item["metadata"]["resourceVersion"]}
+        change = {"metadata": metadata, "spec": {"deletionPolicy": "Delete"}}
         await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name, "", change)
         await kube.delete(names.SNAPSHOT_API, "VolumeSnapshotContent", content.name)
-    log.info("deleted an abandoned snapshot", snapshot=f"{content.namespace}/{content.snapshot}", content=content.name)
+    log.info("deleted an expired snapshot", snapshot=f"{content.namespace}/{content.snapshot}", content=content.name)
 
 
 async def reconcile_all(kube: KubeClient, now: datetime) -> None:
@@ -219,8 +212,6 @@ async def _reconcile(
             {each: _parse_class(classes[each]) for each in by_driver.values()}, claims, snapshots, volumes
         )
         planned = await asyncio.to_thread(plan.plan_schedule, resource, observed, now)
-        to_delete = set(planned.delete)
-        expired = [item async for item in cooperatively(items) if item["metadata"]["name"] in to_delete]
     except CurveError as error:
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
     # The snapshots of a run come first, because the driver waits only briefly for the members of a set.
@@ -228,15 +219,15 @@ async def _reconcile(
     # The run stays due unless all its VolumeSnapshots exist, so the next round tries again.
     undone = before.model_dump(include={"last_schedule_time", "started_request"}) if failure else {}
     changes = [partial(_mark, kube, namespace, *each) for each in planned.mark.items()]
-    changes += [partial(_expire, kube, classes[item["spec"]["volumeSnapshotClassName"]], item) for item in expired]
-    # A namespace may be deleted right after its last run, before a sweep has recorded how long its backups stay.
+    expired = set(planned.delete)
+    changes += [partial(_expire, kube, namespace, each, observed) for each in snapshots if each.name in expired]
+    # A namespace may be deleted right after a run or an edit, before a sweep has recorded how long its backups stay.
     has_succeeded = planned.status.last_successful_time != before.last_successful_time
     is_edited = resource["metadata"].get("generation") != before.observed_generation
-    if spec.keep_deleted_days > DEFAULT_KEEP_DELETED_DAYS and (has_succeeded or is_edited):
-        newest = set({each.volume: each.name for each in sorted(snapshots) if each.ready}.values())
-        record: dict[str, str | None] = {abandoned.ANNOTATION_KEEP: str(spec.keep_deleted_days)}
-        contents = [_content_name(item) for item in items if item["metadata"]["name"] in newest]
-        changes += [partial(_annotate_content, kube, each, record) for each in contents]
+    if is_edited or (has_succeeded and spec.keep_deleted_days > DEFAULT_KEEP_DELETED_DAYS):
+        newest = {each.volume: each.content for each in sorted(snapshots) if each.ready}
+        record = {abandoned.ANNOTATION_KEEP: str(spec.keep_deleted_days)}
+        changes += [partial(_patch_content, kube, each, annotations=record) for each in newest.values()]
     later_failure = await _attempt_all(changes)
     if failure := failure or later_failure:
         return planned.status.model_copy(update={**undone, "phase": "Failing", "message": str(failure)})
@@ -307,38 +298,17 @@ async def _mark(kube: KubeClient, namespace: str, name: str, deleted: str | None
         await kube.patch(names.SNAPSHOT_API, "VolumeSnapshot", name, namespace, change)
 
 
-def _content_name(snapshot: Manifest) -> str:
-    """Return the name of a VolumeSnapshot's VolumeSnapshotContent.
-
-    The name is derived from the UID, because the one in the status could refer to the content of another snapshot.
-    """
-    return f"snapcontent-{snapshot['metadata']['uid']}"
-
-
-async def _expire(kube: KubeClient, snapshot_class: Manifest, snapshot: Manifest) -> None:
-    """Delete a VolumeSnapshot, and also its retained data if its class allows that."""
-    metadata = snapshot["metadata"]
-    if (snapshot_class["metadata"].get("annotations") or {}).get(ANNOTATION_DELETE_EXPIRED) == "true":
-        name = _content_name(snapshot)
-        content = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotContent", name)
-        if content is not None and abandoned.is_endangered(content):
-            await _retain(kube, name)
-            return
-        spec = content["spec"] if content is not None else {}
-        # A tenant can change the class of a VolumeSnapshot, but not that of its content.
-        is_same_class = spec.get("volumeSnapshotClassName") == snapshot_class["metadata"]["name"]
-        # The minimum age spares only ready snapshots, and a tenant can provoke an error in one whose content is intact.
-        is_intact = content is not None and (content.get("status") or {}).get("readyToUse")
-        only_looks_failed = is_intact and not (snapshot.get("status") or {}).get("readyToUse")
-        is_exempt = content is not None and abandoned.never_expires(content)
-        if is_same_class and spec["deletionPolicy"] == "Retain" and not only_looks_failed and not is_exempt:
-            change = {"spec": {"deletionPolicy": "Delete"}}
-            await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", change)
-            # The snapshot controller reads the policy from its cache, so the deletion waits for the next round.
-            return
-    await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", metadata["name"], metadata["namespace"])
+async def _expire(
+    kube: KubeClient, namespace: str, snapshot: retention.ScheduledSnapshot, observed: plan.Observed
+) -> None:
+    """Delete a VolumeSnapshot, and let `sweep` delete its retained data if its class allows that."""
+    await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", snapshot.name, namespace)
     EXPIRED_SNAPSHOTS.inc()
-    log.info("deleted an expired VolumeSnapshot", snapshot=f"{metadata['namespace']}/{metadata['name']}")
+    log.info("deleted an expired VolumeSnapshot", snapshot=f"{namespace}/{snapshot.name}")
+    # The label comes last, so it never has to be taken back. After a crash here, the backup expires as abandoned.
+    if observed.classes[snapshot.class_name].delete_expired:
+        state = "ready" if snapshot.ready else "failed"
+        await _patch_content(kube, snapshot.content, labels={abandoned.LABEL_EXPIRED: state})
 
 
 async def _publish(kube: KubeClient, resource: Manifest, status: ScheduleStatus, now: datetime) -> None:

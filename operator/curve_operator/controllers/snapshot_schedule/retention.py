@@ -31,6 +31,7 @@ class ScheduledSnapshot:
         created: When Kubernetes created the object.
         taken: The instant whose data it holds, or "" until that is fixed. A backup may still be uploading.
         set_key: Equal for the snapshots that should have been taken at one instant, and otherwise "".
+        content: The name of its VolumeSnapshotContent.
     """
 
     run: str
@@ -43,6 +44,7 @@ class ScheduledSnapshot:
     taken: str = ""
     set_key: str = ""
     volume_deleted: str = ""
+    content: str = ""
 
 
 @dataclass(frozen=True)
@@ -97,6 +99,8 @@ def parse_snapshot(item: Mapping[str, Any]) -> ScheduledSnapshot | None:
         taken=status.get("creationTime") or "",
         set_key=annotations.get(SET_ANNOTATION, ""),
         volume_deleted=annotations.get(ANNOTATION_VOLUME_DELETED, ""),
+        # The name in the status could refer to the content of another snapshot.
+        content=f"snapcontent-{metadata.get('uid')}",
     )
 
 
