@@ -27,6 +27,7 @@ from curve_storage.errors import (
     InvalidArgument,
     NotFound,
     PermissionDenied,
+    ResourceExhausted,
     Unauthenticated,
     Unavailable,
 )
@@ -174,14 +175,21 @@ class RestClient:
         headers: Mapping[str, str] | None = None,
         *,
         read_timeout: float | None = None,
+        max_bytes: int = 0,
     ) -> Manifest:
-        """Send any request and return the response. `read_timeout` replaces READ_TIMEOUT."""
+        """Send any request and return the response. `read_timeout` replaces READ_TIMEOUT.
+
+        Raises ResourceExhausted, without reading the rest, as soon as the response exceeds `max_bytes` if that is set.
+        """
+        if max_bytes:
+            # A compressed response could exceed the limit many times over in one read.
+            headers = {**(headers or {}), "Accept-Encoding": "identity"}
         if self._short_lived:
             timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT, sock_connect=CONNECT_TIMEOUT)
         else:
             timeout = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT, sock_read=read_timeout or READ_TIMEOUT)
         async with self._request(method, path, body, query, headers, timeout=timeout) as response:
-            result: Manifest = await response.json()
+            result: Manifest = await (_read_limited(response, max_bytes) if max_bytes else response.json())
             return result
 
     def _new_client(self) -> ApiClient:
@@ -248,6 +256,15 @@ class RestClient:
                 where=path,
                 todo="If this persists, check the API servers",
             ) from error
+
+
+async def _read_limited(response: aiohttp.ClientResponse, max_bytes: int) -> Any:
+    body = bytearray()
+    async for part in response.content.iter_any():
+        body += part
+        if len(body) > max_bytes:
+            raise ResourceExhausted(f"the response exceeds {max_bytes} bytes", where=response.url.path)
+    return json.loads(body)
 
 
 def _to_error(status: int, body: str, path: str) -> CurveError:

@@ -12,13 +12,16 @@ from curve_kube.client import PAGE_SIZE, Manifest, RestClient, path_segment
 from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.metrics import API_REQUESTS
-from curve_storage.errors import Aborted, NotFound, Unavailable
+from curve_storage.errors import Aborted, NotFound, ResourceExhausted, Unavailable
+from curve_storage.units import MiB
 
 SLOW_TIMEOUT = 20.0
 """Seconds to wait for the response to a list or a change.
 
 A busy API server queues large lists, and waits 10 s for an admission webhook that is down.
 """
+MAX_PAGE_BYTES = 4 * MiB
+"""A larger page of a list is requested again with fewer objects. A tenant can make each of them exceed 1 MiB."""
 
 RESOURCES: dict[tuple[str, str], str] = {
     ("v1", "ConfigMap"): "configmaps",
@@ -90,16 +93,21 @@ class KubeClient:
             keep: Reduces each object to the fields that the caller needs, which saves memory.
         """
         items: list[Manifest] = []
-        token = ""
+        token, limit, path = "", PAGE_SIZE, _path(api, kind, namespace)
         while True:
-            query = {"limit": str(PAGE_SIZE)}
+            query = {"limit": str(limit)}
             if selector:
                 query["labelSelector"] = selector
             if fields:
                 query["fieldSelector"] = fields
             if token:
                 query["continue"] = token
-            page = await self._call("GET", _path(api, kind, namespace), query=query)
+            try:
+                page = await self._call("GET", path, query=query, max_bytes=MAX_PAGE_BYTES if limit > 1 else 0)
+            except ResourceExhausted:
+                limit = max(1, limit // 4)
+                continue
+            limit = min(PAGE_SIZE, limit + limit // 4 + 1)
             for item in page.get("items") or []:
                 items.append(keep({"apiVersion": api, "kind": kind, **item}))
             token = page.get("metadata", {}).get("continue", "")
@@ -115,10 +123,12 @@ class KubeClient:
             if event["type"] in ("ADDED", "MODIFIED"):
                 yield event["object"]
 
-    async def list_custom(self, kind: str, namespace: str = "") -> builtins.list[Manifest]:
+    async def list_custom(
+        self, kind: str, namespace: str = "", *, keep: Callable[[Manifest], Manifest] = lambda item: item
+    ) -> builtins.list[Manifest]:
         """Return the custom resources of one of the operator's kinds, or none if its CRD is not installed."""
         try:
-            return await self.list(names.API, kind, namespace)
+            return await self.list(names.API, kind, namespace, keep=keep)
         except NotFound:
             return []
 
@@ -179,11 +189,13 @@ class KubeClient:
         body: Any = None,
         content_type: str = "application/json",
         query: dict[str, str] | None = None,
+        max_bytes: int = 0,
     ) -> Manifest:
         API_REQUESTS.inc()
         reads_one_object = method == "GET" and query is None
         timeout = None if reads_one_object else SLOW_TIMEOUT
-        return await self._api.call(method, path, body, query, {"Content-Type": content_type}, read_timeout=timeout)
+        headers = {"Content-Type": content_type}
+        return await self._api.call(method, path, body, query, headers, read_timeout=timeout, max_bytes=max_bytes)
 
 
 @asynccontextmanager

@@ -91,12 +91,12 @@ class Kubernetes:
         assert self.broken or (status.phase == "Active" and status.last_successful_time)
         self.schedule["status"] = status.model_dump(by_alias=True) | {"observedGeneration": 1}
 
-    async def list_custom(self, _kind: str) -> Any:
-        return self.schedules
+    async def list_custom(self, _kind: str, keep: Any) -> Any:
+        return [keep(each) for each in self.schedules]
 
     async def list(self, _api: str, kind: str, *_: str, keep: Any = lambda item: item) -> Any:
         if kind == "PersistentVolumeClaim":
-            return [{"metadata": {"name": "db"}, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}}]
+            return [keep({"metadata": {"name": "db"}, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}})]
         if kind == self.broken:
             raise Unavailable("the API server does not answer")
         return [keep(each) for each in self.objects[kind].values()]

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import tracemalloc
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
@@ -13,12 +16,13 @@ from aiohttp import test_utils, web
 
 from curve_kube.client import RestClient
 from curve_operator.controllers import node_certificates
-from curve_operator.controllers.snapshot_schedule import reconcile
+from curve_operator.controllers.snapshot_schedule import reconcile, retention
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess
 from curve_operator.kube.client import KubeClient
 from curve_operator.kube.work_queue import ReconcileResult, WorkQueue
 from curve_storage.clock import SystemClock
 from curve_storage.dashboard.backend import User
+from curve_storage.units import KiB, MiB
 from tests.support.service_account import without_tls
 
 
@@ -90,13 +94,61 @@ async def test_namespace_with_many_schedules_delays_only_its_own(monkeypatch: py
     # Writing a status takes one second.
     monkeypatch.setattr(reconcile, "time", SimpleNamespace(monotonic=lambda: len(reconciled)))
     kube: Any = SimpleNamespace(
-        list_custom=lambda _: asyncio.sleep(0, schedules),
+        list_custom=lambda *_, **__: asyncio.sleep(0, schedules),
         list=lambda *_, **__: asyncio.sleep(0, []),
         get=lambda *_: asyncio.sleep(0),
         patch=patch,
     )
     await reconcile.reconcile_all(kube, datetime.now(UTC))
     assert "shop" in reconciled and reconciled.count("flood") == reconcile.SECONDS_PER_NAMESPACE + 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flooded", ["volumesnapshots", "persistentvolumeclaims", "curvesnapshotschedules"])
+async def test_huge_objects_of_a_tenant_take_little_memory(flooded: str) -> None:
+    """The objects have 150 MiB. A quarter of a MiB is Kubernetes' limit on annotations, and a spec may be larger."""
+    count, huge, statuses = 300, "x" * (256 * KiB), []
+
+    def build(plural: str, number: int) -> Any:
+        text = huge if plural == flooded and number else "small"
+        annotations = {retention.ANNOTATION_RUN: "2027", retention.ANNOTATION_VOLUME: text}
+        metadata = {"name": str(number), "uid": str(number), "namespace": "shop", "annotations": annotations}
+        metadata |= {"generation": 1, "creationTimestamp": "2027-01-01T00:00:00Z"}
+        if plural == "curvesnapshotschedules":
+            return {"metadata": metadata, "spec": {"schedule": "@daily", "selector": {"matchLabels": {text: ""}}}}
+        spec = {"source": {"persistentVolumeClaimName": "db"}, "volumeSnapshotClassName": text}
+        return {"metadata": metadata, "spec": spec, "status": {"readyToUse": True}}
+
+    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+        if request.method == "PATCH":
+            statuses.append((await request.json()).get("status"))
+        if "limit" not in request.query:
+            return web.json_response({"metadata": {}, "driver": "block"})
+        plural, start = request.url.name, int(request.query.get("continue", 0))
+        total = count if plural == flooded else int(plural == "curvesnapshotschedules")
+        end = min(total, start + int(request.query["limit"]))
+        await (response := web.StreamResponse(headers={"Content-Type": "application/json"})).prepare(request)
+        with suppress(ConnectionError):
+            await response.write(b'{"metadata": {"continue": "%s"}, "items": [' % (b"%d" % end * (end < total)))
+            for number in range(start, end):
+                await response.write(b"," * (number > start) + json.dumps(build(plural, number)).encode())
+            await response.write(b"]}")
+        return response
+
+    async with test_utils.RawTestServer(answer) as server:
+        api, now = RestClient(without_tls(server.port)), datetime(2027, 1, 1, tzinfo=UTC)
+        tracemalloc.start()
+        try:
+            await reconcile.reconcile_all(KubeClient(api), now)
+            await reconcile.sweep(KubeClient(api), now)
+            assert tracemalloc.get_traced_memory()[1] < 40 * MiB
+        finally:
+            tracemalloc.stop()
+            await api.close()
+    if flooded == "curvesnapshotschedules":
+        assert sum("selector is too large" in each["message"] for each in statuses) == count - 1
+    else:
+        assert statuses[-1]["snapshots"] == (count if flooded == "volumesnapshots" else 0)
 
 
 async def test_access_reviews_for_many_namespaces_do_not_delay_an_administrator() -> None:

@@ -15,7 +15,6 @@ from curve_operator.controllers.snapshot_schedule import plan, reconcile, retent
 from curve_operator.controllers.snapshot_schedule.plan import Claim, Observed, SchedulePlan, SnapshotClass
 from curve_operator.controllers.snapshot_schedule.retention import ScheduledSnapshot, parse_snapshot, timestamp
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
-from curve_storage.aio.pacing import ITEMS_PER_STEP
 from curve_storage.errors import InvalidArgument
 from curve_storage.telemetry.claims import SET_ANNOTATION, WAITING_FOR_SET
 from tests.support.loop_steps import count_per_step
@@ -135,22 +134,16 @@ def test_long_upload_that_once_had_an_error_is_kept_until_a_later_backup_is_read
     assert planned(4, 4, taken(2), first, taken(4)).delete == [first.name]
 
 
-async def test_many_snapshots_are_examined_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    items = [{"metadata": {"name": str(number)}, "spec": {"source": {}}} for number in range(4 * ITEMS_PER_STEP)]
+async def test_schedule_is_planned_outside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     kube = AsyncMock()
     kube.get.return_value = {"metadata": {}, "driver": "block"}
-    kube.list.side_effect = lambda _api, kind, *_: items if kind == "VolumeSnapshot" else []
     resource = {
         "metadata": {"name": "nightly", "namespace": "shop", "creationTimestamp": night(1)},
         "spec": {"schedule": "0 3 * * *", "keep": 1, "volumeSnapshotClassName": "backup"},
     }
-    with (
-        count_per_step(monkeypatch, retention, "parse_snapshot") as parsed,
-        count_per_step(monkeypatch, plan, "plan_schedule") as planned_on_the_loop,
-    ):
+    with count_per_step(monkeypatch, plan, "plan_schedule") as planned_on_the_loop:
         status = await reconcile._reconcile(kube, resource, {}, datetime.fromisoformat(night(2)))
-    assert status.next_schedule_time and sum(parsed) == len(items)
-    assert max(parsed) <= ITEMS_PER_STEP and not any(planned_on_the_loop)
+    assert status.next_schedule_time and not any(planned_on_the_loop)
 
 
 class Site:

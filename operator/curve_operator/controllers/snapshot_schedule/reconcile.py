@@ -7,6 +7,7 @@ repeated after a crash, or by a second operator.
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 import re
 import sys
@@ -24,7 +25,6 @@ from curve_operator.api.snapshot_schedule import DEFAULT_KEEP_DELETED_DAYS, Sche
 from curve_operator.controllers.snapshot_schedule import abandoned, plan, retention
 from curve_operator.kube.client import KubeClient
 from curve_operator.metrics import EXPIRED_SNAPSHOTS, FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
-from curve_storage.aio.pacing import cooperatively
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.telemetry import logs
@@ -44,7 +44,7 @@ ANNOTATION_MINIMUM_DAYS = f"{names.GROUP}/minimum-days"
 DEFAULT_MINIMUM_DAYS = 7
 """The minimum age in a class that lets schedules delete retained data."""
 _BLOCK_HANDLE = re.compile(r"1\.[\w-]+\.[\w-]+\.[0-9a-f]+")
-_MAX_MESSAGE_LENGTH = 2000
+_MAX_SELECTOR_BYTES = 8192
 _BEING_DELETED = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted"
 """The sidecar deletes a content only if it has this annotation, which is missing if finalizers were removed by hand."""
 
@@ -84,7 +84,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
         return
     specs = {
         (each["metadata"]["namespace"], each["metadata"]["name"]): ScheduleSpec.model_validate(each["spec"])
-        for each in await kube.list_custom(names.SCHEDULE_KIND)
+        for each in await kube.list_custom(names.SCHEDULE_KIND, keep=_summarize_schedule)
     }
     bound = {each["handle"] for each in (await _list_bound_volumes(kube)).values()}
     observed = abandoned.Observed(labels, {key: spec.keep_deleted_days for key, spec in specs.items()}, bound)
@@ -107,15 +107,33 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
         raise failure
 
 
-async def _visit_all(kube: KubeClient, kind: str, visit: Callable[[Manifest], None]) -> None:
-    """Call `visit` for each object of a kind of the snapshot API, without keeping the objects."""
+def _summarize_schedule(item: Manifest) -> Manifest:
+    """Drop the parts of a schedule whose size a tenant controls. `oversized` means that its selector was among them."""
+    metadata, spec = item["metadata"], item["spec"]
+    request = (metadata.get("annotations") or {}).get(names.ANNOTATION_RUN_NOW, "")[: retention.MAX_VALUE_LENGTH]
+    kept = {key: metadata[key] for key in ("name", "namespace", "generation", "creationTimestamp") if key in metadata}
+    is_oversized = len(json.dumps(spec.get("selector"))) > _MAX_SELECTOR_BYTES
+    return {
+        "metadata": {**kept, "annotations": {names.ANNOTATION_RUN_NOW: request}},
+        "spec": {**spec, "selector": None} if is_oversized else spec,
+        "status": item.get("status"),
+        "oversized": is_oversized,
+    }
+
+
+async def _visit_all(
+    kube: KubeClient, kind: str, visit: Callable[[Manifest], None], namespace: str = "", selector: str = ""
+) -> None:
+    """Call `visit` for each PVC or each object of a kind of the snapshot API, without keeping the objects."""
     nothing: Manifest = {}
 
     def keep(item: Manifest) -> Manifest:
         visit(item)
         return nothing
 
-    await kube.list(names.SNAPSHOT_API, kind, keep=keep)
+    await kube.list(
+        "v1" if kind == "PersistentVolumeClaim" else names.SNAPSHOT_API, kind, namespace, selector, keep=keep
+    )
 
 
 async def _patch_content(kube: KubeClient, name: str, **metadata: Mapping[str, str | None]) -> None:
@@ -145,7 +163,7 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
 
     A namespace with very many schedules delays only its own. The order is random, so that each of them gets its turn.
     """
-    schedules = await kube.list_custom(names.SCHEDULE_KIND)
+    schedules = await kube.list_custom(names.SCHEDULE_KIND, keep=_summarize_schedule)
     volumes = await _list_bound_volumes(kube) if schedules else {}
     failing = 0
     spent: dict[str, float] = defaultdict(float)
@@ -185,32 +203,16 @@ async def _list_bound_volumes(kube: KubeClient) -> dict[str, Manifest]:
 async def _reconcile(
     kube: KubeClient, resource: Manifest, volumes: dict[str, Manifest], now: datetime
 ) -> ScheduleStatus:
-    namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
+    namespace = resource["metadata"]["namespace"]
     before = ScheduleStatus.model_validate(resource.get("status") or {})
     try:
+        if resource.get("oversized"):
+            raise InvalidArgument(
+                "the selector is too large", where="spec.selector", todo=f"Shorten it to {_MAX_SELECTOR_BYTES} bytes"
+            )
         spec = ScheduleSpec.model_validate(resource["spec"])
         classes, missing = await _get_classes(kube, spec.volume_snapshot_class_name)
-        # The schedule's own class takes precedence over a companion of the same driver.
-        by_driver = {each["driver"]: class_name for class_name, each in reversed(classes.items())}
-        claims = [
-            plan.Claim(
-                claim["metadata"]["name"],
-                volume["name"],
-                by_driver[volume["driver"]],
-                _is_block(volume),
-                (claim["metadata"].get("labels") or {}).get(names.LABEL_INSTANCE, ""),
-            )
-            for claim in await kube.list("v1", "PersistentVolumeClaim", namespace, plan.selector_query(spec.selector))
-            if claim["status"].get("phase") == "Bound"
-            and not claim["metadata"].get("deletionTimestamp")
-            and (volume := volumes.get(claim["spec"].get("volumeName")))
-            and volume["driver"] in by_driver
-        ]
-        items = await kube.list(names.SNAPSHOT_API, "VolumeSnapshot", namespace, f"{plan.LABEL_SCHEDULE}={name}")
-        snapshots = [each async for item in cooperatively(items) if (each := retention.parse_snapshot(item))]
-        observed = plan.Observed(
-            {each: _parse_class(classes[each]) for each in by_driver.values()}, claims, snapshots, volumes
-        )
+        observed = await _observe(kube, resource["metadata"], spec, classes, volumes)
         planned = await asyncio.to_thread(plan.plan_schedule, resource, observed, now)
     except CurveError as error:
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
@@ -220,12 +222,14 @@ async def _reconcile(
     undone = before.model_dump(include={"last_schedule_time", "started_request"}) if failure else {}
     changes = [partial(_mark, kube, namespace, *each) for each in planned.mark.items()]
     expired = set(planned.delete)
-    changes += [partial(_expire, kube, namespace, each, observed) for each in snapshots if each.name in expired]
+    changes += [
+        partial(_expire, kube, namespace, each, observed) for each in observed.snapshots if each.name in expired
+    ]
     # A namespace may be deleted right after a run or an edit, before a sweep has recorded how long its backups stay.
     has_succeeded = planned.status.last_successful_time != before.last_successful_time
     is_edited = resource["metadata"].get("generation") != before.observed_generation
     if is_edited or (has_succeeded and spec.keep_deleted_days > DEFAULT_KEEP_DELETED_DAYS):
-        newest = {each.volume: each.content for each in sorted(snapshots) if each.ready}
+        newest = {each.volume: each.content for each in sorted(observed.snapshots) if each.ready}
         record = {abandoned.ANNOTATION_KEEP: str(spec.keep_deleted_days)}
         changes += [partial(_patch_content, kube, each, annotations=record) for each in newest.values()]
     later_failure = await _attempt_all(changes)
@@ -238,6 +242,32 @@ async def _reconcile(
         )
         return planned.status.model_copy(update={"phase": "Failing", "message": message})
     return planned.status
+
+
+async def _observe(
+    kube: KubeClient, metadata: Manifest, spec: ScheduleSpec, classes: dict[str, Manifest], volumes: dict[str, Manifest]
+) -> plan.Observed:
+    """Read and summarize the PVCs and VolumeSnapshots of a schedule."""
+    # The schedule's own class takes precedence over a companion of the same driver.
+    by_driver = {each["driver"]: class_name for class_name, each in reversed(classes.items())}
+    claims: list[plan.Claim] = []
+    snapshots: list[retention.ScheduledSnapshot] = []
+
+    def add_claim(item: Manifest) -> None:
+        own, volume = item["metadata"], volumes.get(item["spec"].get("volumeName"))
+        is_bound = item["status"].get("phase") == "Bound" and not own.get("deletionTimestamp")
+        if is_bound and volume and (class_name := by_driver.get(volume["driver"])):
+            application = (own.get("labels") or {}).get(names.LABEL_INSTANCE, "")
+            claims.append(plan.Claim(own["name"], volume["name"], class_name, _is_block(volume), application))
+
+    def add_snapshot(item: Manifest) -> None:
+        if snapshot := retention.parse_snapshot(item):
+            snapshots.append(snapshot)
+
+    namespace = metadata["namespace"]
+    await _visit_all(kube, "PersistentVolumeClaim", add_claim, namespace, plan.selector_query(spec.selector))
+    await _visit_all(kube, "VolumeSnapshot", add_snapshot, namespace, f"{plan.LABEL_SCHEDULE}={metadata['name']}")
+    return plan.Observed({each: _parse_class(classes[each]) for each in by_driver.values()}, claims, snapshots, volumes)
 
 
 async def _get_classes(kube: KubeClient, name: str) -> tuple[dict[str, Manifest], str]:
@@ -313,7 +343,7 @@ async def _expire(
 
 async def _publish(kube: KubeClient, resource: Manifest, status: ScheduleStatus, now: datetime) -> None:
     """Add the Ready condition to the status, and write it if it has changed."""
-    metadata, message = resource["metadata"], status.message[:_MAX_MESSAGE_LENGTH]
+    metadata, message = resource["metadata"], status.message[: retention.MAX_MESSAGE_LENGTH]
     ready: ConditionStatus = "False" if status.phase == "Failing" else "True"
     unchanged = (each.last_transition_time for each in status.conditions if each.status == ready)
     condition = Condition(

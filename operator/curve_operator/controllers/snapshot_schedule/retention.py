@@ -19,6 +19,9 @@ ANNOTATION_VOLUME_DELETED = f"{names.GROUP}/volume-deleted-at"
 """On the newest VolumeSnapshot of a history, when the schedule noticed that its PVC was gone."""
 CLOCK_TOLERANCE = timedelta(minutes=10)
 """How far a time may lie in the future, because the clocks of two nodes differ."""
+MAX_VALUE_LENGTH = 253
+"""Names and annotations are cut off here, because a tenant can make them large enough to exhaust the memory."""
+MAX_MESSAGE_LENGTH = 2000
 
 
 @dataclass(frozen=True, order=True)
@@ -89,16 +92,16 @@ def parse_snapshot(item: Mapping[str, Any]) -> ScheduledSnapshot | None:
         return None
     ready, error = bool(status.get("readyToUse")), (status.get("error") or {}).get("message", "")
     return ScheduledSnapshot(
-        run=run,
+        run=run[:MAX_VALUE_LENGTH],
         name=metadata["name"],
-        volume=volume,
-        class_name=spec.get("volumeSnapshotClassName", ""),
+        volume=volume[:MAX_VALUE_LENGTH],
+        class_name=spec.get("volumeSnapshotClassName", "")[:MAX_VALUE_LENGTH],
         created=metadata.get("creationTimestamp", ""),
         ready=ready,
-        error="" if ready or WAITING_FOR_SET in error else error,
+        error="" if ready or WAITING_FOR_SET in error else error[:MAX_MESSAGE_LENGTH],
         taken=status.get("creationTime") or "",
-        set_key=annotations.get(SET_ANNOTATION, ""),
-        volume_deleted=annotations.get(ANNOTATION_VOLUME_DELETED, ""),
+        set_key=annotations.get(SET_ANNOTATION, "")[:MAX_VALUE_LENGTH],
+        volume_deleted=annotations.get(ANNOTATION_VOLUME_DELETED, "")[:MAX_VALUE_LENGTH],
         # The name in the status could refer to the content of another snapshot.
         content=f"snapcontent-{metadata.get('uid')}",
     )
