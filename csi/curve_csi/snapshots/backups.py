@@ -75,11 +75,18 @@ class Backups(ABC):
                 it would not let the user delete the VolumeSnapshot.
         """
         try:
-            backup = await self._named(name)
+            found = await self.find(name)
         except Unavailable as error:
             raise FailedPrecondition(
                 f"cannot back up the volume: {error.what}", where=error.where, todo=error.todo
             ) from error
+        # An earlier call may have made the unreadable backup, and a new one would hold later data.
+        if (backup := _newest_own(found)) is None and (damaged := describe_unreadable(found)):
+            raise FailedPrecondition(
+                f"cannot back up the volume: {damaged[0]}",
+                where=name,
+                todo="Repair that backup, or delete it with `curve backup delete`",
+            )
         if backup is not None and self.source_of(backup) != source:
             raise AlreadyExists(
                 f"a backup of {backup.volume_path} has this name", where=name, todo="Choose another name"

@@ -7,7 +7,7 @@ import os
 import uuid
 from contextlib import suppress
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -106,6 +106,18 @@ async def test_backup_that_becomes_readable_during_a_lookup_is_not_reported_as_a
     with suppress(FailedPrecondition):
         await driver.get(BACKUP_BY_NAME + name)
     assert (await driver.get(BACKUP_BY_NAME + name)).id == key
+
+
+async def test_repeated_request_does_not_replace_an_unreadable_backup_with_later_data() -> None:
+    service, (name, other) = Service(), (f"snapshot-{uuid.uuid4()}" for _ in range(2))
+    damaged = format.make_id(os.urandom(4) + name_tag(name), "own", 1, 0)
+    service.bucket.objects[f"index/{damaged}"] = bytes(100)
+    client = Mock(list_backups=catalog_of(service).list_backups, rpc=AsyncMock())
+    driver = BlockBackups(Mock(backups=client, driver="driver", get=AsyncMock(return_value=Mock(id=1))))
+    with pytest.raises(FailedPrecondition, match=damaged):
+        await driver.create(name, "volume", {})
+    await driver.create(other, "volume", {})
+    assert [call.args[0].name for call in client.rpc.Create.await_args_list] == [other]
 
 
 def test_id_reveals_nothing_about_a_name_that_can_be_guessed() -> None:
