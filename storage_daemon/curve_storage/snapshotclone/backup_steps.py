@@ -40,7 +40,7 @@ async def upload(source: Source, run: TaskRun) -> None:
 
     If the result would keep mostly unused packs alive, a second pass over the source uploads their pieces again.
     """
-    context, repository = run.context, run.context.repository
+    context = run.context
     # A backup that waits for the previous one of its volume can share that one's data.
     async with context.lock(format.series_of(run.task.id)), AsyncExitStack() as turn:
 
@@ -68,11 +68,16 @@ async def upload(source: Source, run: TaskRun) -> None:
             if await run.with_retries(_find_unusable, run, index):
                 await uploader.write_checkpoint()
                 raise _lost_upload(run)
-            await run.save(has_index=True)  # A deposed instance stops here.
-            await run.with_retries(repository.write_index, index)
+            await run.with_retries(_write_index, run, index)
             if (index := await run.with_retries(_read_own_index, run)) is None:
                 raise _lost_upload(run)
         await run.save(source=index.header)
+
+
+async def _write_index(run: TaskRun, index: Index) -> None:
+    # A deposed instance stops here in each attempt. Its late write would bring back a backup that was deleted since.
+    await run.save(has_index=True)
+    await run.context.repository.write_index(index)
 
 
 def _lost_upload(run: TaskRun) -> CurveError:

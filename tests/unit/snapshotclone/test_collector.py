@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from curve_storage.encryption import Sealer
-from curve_storage.errors import DeadlineExceeded, NotLeader, PermissionDenied, Unavailable
+from curve_storage.errors import Corruption, DeadlineExceeded, NotLeader, PermissionDenied, Unavailable
 from curve_storage.snapshotclone import backup_steps, collector, repository, uploader
 from curve_storage.snapshotclone.format import PIECE_BYTES, VOLUME_PAGE_BYTES, BackupHeader
 from curve_storage.snapshotclone.tasks import ENDED
@@ -69,6 +69,47 @@ async def test_deletion_can_be_undone_between_the_passes() -> None:
         service.bucket.objects[name] = index
         await service.collect()
     assert await service.restores_to(backup, volume.pieces())
+
+
+async def test_deposed_instance_does_not_repeat_the_write_of_an_index() -> None:
+    service, volume, requests = Service(), Volume(), asyncio.Queue[str]()
+    put = service.bucket.put
+
+    async def refuse(task: Any) -> None:
+        requests.put_nowait("etcd")
+        raise NotLeader("deposed")
+
+    async def depose_during_the_write(name: str, data: bytes) -> None:
+        if not name.startswith("index/"):
+            return await put(name, data)
+        requests.put_nowait("index")
+        service.table.put = refuse
+        raise Unavailable("the store does not answer")
+
+    service.bucket.put = depose_during_the_write
+    backup = asyncio.create_task(service.back_up(volume))
+    try:
+        assert [await requests.get() for _ in range(2)] == ["index", "etcd"]
+    finally:
+        backup.cancel()
+
+
+async def test_index_that_arrives_after_its_data_was_collected_restores_nothing_and_is_reported() -> None:
+    """A store cannot refuse the one request of a deposed instance that is already on its way."""
+    service, volume = Service(), Volume()
+    volume.fill(0, 1)
+    late, pieces = await service.back_up(volume), volume.pieces()
+    index = service.bucket.objects[name := f"index/{late.id}"]
+    await service.repository.delete_index(late.id)
+    await service.collect(2)
+    service.bucket.objects[name] = index
+    await service.collect()
+    assert service.bucket.names("damaged-")
+    volume.fill(0)
+    assert await service.restores_to(await service.back_up(volume), volume.pieces())
+    with pytest.raises(Corruption, match="it is missing") as raised:
+        await service.restores_to(late, pieces)
+    assert "/data-" in raised.value.where
 
 
 async def test_listings_that_never_show_an_index_delete_nothing() -> None:
