@@ -1,7 +1,8 @@
 """Mix writes, backups and deletions with rollbacks, crashes and a bucket that fails, lies and is tampered with.
 
 Every backup that is listed as complete must restore exactly, or fail and name an object that was really harmed. So must
-each block of a volume that is written and read throughout, while an instant restore fills it.
+each block of a volume that is written and read throughout, while an instant restore fills it. The same faults
+are applied to the backups of shared files.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 import copy
 import random
 from collections import Counter
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -21,7 +22,7 @@ from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts
 from curve_storage.encryption import Sealer
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone import backup_steps, format, uploader
+from curve_storage.snapshotclone import backup_steps, directory_format, format, uploader
 from curve_storage.snapshotclone.instant_restore import DAMAGE_RETRY_SECONDS, Losses, Restorer
 from curve_storage.snapshotclone.repository import checkpoint_name
 from curve_storage.snapshotclone.tasks import TargetVolume
@@ -29,6 +30,9 @@ from curve_storage.units import BLOCK_SIZE, MiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.cluster.world import StorageMachine, World
+from tests.simulation.fs.backups import CLAIM, Files, FilesAdministrator
+from tests.simulation.fs.patches import simulated_files
+from tests.simulation.fs.world import FILESYSTEM, FilesWorld, MetaMachine
 from tests.simulation.runtime.patches import simulated
 from tests.support.memory_bucket import MemoryBucket
 
@@ -58,16 +62,17 @@ class Run:
         kept: The IDs of the backups that have succeeded and that nobody has tried to delete.
     """
 
+    weights = ACTIONS
+    restore_directory = ""
+
     def __init__(self, seed: int, actions: list[str] | None = None) -> None:
         self.rng = random.Random(seed)
-        self.world = World(seed)
-        self.world.storm = False
-        self.world.chunkservers += [StorageMachine(self.world, number + 1) for number in range(3)]
-        self.admin = Administrator(self.world, self._continue)
         self.bucket = MemoryBucket(self.rng, latency=0.02)
-        mixed = [*ACTIONS, *self.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=31)]
+        self._build_cluster(seed)
+        self.world.storm = False
+        mixed = [*self.weights, *self.rng.choices(list(self.weights), list(self.weights.values()), k=31)]
         self.left = actions or ["back_up", *self.rng.sample(mixed, len(mixed))]
-        self.expected: dict[str, str] = {}
+        self.expected: dict[str, Any] = {}
         self.harmed: set[str] = set()
         self.kept: set[str] = set()
         self.counts = Counter[str]()
@@ -86,13 +91,39 @@ class Run:
             return await restore(restorer, numbers, is_background=is_background)
 
         with patch.object(Restorer, "_restore", restore_when_allowed):
-            run_to_end(self.admin, simulated(self.world))
+            run_to_end(self.admin, self._patches())
         return self.counts
 
-    async def _continue(self, admin: Administrator) -> None:
-        self.service = await BackupService.start(admin, self.bucket, ttl=3)
+    # ---- The source of the backups
+
+    def _build_cluster(self, seed: int) -> None:
+        self.world = World(seed)
+        self.world.chunkservers += [StorageMachine(self.world, number + 1) for number in range(3)]
+        self.admin = Administrator(self.world, self._continue)
+
+    def _patches(self) -> AbstractContextManager[None]:
+        return simulated(self.world)
+
+    async def _prepare(self) -> None:
+        self.service = await BackupService.start(self.admin, self.bucket, ttl=3)
         if not self.counts:
-            await admin.create("/v", "----")
+            await self.admin.create("/v", "----")
+
+    async def _read_source(self) -> Any:
+        return await self.admin.read("/v")
+
+    async def _start_backup(self, name: str) -> str:
+        return await self.service.start_backup("/v", name)
+
+    async def _compare_and_delete(self, path: str, expected: Any) -> None:
+        await self.admin.expect({path: expected})
+        await self.admin.delete(path)
+
+    # ---- Checks
+
+    async def _continue(self, admin: Administrator) -> None:
+        await self._prepare()
+        if not self.counts:
             await self.save_metadata()
             await self.save_machines()
         while self.left:
@@ -128,7 +159,7 @@ class Run:
 
     async def _check(self, backup: pb.Backup) -> bool:
         """Restore a backup, and return whether that has succeeded."""
-        path, is_honest = f"/restored-{self.rng.getrandbits(32)}", not self.bucket.lies
+        path, is_honest = f"{self.restore_directory}/restored-{self.rng.getrandbits(32)}", not self.bucket.lies
         try:
             started = await self.service.manager.restore(backup.id, TargetVolume(path=path))
         except CurveError:
@@ -139,8 +170,7 @@ class Run:
             assert name.startswith(("index/", "data-")) and (name in self.harmed or not is_honest), error
             self.counts["named an object"] += 1
             return False
-        await self.admin.expect({path: self.expected[backup.name]})
-        await self.admin.delete(path)
+        await self._compare_and_delete(path, self.expected[backup.name])
         self.counts["restored exactly"] += 1
         return True
 
@@ -199,9 +229,9 @@ class Run:
         self.instant = None
 
     async def back_up(self, *, wait: bool = True) -> str | None:
-        self.expected[name := f"backup-{len(self.expected)}"] = await self.admin.read("/v")
+        self.expected[name := f"backup-{len(self.expected)}"] = await self._read_source()
         with suppress(CurveError):
-            backup = await self.service.start_backup("/v", name)
+            backup = await self._start_backup(name)
             if wait and (await self._finish(backup)).error:
                 return None
             self.kept |= {backup} if wait else set()
@@ -297,17 +327,69 @@ class Run:
         await self.admin.restore_metadata(self._metadata)
 
 
+class FilesRun(Run):
+    """A run that backs up a quota directory. The file system's store is rolled back with the machines."""
+
+    weights = {action: weight for action, weight in ACTIONS.items() if "instant" not in action}
+    restore_directory = FILESYSTEM
+
+    def _build_cluster(self, seed: int) -> None:
+        self.world = FilesWorld(seed)
+        self.world.chunkservers += [MetaMachine(self.world, number + 1) for number in range(3)]
+        self.admin = FilesAdministrator(self.world, self._continue)
+        self.admin.bucket = self.bucket
+
+    def _patches(self) -> AbstractContextManager[None]:
+        return simulated_files(self.world)
+
+    async def _prepare(self) -> None:
+        self.service = self.admin.service
+
+    async def _read_source(self) -> Files:
+        return await self.admin.read_files(CLAIM)
+
+    async def _start_backup(self, name: str) -> str:
+        return await self.admin.start_backup(name)
+
+    async def _compare_and_delete(self, path: str, expected: Files) -> None:
+        found = await self.admin.read_files(directory := path.partition("/")[2])
+        wrong = {name for name in found.keys() | expected.keys() if found.get(name) != expected.get(name)}
+        assert not wrong, f"{path} has other data instead of {sorted(wrong)}"
+        await self.admin.remove(directory)
+
+    async def write(self) -> None:
+        names = self.rng.sample(("a", "b", "c", "small", "new"), 2)
+        await self.admin.write_files(**{name: self.rng.choice((100, 20_000, 40_000)) for name in names})
+
+    async def save_machines(self) -> None:
+        ledger = self.world.ledger
+        self._saved = copy.deepcopy((self.world.store.objects, ledger.named, ledger._results, ledger._records))
+        await super().save_machines()
+
+    async def roll_back_machines(self) -> None:
+        def roll_back() -> None:
+            ledger = self.world.ledger
+            self.world.store.objects, ledger.named, ledger._results, ledger._records = copy.deepcopy(self._saved)
+
+        self.world.scheduler.later(0, roll_back)
+        await super().roll_back_machines()
+
+
 @pytest.fixture(autouse=True)
 def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each piece its own pack, and let damage last."""
     monkeypatch.setattr(uploader, "PACK_BYTES", 1)
     monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0.1)
     monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 1)
+    monkeypatch.setattr(backup_steps, "_MAX_SAMPLED_PACKS", 1000)
+    monkeypatch.setattr(directory_format, "AVERAGE_PIECE_BYTES", 1)
+    monkeypatch.setattr(directory_format, "ITEMS_PER_PAGE", 4)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_backup_restores_wrong_data(seed: int) -> None:
-    counts = Run(seed).run()
+@pytest.mark.parametrize("kind", [Run, FilesRun])
+def test_no_backup_restores_wrong_data(kind: type[Run], seed: int) -> None:
+    counts = kind(seed).run()
     print(dict(counts))
     assert counts["restored exactly"] >= 2
 
@@ -318,6 +400,19 @@ def test_backup_after_a_rollback_of_all_machines_has_the_new_data(monkeypatch: p
     monkeypatch.setattr(VolumeCuts, "stamp_of", lambda self, version: b"the same in both histories")
     with pytest.raises(AssertionError, match="instead of"):
         Run(1, list(actions)).run()
+
+
+def test_backup_of_files_after_a_rollback_of_all_machines_has_the_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    actions = ["back_up", "save_machines", "write", "back_up", "roll_back_machines", "write", "back_up"]
+    assert FilesRun(1, list(actions)).run()["restored exactly"] == 5
+    add_run = directory_format.Packer._add_run
+
+    def add_run_by_position(packer: Any, run: Any, _identity: bytes) -> Any:
+        return add_run(packer, run, b"%d %d" % (run[0].item.ino, run[-1].end))
+
+    monkeypatch.setattr(directory_format.Packer, "_add_run", add_run_by_position)
+    with pytest.raises(AssertionError, match="instead of"):
+        FilesRun(1, list(actions)).run()
 
 
 def test_instant_restore_survives_every_fault(monkeypatch: pytest.MonkeyPatch) -> None:
