@@ -56,6 +56,11 @@ def rate(metric: str, by: str = "curve_cluster") -> str:
     return f"sum by ({by}) (rate({metric}[$__rate_interval]))"
 
 
+def hourly(metric: str, by: str = "curve_cluster") -> str:
+    """Return the increase during the last hour, for events that are too rare for a rate per second."""
+    return f"sum by ({by}) (increase({metric}[1h]))"
+
+
 def p99(histogram: str, by: str) -> str:
     return f"histogram_quantile(0.99, {rate(f'{histogram}_bucket', f'le, {by}')})"
 
@@ -145,12 +150,43 @@ BOARDS = [
         filters=("filesystem",),
         sources=("curve_fs_data_bytes",),
     ),
+    Board(
+        "Backups",
+        [
+            Chart("Complete backups", "short", top(gauge("curve_backups", "path"))),
+            Chart(
+                "Metadata backup age", "s", "time() - " + gauge("curve_metadata_backup_last_success_timestamp_seconds")
+            ),
+            Chart("Active instance", "bool", gauge("curve_snapshotclone_leader", "pod")),
+            Chart("Unfinished tasks", "short", gauge("curve_snapshotclone_tasks", "kind, state")),
+            Chart("Ended tasks per hour", "short", hourly("curve_snapshotclone_finished_tasks_total", "kind, result")),
+            Chart("Stopped tasks per hour", "short", hourly("curve_snapshotclone_stopped_tasks_total", "reason")),
+            Chart("Task throughput", "binBps", rate("curve_snapshotclone_transferred_bytes_total", "kind")),
+            Chart("Upload throughput", "binBps", rate("curve_snapshotclone_uploaded_bytes_total")),
+            Chart("Shared files per hour", "short", hourly("curve_snapshotclone_files_total", "kind")),
+            Chart("Store: up", "bool", gauge("curve_snapshotclone_store_up", "pod")),
+            Chart("Store: writable", "bool", gauge("curve_snapshotclone_store_writable", "pod")),
+            Chart("Store: size", "bytes", gauge("curve_snapshotclone_stored_bytes")),
+            Chart("Verification: throughput", "binBps", rate("curve_snapshotclone_verified_bytes_total")),
+            Chart("Verification: time for all data", "s", gauge("curve_snapshotclone_verification_cycle_seconds")),
+            Chart("Damaged objects per hour", "short", hourly("curve_snapshotclone_damaged_objects_total")),
+            Chart("Collector: deleted data per hour", "bytes", hourly("curve_snapshotclone_collected_bytes_total")),
+            Chart("Collector: errors per hour", "short", hourly("curve_snapshotclone_collector_errors_total")),
+            Chart("REST requests", "reqps", rate("curve_snapshotclone_rest_requests_total", "status")),
+            Chart("Failing schedules", "short", gauge("curve_operator_failing_snapshot_schedules", "pod")),
+            Chart("Scheduled snapshots per hour", "short", hourly("curve_operator_scheduled_snapshots_total", "pod")),
+            Chart("Expired snapshots per hour", "short", hourly("curve_operator_expired_snapshots_total", "pod")),
+            Chart("Instant restores: progress", "percentunit", top(gauge("curve_volume_restored_ratio", "path"))),
+            Chart("Instant restores: fetched for reads", "binBps", rate("curve_snapshotclone_fetched_bytes_total")),
+        ],
+    ),
 ]
 
 
 def build_panel(chart: Chart, matchers: str) -> timeseries.Panel:
     """Build a panel that applies `matchers` to every metric, and whose legend shows the labels of its grouping."""
-    expression = re.sub(r"\bcurve_(?!cluster\b)\w+", rf"\g<0>{{{matchers}}}", chart.query)
+    # The operator serves all clusters, so its metrics lack the label of one.
+    expression = re.sub(r"\bcurve_(?!cluster\b|operator_)\w+", rf"\g<0>{{{matchers}}}", chart.query)
     labels = re.findall(r"by \((?:le, )?(.+?)\)", chart.query)[0].split(", ")
     legend = " / ".join("{{" + label + "}}" for label in labels)
     return (

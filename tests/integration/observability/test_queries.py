@@ -40,8 +40,12 @@ DECLARED_ONLY = {
     "curve_certificate_expiry_timestamp_seconds",
     "curve_cluster_phase",
     "curve_node_certificate_expiry_timestamp_seconds",
+    "curve_snapshotclone_files_total",
+    "curve_snapshotclone_rest_requests_total",
+    "curve_snapshotclone_stopped_tasks_total",
+    "curve_volume_restored_ratio",
 }
-"""These get series only after a failure, or on Kubernetes. The reference, which is generated, must list them."""
+"""These get series only after a failure or a rare operation, or on Kubernetes. The reference must list them."""
 
 
 @contextmanager
@@ -145,7 +149,8 @@ def test_every_grafana_query_returns_data(prometheus: Prometheus, path: Path) ->
         (target,) = panel["targets"]
         expression = Template(target["expr"]).substitute(values)
         check_series(prometheus, expression)
-        prometheus.wait_for(expression)
+        is_empty = any(name in expression for name in DECLARED_ONLY)
+        (prometheus.query if is_empty else prometheus.wait_for)(expression)
 
 
 @pytest.mark.parametrize("alert", RULES)

@@ -52,7 +52,7 @@ def test_example_installs_the_rules_and_dashboards_unchanged() -> None:
     objects = rendered("curve", "curve", values)
     assert rules_in(objects) == RULES
     maps = [item["data"] for item in objects if item["metadata"].get("labels", {}).get("grafana_dashboard") == "1"]
-    assert len(maps) == 4
+    assert len(maps) == len(grafana.BOARDS)
     for ((name, text),) in map(dict.items, maps):
         assert json.loads(text) == json.loads((MONITORING / name).read_text())
 
