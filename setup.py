@@ -42,7 +42,7 @@ HOT = {
     "fs.client.write_behind": "client lease lease_policy leased_inodes removals small_files",
     "fs.metadata": "keys partition queries",
     "fs.metadata.ops": "attributes directories journaled leases slices",
-    "fs.mount": "directory_statistics fuse_ops kernel_cache passthrough pending_replies privileges replies",
+    "fs.mount": "directory_statistics fuse_ops kernel_cache pending_replies privileges replies",
     "fuse": "abi buffers dispatch request session statistics",
     "telemetry": "latencies",
     "wire": "channel connection frame messages server",

@@ -453,7 +453,7 @@ the series that describe the cluster, its disks and its volumes, so a sum over a
 
 The PVC labels match those of `kubelet_volume_stats_*`. They follow a PersistentVolume that is bound to another PVC
 within about a minute. A manually created PersistentVolume of a file system has series of its own only if it names a
-quota directory. Reads that the kernel serves from its page cache or by passthrough are not counted.
+quota directory. Reads that the kernel serves from its page cache are not counted.
 
 An attached block volume has at most 87 series on its node and the MDS together. Its backups add two.
 """

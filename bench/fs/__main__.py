@@ -125,12 +125,9 @@ class Bench:
         paths = self._ours / "read", self._local / "read"
         for path in paths:
             jobs.writes(path, self._scaled(512))
-        # Read-only files are served through FUSE passthrough.
-        for mode, kind in ((0o644, "cached"), (0o444, "cached, read-only")):
-            paths[0].chmod(mode)
-            for name, size in (("1 MiB", MiB), ("4 KiB", 4 * KiB)):
-                ours, theirs = (jobs.cached_reads(path, size) for path in paths)
-                yield Row(f"{name} reads, {kind}", "page cache", "MiB/s", ours, theirs, 0.9)
+        for name, size in (("1 MiB", MiB), ("4 KiB", 4 * KiB)):
+            ours, theirs = (jobs.cached_reads(path, size) for path in paths)
+            yield Row(f"{name} reads, cached", "page cache", "MiB/s", ours, theirs, 0.9)
 
     def git(self) -> Iterator[Row]:
         return self._program("git clone", ["git", "clone", "-q", "--no-hardlinks", str(ROOT)])

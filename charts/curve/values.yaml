@@ -324,7 +324,6 @@ csi:
     # Each mount's cache of file contents, which is stored below dataDir. The keys are:
     #   size: the size limit (10Gi)
     #   free: the fraction of the disk to leave free (0.2)
-    #   passthrough: which cached files the kernel reads directly (never, unwritable or always)
     fileCache: {}
     # Let file system mounts apply changes locally under a lease. If false, every change and close waits for the
     # metaservers.

@@ -191,7 +191,6 @@ def _csi() -> Schema:
                 size={**_matching(r"[0-9]+(\.[0-9]+)?([KMGTP]i?)?"), "type": ["string", "integer"], "minimum": 0},
                 free=FRACTION,
                 keep={"type": "number", "minimum": 0},
-                passthrough=_one_of("never", "unwritable", "always"),
             ),
             expectedVolumes=_integer(0, 1000),
             writeBehind=BOOLEAN,

@@ -10,7 +10,6 @@ after a crash or an upgrade, and ask the kernel to resend the requests that were
 - `ops`, `request`: the interface that a file system implements.
 - `dispatch`: decoding of requests and encoding of replies.
 - `session`: the read loop, replies, notifications and takeover.
-- `passthrough`: registration of backing files that the kernel accesses directly.
 - `threads`: the scheduling state of the threads that send requests.
 - `statistics`: request counters and latencies.
 """

@@ -100,7 +100,6 @@ class Init(IntFlag):
     INIT_EXT = 1 << 30
     HAS_EXPIRE_ONLY = 1 << 35
     DIRECT_IO_ALLOW_MMAP = 1 << 36
-    PASSTHROUGH = 1 << 37
     NO_EXPORT_SUPPORT = 1 << 38
     HAS_RESEND = 1 << 39
 
@@ -114,7 +113,6 @@ class Open(IntFlag):
     NOFLUSH = 1 << 5
     """Do not send FLUSH when a file descriptor is closed. Requires Linux 5.16."""
     PARALLEL_DIRECT_WRITES = 1 << 6
-    PASSTHROUGH = 1 << 7
 
 
 class SetAttr(IntFlag):
@@ -205,12 +203,6 @@ EXPIRE_ONLY: Final = 1
 EXPIRE_ENTRY: Final = Struct("<QII")  # parent, length of the name, flags
 NOTIFY_INVAL_INODE: Final = Struct("<Qqq")  # ino, offset (negative: attributes only), length
 NOTIFY_STORE: Final = Struct("<QQII")  # ino, offset, size, padding
-BACKING_MAP: Final = Struct("<iIQ")  # descriptor, flags, padding
-BACKING_ID: Final = Struct("<I")
-# An ioctl on /dev/fuse that takes a BACKING_MAP.
-IOCTL_BACKING_OPEN: Final = 0x4010E501
-# An ioctl on /dev/fuse that takes a BACKING_ID.
-IOCTL_BACKING_CLOSE: Final = 0x4004E502
 
 # The number of bytes that precede the payload of a WRITE request.
 HEADERS_SIZE: Final = IN_HEADER.size + IO_IN.size

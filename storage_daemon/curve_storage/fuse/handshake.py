@@ -73,12 +73,9 @@ def negotiate(
         flags |= abi.INIT_IN_FLAGS2.unpack_from(request, abi.INIT_IN.size)[0] << 32
     granted = int(flags & requested_flags)
     parameters = SessionParameters(minor=min(minor, abi.MINOR), flags=granted, max_write=MAX_WRITE)
-    # A stack depth of 1 excludes backing files on stacked file systems, but still allows overlayfs on top of this
-    # mount.
-    depth = 1 if granted & abi.Init.PASSTHROUGH else 0
     # The kernel reads ahead by the smaller of MAX_WRITE and the mount's own setting.
     body = abi.INIT_OUT.pack(
         abi.MAJOR, parameters.minor, MAX_WRITE, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION_THRESHOLD,
-        MAX_WRITE, 1, MAX_WRITE // _PAGE, 0, granted >> 32, depth,
+        MAX_WRITE, 1, MAX_WRITE // _PAGE, 0, granted >> 32, 0,
     )  # fmt: skip
     return parameters, body

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Literal
 
 from pydantic import Field
 
@@ -25,11 +24,6 @@ class FileCacheConfig(ConfigModel):
         default=7 * 86400.0, ge=0, description="Seconds for which a cache is retained after its unmount"
     )
     free: float = Field(default=KEEP_FREE, ge=0, le=1, description="Fraction of the disk that the caches leave free")
-    passthrough: Literal["never", "unwritable", "always"] = Field(
-        default="unwritable",
-        description="Which cached files the kernel reads directly (FUSE passthrough). `unwritable`: files without "
-        "write permission, and all files of a read-only mount",
-    )
 
 
 class VolumeHostConfig(ConfigModel):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -17,7 +17,6 @@ from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument
 from curve_storage.fs.client.cache.disk_cache import CacheLimits
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.mount.mount import FilesystemMount, LostMountOperations
-from curve_storage.fs.mount.passthrough import PassthroughPolicy
 from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.proto import filesystems_pb2
@@ -76,9 +75,7 @@ class FilesystemProcess(Worker):
                 self._requests = await self._mount.take_over(
                     arguments.folder,
                     arguments.caches,
-                    arguments.descriptor,
                     limits,
-                    arguments.passthrough,
                     write_behind=arguments.write_behind,
                     read_leases=arguments.read_leases,
                     mount_point=arguments.path,
@@ -199,12 +196,6 @@ def main() -> None:
     )
     parser.add_argument("--cache-size", type=int, default=0, help="size limit of the file cache in bytes")
     parser.add_argument("--cache-free", type=float, default=0.0, help="fraction of the disk that the cache leaves free")
-    parser.add_argument(
-        "--passthrough",
-        choices=get_args(PassthroughPolicy),
-        default="never",
-        help="which cached files the kernel reads directly",
-    )
     arguments = parser.parse_args(lifecycle.command_line(lambda: None))
     lifecycle.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))
 

@@ -61,13 +61,11 @@ def test_fsx(here: Path, tmp_path: Path, size: int) -> None:
     print(run_fsx(here / "a" / "b" / "c" / "file", tmp_path, size))
 
 
-@pytest.mark.parametrize("passthrough", ["never", "always"])
-def test_fsx_on_two_mounts_during_compaction(files: FsPlayground, tmp_path: Path, passthrough: str) -> None:
+def test_fsx_on_two_mounts_during_compaction(files: FsPlayground, tmp_path: Path) -> None:
     """Each mount runs fsx on its own file, while the other mount keeps reading that file."""
     with (
-        files.configured(passthrough=passthrough),
         files.worker_configured(compaction_threshold=2, idle_seconds=0, orphan_interval_seconds=10),
-        files.made(f"fsx-{passthrough}") as mounted,
+        files.made("fsx-two") as mounted,
         ThreadPoolExecutor(2) as pool,
     ):
         views = {mounted.one / "a": mounted.other / "a", mounted.other / "b": mounted.one / "b"}

@@ -18,7 +18,7 @@ from curve_storage.fs.admin import eviction, lifecycle, paths
 from curve_storage.fuse.mount import unmount
 from curve_storage.units import GiB
 from tests.integration.fs.cluster import KEYS, FsPlayground, MountedFilesystem, until
-from tests.integration.fs.test_passthrough import folder_of
+from tests.integration.fs.test_disk_cache import folder_of
 from tests.integration.fs.test_reboot import lose_mount
 
 pytestmark = [

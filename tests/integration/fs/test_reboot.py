@@ -18,8 +18,8 @@ from curve_storage.fs.admin import lifecycle
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import MiB
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
+from tests.integration.fs.test_disk_cache import folder_of
 from tests.integration.fs.test_leases import FileCreator, whole_files
-from tests.integration.fs.test_passthrough import Cached, folder_of
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
 
@@ -107,16 +107,11 @@ def test_cache_survives_remount_but_not_recreation_of_file_system(files: FsPlayg
         try:
             assert not list((folder_of(files, path) / "cache").glob("*.sums"))
             (path / "file").write_bytes(data)
-            (path / "file").chmod(0o444)
             unmount(files, path)
             mount(files, "again", path)
             for stored in (Path(made.store) / made.prefix).glob("*/*"):
                 stored.unlink()
             assert (path / "file").read_bytes() == data
-            if tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 9):
-                cached = Cached(path / "file", path, (path / "file").stat().st_ino, folder_of(files, path), path)
-                with cached.reader() as file:
-                    assert os.pread(file, 2 * MiB, 0) == data
         finally:
             unmount(files, path)
         files.on_cluster(lambda cluster: lifecycle.delete(cluster, "again"))

@@ -23,7 +23,7 @@ from curve_storage.fuse.abi import Opcode
 from tests.simulation.runtime.loop import RUNNING, Killed, Process, ProcessLoop
 
 PAGE = 4096
-_OFFERED = sum(flag for flag in abi.Init if "PASSTHROUGH" not in str(flag.name))
+_OFFERED = sum(abi.Init)
 _LARGEST = (1 << 63) - 1
 
 

@@ -196,7 +196,7 @@ class FileNode:
         self._served = mount = await self._open(cluster, self.mount, self._generation, again=self._facts is not None)
         directory = self._folder(self.mount)
         requests = await mount.take_over(
-            directory, caches, self._descriptor, self._cache, "never",
+            directory, caches, self._cache,
             write_behind=self.write_behind, read_leases=self.read_leases,
         )  # fmt: skip
         ended = asyncio.Event()

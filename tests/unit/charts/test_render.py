@@ -285,8 +285,8 @@ def test_rendered_volume_host_config_is_valid() -> None:
     read, pods_before = made(config={"watchdog": 7})
     assert read.watchdog == 7 and read.write_behind
     assert str(read.client) == "/etc/curve/client.yaml"
-    read, pods_after = made(config={"watchdog": 7}, fileCache={"size": 0, "passthrough": "never"}, writeBehind=False)
-    assert (read.file_cache.size, read.file_cache.passthrough, read.write_behind) == (0, "never", False)
+    read, pods_after = made(config={"watchdog": 7}, fileCache={"size": 0}, writeBehind=False)
+    assert (read.file_cache.size, read.write_behind) == (0, False)
     assert pods_after != pods_before, "the volume hosts would go on with the old one"
 
 

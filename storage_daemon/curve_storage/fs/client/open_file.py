@@ -202,6 +202,8 @@ class OpenFile:
             cache.hits += 1
             return found
         cache.misses += 1
+        if not cache.is_worth_adding(inode):
+            return await self.content.read(offset, size)
         start = align_down(offset)
         length = align_up(offset + size) - start
         is_random = not self.content.continues_last_read(start, length)

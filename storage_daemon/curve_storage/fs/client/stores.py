@@ -13,6 +13,7 @@ from curve_storage.errors import CurveError, FailedPrecondition, NoSpace, NotFou
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore, StoreSpace
+from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 
 T = TypeVar("T")
@@ -49,12 +50,13 @@ class StoreSet:
 
     Attributes:
         table: The newest store table that this process knows.
+        is_in_cluster: Whether all stores from which objects are read are object servers.
         statistics: The successful reads and writes of each store, and the number of failed ones.
     """
 
     def __init__(self, filesystem: pb.Filesystem, connect: Callable[[str], ObjectStore]) -> None:
         self.filesystem = filesystem
-        self.table = StoreTable.decode(filesystem.store_table)
+        self._use_table(StoreTable.decode(filesystem.store_table))
         self.connect = connect
         self.statistics: defaultdict[int, SessionStatistics] = defaultdict(SessionStatistics)
         self._clients: dict[int, ObjectStore] = {}
@@ -67,7 +69,12 @@ class StoreSet:
     def update(self, table: StoreTable | None) -> None:
         """Use this table if it is newer than the current one."""
         if table is not None and table.version > self.table.version:
-            self.table = table
+            self._use_table(table)
+
+    def _use_table(self, table: StoreTable) -> None:
+        self.table = table
+        locations = table.locations(self.filesystem.store)
+        self.is_in_cluster = all(server_of(locations[each]) for each in table.active)
 
     @property
     def acknowledged_version(self) -> int:

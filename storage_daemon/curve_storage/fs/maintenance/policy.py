@@ -206,10 +206,7 @@ def _adjoining_groups(slices: Sequence[NumberedSlice]) -> list[list[NumberedSlic
 
 
 def _data_ranges(extents: ExtentMap[NumberedSlice]) -> list[tuple[int, int]]:
-    """Return the contiguous ranges of data, sorted by the newest slice in each.
-
-    In this order, no data gets a lower sequence number than it had, which `ContentReader.written_after` relies on.
-    """
+    """Return the contiguous ranges of data, sorted by the newest slice in each."""
     ranges: list[tuple[int, int, int]] = []
     for start, end, (seq, each) in extents.within(0, MAX_INT64):
         if each.is_hole:

@@ -8,7 +8,6 @@ what it has cached, and invalidates that when the metaserver reports a change.
 - `kernel_cache`: the names and attributes that the kernel has cached, and their invalidation.
 - `pending_replies`: finds out when the kernel has processed a reply.
 - `moved_directories`: keeps `..` correct in a directory that another mount has moved.
-- `passthrough`: lets the kernel read cached files directly.
 - `directory_statistics`: counts requests by quota directory, for the metrics of each PVC.
 - `privileges`: clears setuid, setgid and capabilities when a file changes.
 """

@@ -22,7 +22,6 @@ from curve_storage.fs.mount import privileges, replies
 from curve_storage.fs.mount.directory_statistics import DirectoryStatistics
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.moved_directories import MovedDirectories
-from curve_storage.fs.mount.passthrough import PassthroughManager
 from curve_storage.fs.mount.pending_replies import KernelReply
 from curve_storage.fs.protocol.model import FIRST_POSITION, MAX_INT64, FileLock, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes, SetXattr
@@ -83,7 +82,7 @@ class FilesystemOperations(Operations):
 
     init_flags = (handshake.DEFAULT_INIT_FLAGS & ~Init.EXPLICIT_INVAL_DATA) | (
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
-        | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP | Init.PASSTHROUGH
+        | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP
         | Init.HANDLE_KILLPRIV_V2 | Init.NO_EXPORT_SUPPORT | Init.HAS_EXPIRE_ONLY
     )  # fmt: skip
     run_eagerly = True
@@ -94,9 +93,8 @@ class FilesystemOperations(Operations):
     interrupt_delay = LEASE_TTL + 5
 
     def __init__(
-        self, filesystem: Filesystem, passthrough: PassthroughManager | None = None, cache: KernelCache | None = None,
-        mount_point: str | None = None,
-    ) -> None:  # fmt: skip
+        self, filesystem: Filesystem, cache: KernelCache | None = None, mount_point: str | None = None
+    ) -> None:
         self._moved = MovedDirectories(filesystem, mount_point)
         self._cache = cache or KernelCache(filesystem, inherited=False)
         self.handlers = HANDLERS
@@ -104,7 +102,6 @@ class FilesystemOperations(Operations):
         self.directories = DirectoryStatistics(filesystem)
         disk_cache = filesystem.cache
         self._warmer = None if disk_cache is None else CacheWarmer(disk_cache, filesystem.metadata, filesystem.objects)
-        self._passthrough = passthrough
         self._files = filesystem
         self._metadata = filesystem.metadata
         self._locks = LockManager(filesystem)
@@ -194,20 +191,19 @@ class FilesystemOperations(Operations):
             await privileges.before_write(self._files, inode.ino, keeps_setid=not how & abi.OPEN_KILL_SUIDGID)
             cut = SetAttributes(inode.ino, self._files.now(), size=0)
             inode = await self._files.flush_and_execute(request.fuse_request_id | _SECOND_COMMAND, cut)
-            await self._refresh_passthrough(inode.ino)
-        opened = await self._open_new(request, inode, flags)
+        opened = self._open_new(request, inode, flags)
         return self._entry(ino, name, inode, answer) + opened
 
     async def _tmpfile(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
         inode = await self._create_inode(request, ino, None, mode, umask)
-        opened = await self._open_new(request, inode, flags)
+        opened = self._open_new(request, inode, flags)
         # Report one link, because the kernel decrements the link count of a temporary file.
         return replies.entry(inode, 0.0, 0.0, links=1) + opened
 
-    async def _open_new(self, request: Request, inode: Inode, flags: int) -> bytes:
+    def _open_new(self, request: Request, inode: Inode, flags: int) -> bytes:
         handle = self._files.add_handle(request.fuse_request_id, inode, flags)
-        return await self._open_reply(inode.ino, handle, flags, keep=False)
+        return _encode_open_reply(handle, flags, keep=False)
 
     async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:
         linked, name = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0]
@@ -306,8 +302,6 @@ class FilesystemOperations(Operations):
             now if valid & _MTIME_NOW else _time(mtime, mns) if valid & _MTIME else None,
         )
         inode = await self._files.flush_and_execute(request.fuse_request_id, command)
-        if command.size is not None:
-            await self._refresh_passthrough(ino)
         if self._files.announce_version(inode):
             # The kernel would adopt the mtime of another mount's write but keep its pages. With a wrong one that it may
             # not cache, it notices the write before the next read.
@@ -362,25 +356,16 @@ class FilesystemOperations(Operations):
     async def _open(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
         handle, keep = await self._files.open(request.fuse_request_id, ino, flags, self._cache.recent_size(ino))
-        return await self._open_reply(ino, handle, flags, keep=keep)
-
-    async def _open_reply(self, ino: int, handle: int, flags: int, *, keep: bool) -> bytes:
-        passed = self._passthrough and await self._passthrough.on_open(ino, handle, flags, granted=self.granted)
-        return passed or _encode_open_reply(handle, flags, keep=keep)
-
-    async def _refresh_passthrough(self, ino: int) -> None:
-        if self._passthrough is not None:
-            await self._passthrough.refresh(ino)
+        return _encode_open_reply(handle, flags, keep=keep)
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
         return await self._files.read(inode, offset, size, request.flags)
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
-        passed = self._passthrough is not None and inode in self._passthrough
-        # Commit synchronously, because passthrough readers cannot see staged writes. A resent write may already have
-        # been staged by the previous process. If both copies were committed at different times, the second could undo
-        # a change that another mount made after it had seen the first.
-        flags = request.flags | os.O_DIRECT if passed or request.resent else request.flags
+        # Commit a resent write synchronously, because the previous process may already have staged it. If both copies
+        # were committed at different times, the second could undo a change that another mount made after it had seen
+        # the first.
+        flags = request.flags | os.O_DIRECT if request.resent else request.flags
         if request.write_flags & abi.WRITE_CACHE:
             await self._files.write_back(request.fuse_request_id, inode, offset, data, flags)
         else:
@@ -392,8 +377,6 @@ class FilesystemOperations(Operations):
                 # The kernel has already copied the rejected data into its cached pages.
                 self._files.discard_pages(inode)
                 raise
-        if passed:
-            await self._refresh_passthrough(inode)
         if not request.write_flags & abi.WRITE_CACHE:
             await self._files.invalidate_after_write(inode, handle, offset + len(data))
         return len(data)
@@ -423,8 +406,6 @@ class FilesystemOperations(Operations):
             async with file.releasing:
                 await self._locks.on_release(inode, handle)
                 await self._files.release(inode, handle)
-                if self._passthrough is not None:
-                    self._passthrough.on_release(inode)
 
     async def fallocate(
         self, request: Request, inode: int, handle: int, offset: int, length: int, mode: abi.Fallocate
@@ -435,7 +416,6 @@ class FilesystemOperations(Operations):
         await privileges.before_write(self._files, inode, keeps_setid=not request.uid)
         command = Allocate(inode, offset, length, *how, self._files.now(), not mode & abi.Fallocate.PUNCH_HOLE)
         await self._files.flush_and_execute(request.fuse_request_id, command)
-        await self._refresh_passthrough(inode)
 
     async def _lseek(self, request: Request, ino: int, body: memoryview) -> bytes:
         _, offset, whence, _ = abi.LSEEK_IN.unpack_from(body)
@@ -462,13 +442,8 @@ class FilesystemOperations(Operations):
             await run_uninterrupted(self._locks.unlock(ino, lock))
         else:
             await (self._locks.acquire_blocking if wait else self._locks.acquire_nonblocking)(ino, handle, lock)
-            # Do not let a signal interrupt this, because EINTR would tell the application that it has no lock.
-            await run_uninterrupted(self._refresh_after_lock(ino))
+            self._files.kernel.invalidate_attributes(ino)
         return b""
-
-    async def _refresh_after_lock(self, ino: int) -> None:
-        self._files.kernel.invalidate_attributes(ino)
-        await self._refresh_passthrough(ino)
 
     async def _setlkw(self, request: Request, ino: int, body: memoryview) -> bytes:
         return await self._setlk(request, ino, body, wait=True)

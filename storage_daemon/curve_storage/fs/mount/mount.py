@@ -27,7 +27,6 @@ from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import KernelCache
-from curve_storage.fs.mount.passthrough import PassthroughManager, PassthroughPolicy
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.sessions import EndSession
 from curve_storage.fuse import abi
@@ -107,7 +106,7 @@ class FilesystemMount:
         }
 
     async def take_over(
-        self, directory: Path, caches: Path, device: int, limits: CacheLimits, policy: PassthroughPolicy,
+        self, directory: Path, caches: Path, limits: CacheLimits,
         *, write_behind: bool = True, read_leases: bool = True, mount_point: str | None = None,
     ) -> FilesystemOperations:  # fmt: skip
         """Fence earlier processes, resume from their state, and return the handler for FUSE requests.
@@ -117,14 +116,14 @@ class FilesystemMount:
         Args:
             directory: The mount's state directory.
             caches: The node's directory of retained caches.
-            device: The file descriptor of the FUSE connection.
             write_behind: Whether the mount acquires leases, under which it applies changes locally.
             read_leases: Whether the mount acquires read leases, under which it caches metadata.
             mount_point: Where this process sees the mount. See `moved_directories`.
         """
         owner = CacheOwner(retained.filesystem_identity(self._grant.filesystem), self._metadata.session)
         retained.claim(caches, owner.filesystem, directory / retained.CACHE_DIRECTORY)
-        cache = DiskCache(directory / retained.CACHE_DIRECTORY, limits, owner)
+        stores = self._objects.stores
+        cache = DiskCache(directory / retained.CACHE_DIRECTORY, limits, owner, lambda: stores.is_in_cluster)
         self._filesystem = filesystem = Filesystem(self._metadata, self._objects, directory, self._cluster.clock, cache)
         filesystem.start(self._grant.run_renewals())
         self._background = BackgroundTasks(filesystem)
@@ -138,12 +137,8 @@ class FilesystemMount:
         kernel_cache = KernelCache(filesystem, inherited=self._grant.generation > 1)
         self._remote.watch_invalidations = partial(kernel_cache.watch, self._remote)
         await self._recover_first_partition()
-        if self._read_only and policy == "unwritable":
-            policy = "always"
-        passthrough = PassthroughManager(filesystem, cache, directory / "passed", device, policy)
         filesystem.start(cache.run())
-        filesystem.start(passthrough.run())
-        return FilesystemOperations(filesystem, passthrough, kernel_cache, mount_point)
+        return FilesystemOperations(filesystem, kernel_cache, mount_point)
 
     async def _recover_first_partition(self) -> None:
         """Start to recover the partitions that earlier processes may have used, and wait until one of them is ready."""

@@ -161,7 +161,7 @@ class FileMount(SupervisedProcess):
         arguments = [
             f"--filesystem={state.filesystem}", f"--mount={state.id}", f"--path={state.path}",
             f"--folder={self._directory}", f"--generation={state.generation}", f"--caches={self._config.caches}",
-            f"--cache-size={cache.size}", f"--cache-free={cache.free}", f"--passthrough={cache.passthrough}",
+            f"--cache-size={cache.size}", f"--cache-free={cache.free}",
         ]  # fmt: skip
         if state.read_only:
             arguments.append("--read-only")

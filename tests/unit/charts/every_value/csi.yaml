@@ -66,7 +66,7 @@ volumehost:
   priorityClassName: volumehost-class
   podAnnotations: {example.com/volumehost-note: noted}
   updateStrategy: {type: OnDelete, rollingUpdate: {maxUnavailable: 42%}}
-  fileCache: {size: 37Gi, free: 0.25, keep: 77, passthrough: always}
+  fileCache: {size: 37Gi, free: 0.25, keep: 77}
   writeBehind: false
   expectedVolumes: 9
   config: {watchdog: 7}

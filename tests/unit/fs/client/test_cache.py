@@ -19,10 +19,10 @@ import pytest
 from curve_storage.errors import NoSpace, Unavailable
 from curve_storage.fs.client import admission, open_file
 from curve_storage.fs.client.cache import cached_file, disk_cache
-from curve_storage.fs.client.cache.cached_file import CachedFile, CacheOwner, ContentStamp
+from curve_storage.fs.client.cache.cached_file import CacheOwner
 from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
-from curve_storage.fs.client.cache.passthrough_refresh import BackingFileUpdater
 from curve_storage.fs.client.data import object_io
+from curve_storage.fs.protocol import warmup
 from curve_storage.fs.protocol.model import CHUNK_SIZE, OBJECT_SIZE, PIECE_SIZE, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes
 from curve_storage.fs.protocol.requests.base import RequestHeader
@@ -90,10 +90,9 @@ async def test_reads_and_fully_cached_file_match_latest_content_from_any_mount(w
             one.files.stop()
             one = world.mount(1, generation=number)
         inode = await one.files.query_inode(world.node, GetInode(world.node))
-        if (file := one.files.cache.pin(world.node, ContentStamp.of(inode))) is not None:
+        if model and (found := await one.files.cache.read(inode, 0, inode.size)) is not None:
             whole += 1
-            assert os.pread(file.descriptor, MiB, 0) == model
-            one.files.cache.unpin(world.node)
+            assert found == model
         offset, size = rng.choice(((0, MiB), (rng.randrange(6 * PIECE_SIZE), rng.randint(1, 2 * PIECE_SIZE))))
         assert await one.files.read(world.node, offset, size, os.O_DIRECT) == model[offset : offset + size]
     assert whole
@@ -205,15 +204,14 @@ def cached(directory: Path) -> list[int]:
     return sorted(int(name) for name in os.listdir(directory) if name.isdigit())
 
 
-async def test_cache_evicts_least_recently_used_files_except_pinned_ones(tmp_path: Path) -> None:
+async def test_cache_evicts_least_recently_used_files(tmp_path: Path) -> None:
     small = DiskCache(tmp_path / "cache", CacheLimits(450 * KiB, 0), CacheOwner())
     inodes = [await put(small, node) for node in (1, 2, 3, 4)]
-    assert small.pin(1, ContentStamp.of(inodes[0]))
     for node in (5, 6, 7, 8):
         assert await small.read(inodes[1], 0, 1) == b"x"
         await put(small, node)
     await put(small, 9, 300 * KiB)
-    assert cached(tmp_path / "cache") == [1, 2, 7, 8]
+    assert cached(tmp_path / "cache") == [2, 6, 7, 8]
     assert small.used == sum(512 * each.stat().st_blocks for each in (tmp_path / "cache").iterdir()) <= 450 * KiB
 
 
@@ -260,23 +258,20 @@ async def test_reopened_cache_is_trimmed_to_its_limits(tmp_path: Path, limits: C
     assert len(cached(tmp_path / "cache")) == left
 
 
-@pytest.mark.parametrize("seed", range(3))
-async def test_passthrough_file_is_updated_in_place_on_every_change(world: Any, seed: int) -> None:
-    rng, model = random.Random(seed), bytearray(DATA)
-    one, other = world.mount(1), world.mount(2)
-    await one.open()
-    await one.write(DATA, flags=os.O_DSYNC)
-    content = one.files.files[world.node].content
-    file: CachedFile = one.files.cache.pin(world.node, ContentStamp.of(content.inode))
-    mirror = BackingFileUpdater(one.files.cache, file)
-    with open(world.folder / "mount1" / "cache" / str(world.node), "rb", buffering=0) as kernel:
-        for _ in range(30):
-            for _ in range(rng.choice((1, 1, 3))):
-                await change(rng, world, rng.choice((one, other)), model)
-            await content.refresh()
-            await mirror.update(content)
-            assert os.pread(kernel.fileno(), MiB, 0) == model
-            assert await one.read() == model
+async def test_only_a_warm_up_adds_a_large_file_if_the_store_is_in_the_cluster(world: Any) -> None:
+    mount = world.mount(1)
+    cache = mount.files.cache
+    cache._is_store_in_cluster = lambda: True
+    await mount.open()
+    for number in range(6):
+        await mount.write(bytes([number]) * MiB, number * MiB, os.O_DSYNC)
+        assert (world.node in cache) == (number < 3)
+    assert await mount.read() == bytes(MiB)
+    assert not cache._pending_bytes and not cache.used
+    await mount.requests._warmer.serve(world.node, warmup.encode_request("fetch", 0))
+    await mount.write(b"new", 0, os.O_DSYNC)
+    fetched = gets_of(mount)
+    assert await mount.read() == b"new".ljust(MiB, b"\0") and not fetched
 
 
 async def test_sequential_reads_trigger_readahead_and_random_reads_do_not(world: Any) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import os
 import random
@@ -15,9 +14,7 @@ import pytest
 from curve_storage.fs.client.cache import cached_file, retained
 from curve_storage.fs.client.cache.cached_file import CachedFile, CacheOwner, ContentStamp
 from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
-from curve_storage.fs.client.cache.passthrough_refresh import BackingFileUpdater
 from curve_storage.fs.protocol.model import PIECE_SIZE, Inode
-from curve_storage.fs.protocol.requests.attributes import GetInode
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import KiB, MiB
 from curve_storage.volumehost.config import FileCacheConfig
@@ -38,15 +35,6 @@ def version(number: int, size: int) -> Inode:
     return Inode(7, 0, 0, 0, 1, 0, 0, 0, size, version=number, last_slice_seq=number, stored_bytes=size)
 
 
-async def passed_through(cache: DiskCache, inode: Inode) -> bytes | None:
-    """Return what passthrough would read once the cache has verified the file, or None on a miss."""
-    cache.pin(inode.ino, ContentStamp.of(inode))
-    await asyncio.gather(*cache._checks.values())
-    file = cache.pin(inode.ino, ContentStamp.of(inode))
-    cache.unpin(inode.ino)
-    return None if file is None else os.pread(file.descriptor, 10 * MiB, 0)
-
-
 async def test_next_mount_reads_and_updates_retained_cache(world: Any) -> None:
     world.cache_size = LIMITS.size
     await world.mount(1).write(DATA, flags=os.O_DSYNC)
@@ -57,8 +45,6 @@ async def test_next_mount_reads_and_updates_retained_cache(world: Any) -> None:
     for each in world.store.glob("*/*"):
         each.unlink()
     assert await third.read() == DATA[:5] + b"new" + DATA[8:]
-    inode = await third.files.query_inode(world.node, GetInode(world.node))
-    assert await passed_through(third.files.cache, inode) == DATA[:5] + b"new" + DATA[8:]
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -90,7 +76,7 @@ async def test_cache_with_torn_pages_after_power_loss_never_returns_wrong_data(
         number = rng.randrange(1, len(moments))
         for kind, name, cuts in (
             (0, "7", range(0, 5 * PIECE_SIZE, PIECE_SIZE)),
-            (1, "7.sums", (0, 64, 68, 72, 76, 80)),
+            (1, "7.sums", (0, 56, 60, 64, 68, 72)),
         ):
             found = [moments[number if rng.random() < 0.8 else rng.randrange(len(moments))][kind] for _ in cuts]
             parts = [each[a:b].ljust(b - a, b"\0") for each, (a, b) in zip(found, itertools.pairwise(cuts))]  # noqa: B905
@@ -102,7 +88,7 @@ async def test_cache_with_torn_pages_after_power_loss_never_returns_wrong_data(
         for start in range(0, len(content), PIECE_SIZE) if rng.random() < 0.5 else ():
             piece = await cache.read(inode, start, min(start + PIECE_SIZE, len(content)))
             assert piece is None or piece == content[start : start + PIECE_SIZE]
-        whole = await passed_through(cache, inode)
+        whole = await cache.read(inode, 0, inode.size)
         assert whole is None or whole == content
         hits += whole is not None
         cache.stop()
@@ -163,20 +149,6 @@ async def test_mount_does_not_update_cached_version_from_its_own_lost_journal(
     assert await cache.read(after, PIECE_SIZE, 2 * PIECE_SIZE) is None
 
 
-async def test_passthrough_file_with_mixed_versions_is_not_reused_by_next_mount(world: Any) -> None:
-    world.cache_size = LIMITS.size
-    reader, writer = world.mount(1), world.mount(2)
-    await reader.open()
-    await reader.write(DATA, flags=os.O_DSYNC)
-    content, cache = reader.files.files[world.node].content, reader.files.cache
-    mirror = BackingFileUpdater(cache, cache.pin(world.node, ContentStamp.of(content.inode)))
-    await writer.write(b"second", flags=os.O_DSYNC)
-    second = await content.refresh()
-    await writer.write(b"third!", flags=os.O_DSYNC)
-    await mirror._copy(content, ContentStamp.of(second))
-    assert await inherit(world, 1, 3).files.cache.read(second, 0, 6) is None
-
-
 def leave(tmp_path: Path, filesystem: str, mount: int, wall: int, files: int = 1) -> Path:
     retained.claim(tmp_path / "nothing", filesystem, cache := tmp_path / "cache")
     for node in range(files):
@@ -206,7 +178,7 @@ async def test_file_that_is_read_at_once_is_counted_and_reused_by_the_next_mount
     inode, cache = version(1, len(DATA)), DiskCache(tmp_path, LIMITS, CacheOwner("one", 1))
     await cache.fill_and_wait(inode, 0, DATA)
     assert cache.used == sum(512 * each.stat().st_blocks for each in tmp_path.iterdir())
-    assert await passed_through(DiskCache(tmp_path, LIMITS, CacheOwner("one", 2)), inode) == DATA
+    assert await DiskCache(tmp_path, LIMITS, CacheOwner("one", 2)).read(inode, 0, inode.size) == DATA
 
 
 def test_new_file_ignores_checksums_that_a_power_loss_has_left_without_data(tmp_path: Path) -> None:

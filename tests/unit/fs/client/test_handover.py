@@ -36,7 +36,7 @@ def process(directory: Path, *, descriptor: int = -1, standby: bool = False) -> 
         filesystem="shared", path="/mnt", facts="", control=directory / "control", folder=directory,
         descriptor=descriptor,
         standby=standby, takeover=standby, write_behind=True, read_leases=True,
-        cache_size=0, cache_free=0, passthrough="never",
+        cache_size=0, cache_free=0,
         caches=directory / "caches",
     )  # fmt: skip
     return FilesystemProcess(arguments)

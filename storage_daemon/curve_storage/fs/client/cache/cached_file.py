@@ -1,8 +1,8 @@
 """The on-disk format of one cached file, which may be complete or partial.
 
-`<ino>` is a sparse file with the data at its real offsets, so that the kernel can read it directly. `<ino>.sums` starts
-with a header of u64 values: the `ContentStamp`, the seal, the mount ID and the verified flag. The CRC32C of each
-zero-padded piece follows as a little-endian u32, where 0 means that the piece is absent.
+`<ino>` is a sparse file with the data at its real offsets. `<ino>.sums` starts with a header of u64 values: the
+`ContentStamp`, the seal and the mount ID. The CRC32C of each zero-padded piece follows as a little-endian u32, where 0
+means that the piece is absent.
 
 Data is written before its checksums, and checksums before the header. If the process is killed, the stamp is therefore
 that of an outdated version, which this mount never requests again.
@@ -30,7 +30,7 @@ from curve_storage.fuse.ops import Buffer
 from curve_storage.units import MiB
 
 CHECKSUM_SUFFIX: Final = ".sums"
-_HEADER: Final = struct.Struct("<8Q")
+_HEADER: Final = struct.Struct("<7Q")
 _PAGE: Final = 4096
 """The size in bytes of one page of the checksum file.
 
@@ -89,7 +89,6 @@ class CachedFile:
 
     Attributes:
         foreign: Whether an earlier mount left the file. It must not be used before `adopt` succeeds.
-        verified: Whether all data is known to match the checksums.
     """
 
     descriptor = _sums = -1
@@ -100,10 +99,9 @@ class CachedFile:
         # Truncate, because a power loss can leave stale checksums without a data file.
         self._sums = os.open(f"{path}{CHECKSUM_SUFFIX}", flags | (os.O_TRUNC if new else 0), 0o600)
         header = b"" if new else os.pread(self._sums, _HEADER.size, 0)
-        *stamp, self._seal, mount, checked = _HEADER.unpack(header.ljust(_HEADER.size, b"\0"))
+        *stamp, self._seal, mount = _HEADER.unpack(header.ljust(_HEADER.size, b"\0"))
         self.stamp = ContentStamp(*stamp)
         self.foreign = not new and mount != owner.mount
-        self.verified = new or (bool(checked) and not self.foreign)
         self._mount = owner.mount
         self._name = f"{owner.filesystem} {path.name}"
         self._digests: dict[int, int] | None = {} if new else None
@@ -120,11 +118,6 @@ class CachedFile:
     def used(self) -> int:
         """The bytes that the data and the checksums occupy on the disk."""
         return 512 * (os.fstat(self.descriptor).st_blocks + os.fstat(self._sums).st_blocks)
-
-    @property
-    def is_complete(self) -> bool:
-        size = self.stamp.size
-        return self.has(0, size) and os.fstat(self.descriptor).st_size == size
 
     def has(self, start: int, end: int) -> bool:
         """Return whether the cache has all data between the file offsets `start` and `end`."""
@@ -176,34 +169,21 @@ class CachedFile:
         self._changed.update(range(at // _PAGE, (at + len(sums) - 1) // _PAGE + 1))
         _write(self._sums, sums, _checksum_offset(offset))
 
-    def truncate(self, size: int) -> None:
-        """Shrink the cached file to `size` bytes.
-
-        The caller must rewrite the checksummed piece (PIECE_SIZE bytes) in which the file now ends.
-        """
-        if size < os.fstat(self.descriptor).st_size:
-            os.ftruncate(self.descriptor, size)
-            self._digests = None
-            os.ftruncate(self._sums, _checksum_offset(align_up(size)))
-
-    def set_stamp(self, stamp: ContentStamp, *, exactly: bool = True) -> None:
-        """Record in the header which version of the file's content the cached data belongs to.
-
-        With `exactly=False` some of the data may belong to a later version. The header then gets no seal (the digest of
-        the version and all checksums), so that no later mount trusts the file.
-        """
+    def set_stamp(self, stamp: ContentStamp) -> None:
+        """Record in the header which version of the file's content the cached data belongs to."""
         os.ftruncate(self.descriptor, stamp.size)
-        self._write_header(stamp, self._seal_of(stamp) if exactly else 0)
+        self._write_header(stamp)
 
     def seal(self) -> None:
         """Update the header's digest of the version and all checksums, after data of that version has been added.
 
         A later mount uses the cached file only if this digest matches.
         """
-        self._write_header(self.stamp, self._seal_of(self.stamp))
+        self._write_header(self.stamp)
 
-    def _write_header(self, stamp: ContentStamp, seal: int) -> None:
-        _write(self._sums, _HEADER.pack(*stamp, seal, self._mount, self.verified), 0)
+    def _write_header(self, stamp: ContentStamp) -> None:
+        seal = self._seal_of(stamp)
+        _write(self._sums, _HEADER.pack(*stamp, seal, self._mount), 0)
         self.stamp, self._seal = stamp, seal
 
     def _seal_of(self, stamp: ContentStamp) -> int:
@@ -229,18 +209,6 @@ class CachedFile:
             self.foreign = False
         return not self.foreign
 
-    def verify(self, start: int, end: int) -> None:
-        """Check the cached data between two file offsets against its checksums, and mark corrupt pieces as absent.
-
-        Call it for consecutive ranges. The call that reaches the end of the file sets `verified`.
-        """
-        for at in range(start, min(end, self.stamp.size), PIECE_SIZE):
-            if self.read(at, min(at + PIECE_SIZE, self.stamp.size)) is None:
-                self._write_checksums(at, bytes(4))
-        if end >= self.stamp.size:
-            self.verified = True
-            self._write_header(self.stamp, self._seal and self._seal_of(self.stamp))
-
     def advance(self, stamp: ContentStamp, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
         """Update the cached file to the next content version, `stamp`, by copying the changed ranges from `read`."""
         for start, end in ranges:
@@ -265,20 +233,6 @@ class CachedFile:
                 piece[offset - first : offset - first + len(data)] = data
                 return self.put(first, piece)
         return self._write_checksums(first, bytes(4))
-
-    def extents(self) -> list[tuple[int, int]]:
-        """Return the (start, end) ranges of the sparse file that are not holes."""
-        found: list[tuple[int, int]] = []
-        at = 0
-        while True:
-            try:
-                start = os.lseek(self.descriptor, at, os.SEEK_DATA)
-            except OSError as error:
-                if error.errno != errno.ENXIO:
-                    raise
-                return found
-            at = os.lseek(self.descriptor, start, os.SEEK_HOLE)
-            found.append((start, at))
 
 
 def _checksum_offset(offset: int) -> int:

@@ -4,6 +4,9 @@ The cache holds the last seen version of each file. Reads and writes add files t
 copy or the extraction of an archive. Their data is rarely read on the same node once it has left the page cache. Writes
 of up to INLINE_LIMIT bytes do not add a file either, because that would slow down the commits of a database.
 
+If all object stores are inside the cluster, only a warm-up adds a large file. Their disks are as fast as the node's, so
+writing the data to the cache would cost more than reading it again.
+
 The cache contains only committed data, so any failure can be treated as a cache miss. A single thread makes all
 changes, in the order in which they were submitted. A file that an earlier mount has left is adopted when exactly its
 version is requested, and dropped when another version is.
@@ -21,7 +24,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
@@ -41,12 +43,12 @@ _MAX_PENDING_BYTES: Final = 16 * MiB
 """The most bytes that may wait to be written to the cache. If the disk is slower, further data is not cached."""
 _BULK_WRITE_BYTES: Final = 16 * MiB
 """Commits of at least this many bytes do not add a file to the cache."""
+_LARGE_FILE_BYTES: Final = 4 * MiB
 _SMALL_READ_BYTES: Final = 256 * KiB
 """Up to this size, copying data from the page cache takes less time than switching to a thread."""
 _SCAN_BATCH_SIZE: Final = 500
 _TRIM_BATCH_SIZE: Final = 8
 """How many files are evicted at a time from a cache that exceeds its limits. A commit may have to wait for them."""
-_VERIFY_BATCH_BYTES: Final = 4 * MiB
 
 _log = logs.get("cache")
 
@@ -67,25 +69,33 @@ class CacheLimits:
 class DiskCache:
     """The disk cache of one mount, including the files that earlier processes and mounts left in its directory.
 
+    Args:
+        is_store_in_cluster: Returns whether all of the file system's data is on object servers.
+
     Attributes:
         used: The bytes that the cache occupies on the disk.
     """
 
-    def __init__(self, directory: Path, limits: CacheLimits, owner: CacheOwner) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        limits: CacheLimits,
+        owner: CacheOwner,
+        is_store_in_cluster: Callable[[], bool] = lambda: False,
+    ) -> None:
         directory.mkdir(mode=0o700, exist_ok=True)
         self.used = 0
         self.hits = self.misses = 0
         self._directory = directory
         self._limits = limits
         self._owner = owner
-        self._checks: dict[int, asyncio.Task[None]] = {}
+        self._is_store_in_cluster = is_store_in_cluster
         self._sizes: OrderedDict[int, int] = OrderedDict()
         """The bytes on disk for each inode number, least recently used first."""
         self._is_indexed = False
         """Whether `_sizes` includes all files that earlier processes have left."""
         self._open: WeakValueDictionary[int, CachedFile] = WeakValueDictionary()
         self._recent: deque[CachedFile] = deque(maxlen=_MAX_RECENT_FILES)
-        self._pinned: set[int] = set()
         self._lock = threading.RLock()
         self._worker = ThreadPoolExecutor(1, thread_name_prefix="cache")
         self._pending_bytes = 0
@@ -99,6 +109,10 @@ class DiskCache:
     def is_cacheable(self, inode: Inode) -> bool:
         """Return whether a file is worth caching. A file that fits inline arrives with its metadata anyway."""
         return inode.size > INLINE_LIMIT and self._limits.size > 0
+
+    def is_worth_adding(self, inode: Inode) -> bool:
+        """Return whether reads and writes should add a cacheable file to the cache."""
+        return inode.size < _LARGE_FILE_BYTES or not self._is_store_in_cluster()
 
     async def read(self, inode: Inode, start: int, end: int) -> bytes | None:
         """Return a range of exactly this version of the file, or None on a cache miss."""
@@ -135,7 +149,7 @@ class DiskCache:
 
         def put() -> bool:
             try:
-                return ino in self._pinned or self._put(ino, stamp, offset, data)
+                return self._put(ino, stamp, offset, data)
             except OSError:
                 self._drop(ino)
                 raise
@@ -181,7 +195,14 @@ class DiskCache:
         write or a small write only updates a file that is already cached.
         """
         adds_file = INLINE_LIMIT < sum(end - start for start, end in ranges) < _BULK_WRITE_BYTES
-        if self.is_cacheable(after) and (adds_file or self._has_file(after.ino)) and not self._stopped:
+        if self._stopped or not self.is_cacheable(after):
+            return
+        if not self.is_worth_adding(after):
+            adds_file = False
+            if before is not None and self.is_worth_adding(before) and self._has_file(after.ino):
+                # The file has just become large. If it stayed, all of its further writes would be cached.
+                await self._run_in_worker(lambda: self._attempt(after.ino, lambda: self._drop(after.ino)))
+        if adds_file or self._has_file(after.ino):
             await self._run_in_worker(
                 lambda: self._attempt(after.ino, lambda: self._advance(before, after, ranges, read))
             )
@@ -208,7 +229,7 @@ class DiskCache:
             self._submit_if_idle(after.ino, size, lambda: self._advance(before, after, ranges, read))
 
     async def clear(self) -> None:
-        """Evict all files that the kernel is not reading directly, to free the disk for uncommitted writes."""
+        """Evict all files, to free the disk for uncommitted writes."""
         await self._run_in_worker(lambda: self._evict(self.used, len(self._sizes), 0))
 
     async def run(self) -> None:
@@ -228,55 +249,6 @@ class DiskCache:
         """Stop all changes to the cache directory, so that the next data process can take it over."""
         self._stopped = True
         self._worker.shutdown(cancel_futures=True)
-
-    # ---- Files that the kernel reads directly (FUSE passthrough)
-
-    def pin(self, ino: int, stamp: ContentStamp | None) -> CachedFile | None:
-        """Protect a cached file from eviction so that the kernel can read it directly, and return it.
-
-        Returns None if the file is not usable. With a `stamp`, it must be complete and have that content version. A
-        pinned file is changed only by `modify_pinned`. A file that an earlier mount wrote must be verified first; this
-        call starts that in the background.
-        """
-        with self._lock, suppress(OSError):
-            file = self.find(ino)
-            if file is not None and (stamp is None or (file.stamp == stamp and file.is_complete)):
-                if file.verified:
-                    self._pinned.add(ino)
-                    return file
-                if stamp is not None and ino not in self._checks:
-                    self._checks[ino] = asyncio.ensure_future(self._check(ino, file, stamp))
-        return None
-
-    async def _check(self, ino: int, file: CachedFile, stamp: ContentStamp) -> None:
-        try:
-            with suppress(OSError):
-                at = 0
-                if await self._run_in_worker(partial(self._find_or_adopt, ino, stamp)) is file:
-                    while not file.verified:
-                        await self._run_in_worker(partial(file.verify, at, at := at + _VERIFY_BATCH_BYTES))
-        finally:
-            del self._checks[ino]
-
-    def unpin(self, ino: int) -> None:
-        with self._lock:
-            self._pinned.discard(ino)
-
-    async def modify_pinned(self, ino: int, file: CachedFile, size: int, work: Callable[[], T]) -> T:
-        """Run `work`, which grows a pinned file by at most `size` bytes, in the cache's thread.
-
-        The file may exceed the cache's size limit and use some of the space that is normally left free. Raises OSError.
-        """
-
-        def change() -> T:
-            if size and not self._make_space(size, ino) and not self.has_room(size):
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._directory))
-            try:
-                return work()
-            finally:
-                self._update_size(ino, file.used)
-
-        return await self._run_in_worker(change)
 
     def find(self, ino: int) -> CachedFile | None:
         """Return the cached file of an inode, or None, and mark it as recently used. Raises OSError."""
@@ -307,8 +279,7 @@ class DiskCache:
 
     def _attempt(self, ino: int, work: Callable[[], object]) -> None:
         try:
-            if ino not in self._pinned:
-                work()
+            work()
         except OSError as error:
             if self._last_error != (reason := error.strerror or ""):
                 self._last_error = reason
@@ -345,10 +316,10 @@ class DiskCache:
         present = file.count_cached(offset, offset + len(data)) if file is not None and data else 0
         if not self._make_space(len(data) - present, ino):
             return False
-        if (file := file or self._create_file(ino, stamp)) is not None:
-            file.put(offset, data)
-            file.seal()
-            self._update_size(ino, file.used)
+        file = file or self._create_file(ino, stamp)
+        file.put(offset, data)
+        file.seal()
+        self._update_size(ino, file.used)
         return True
 
     def _advance(self, before: Inode | None, after: Inode, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
@@ -368,17 +339,13 @@ class DiskCache:
         if file is None or file.stamp.version != stamp.version - 1:
             size = before.size if before is not None and before.version == stamp.version - 1 else stamp.size
             file = self._create_file(ino, ContentStamp(0, 0, 0, size))
-        if file is not None:
-            file.advance(stamp, ranges, read)
-            self._update_size(ino, file.used)
+        file.advance(stamp, ranges, read)
+        self._update_size(ino, file.used)
 
-    def _create_file(self, ino: int, stamp: ContentStamp) -> CachedFile | None:
-        """Replace an inode's cached file with an empty one. Return None if the old one is pinned.
-
-        The old file is not reused, because it may be mapped.
-        """
-        if self._may_be_on_disk(ino) and not self._drop(ino):
-            return None
+    def _create_file(self, ino: int, stamp: ContentStamp) -> CachedFile:
+        """Replace an inode's cached file with an empty one. The old file is not reused, because it may be in use."""
+        if self._may_be_on_disk(ino):
+            self._drop(ino)
         file = CachedFile(self._directory / str(ino), self._owner, new=True)
         file.set_stamp(stamp)
         with self._lock:
@@ -386,13 +353,11 @@ class DiskCache:
             self._recent.append(file)
         return file
 
-    def _drop(self, ino: int) -> bool:
-        """Delete a cached file. Return False and keep it if it is pinned because the kernel reads it directly."""
+    def _drop(self, ino: int) -> None:
+        """Delete a cached file."""
         path, held = self._directory / str(ino), -1
         try:
             with self._lock:
-                if ino in self._pinned:
-                    return False
                 self.used -= self._sizes.pop(ino, 0)
                 if (file := self._open.pop(ino, None)) is not None and file in self._recent:
                     self._recent.remove(file)
@@ -405,7 +370,6 @@ class DiskCache:
         finally:
             if held >= 0:
                 os.close(held)
-        return True
 
     def _update_size(self, ino: int, used: int) -> None:
         with self._lock:
@@ -447,12 +411,11 @@ class DiskCache:
         """Evict files other than `exclude` until `size` bytes and `files` files are freed. Return whether they are."""
         while size > 0 or files > 0:
             with self._lock:
-                oldest = next((ino for ino in self._sizes if ino != exclude and ino not in self._pinned), None)
+                oldest = next((ino for ino in self._sizes if ino != exclude), None)
             if oldest is None:
                 return False
-            had = self._sizes[oldest]
-            if self._drop(oldest):
-                size, files = size - had, files - 1
+            size, files = size - self._sizes[oldest], files - 1
+            self._drop(oldest)
         return True
 
     def _scan(self, entries: Iterator[os.DirEntry[str]]) -> bool:

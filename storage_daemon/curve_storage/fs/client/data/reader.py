@@ -191,22 +191,6 @@ class ContentReader:
                 chunk.add_page(reply)
             return chunk.extents
 
-    async def written_after(self, seq: int) -> list[tuple[int, int]]:
-        """Return the (start, end) byte ranges that were written after the slice with sequence number `seq`."""
-        found: list[tuple[int, int]] = []
-        chunk_index = 0
-        while True:
-            reply = await self._metadata.query(self.ino, NextChunk(self.ino, chunk_index), expected=(errno.ENXIO,))
-            if reply.errno:
-                return found
-            chunk_index, after, more = reply.chunk, seq, True
-            while more:
-                page = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, after))
-                self.update_inode(page.inode)
-                found += [(file_slice.offset, file_slice.end) for _, file_slice in page.slices]
-                after, more = page.slices[-1][0] if page.slices else after, page.has_more
-            chunk_index += 1
-
     async def next_data(self, offset: int) -> int:
         """Return the first offset at or after `offset` that is not in a hole, or MAX_INT64 if there is none."""
         while True:
