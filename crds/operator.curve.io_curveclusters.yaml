@@ -433,7 +433,7 @@ spec:
                 - s3
                 type: object
               encryption:
-                description: Keys for backups. Without it, they are not encrypted
+                description: Keys for encrypted volumes and for all backups. Without it, nothing is encrypted
                 properties:
                   secretName:
                     description: Existing Secret whose key keys.json holds the output of `curve key generate`. Keep
@@ -1038,6 +1038,9 @@ spec:
             - message: 'the cluster would store nothing: set storage for block volumes, metaserver for file systems,
                 or both'
               rule: has(self.storage) || has(self.metaserver)
+            - message: 'encryption needs tls.enabled: without TLS, whoever reaches the MDS could get the keys of
+                volumes'
+              rule: '!has(self.encryption) || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled'
             - message: storage cannot be added to or removed from an existing cluster. Revert the change; a cluster
                 without data can be deleted and recreated
               rule: has(self.storage) == has(oldSelf.storage)

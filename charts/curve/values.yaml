@@ -137,6 +137,8 @@ cluster:
     allowedTopologies: []
     parameters:
       csi.storage.k8s.io/fstype: ext4
+      # Encrypts the volumes. Name the Secret with the keyring in spec.encryption.secretName first.
+      # encrypted: "true"
 
   # Create curve-block-xfs, a StorageClass with XFS that is recommended for databases. It copies curve-block, except for
   # the mkfs and mount options. Without curve-block, it copies and is named after the first of storageClasses. It is not

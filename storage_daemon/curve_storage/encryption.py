@@ -1,6 +1,8 @@
-"""Encrypt and authenticate what Curve stores outside the cluster, without I/O. See docs/development/formats.md.
+"""The constructions that use the master keys, without I/O. See docs/development/formats.md.
 
-Without a keyring, data takes the same form and size, but stays readable, and its tags only detect accidental damage.
+`KeyWrapper` protects the data keys with which clients encrypt. `Sealer` encrypts and authenticates backups.
+
+Without a keyring, sealed data takes the same form and size, but stays readable, and its tags only detect damage.
 """
 
 from __future__ import annotations
@@ -11,10 +13,12 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
+import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
 from curve_storage.errors import Corruption, FailedPrecondition, NewerVersion
 from curve_storage.keyring import KEY_BYTES, MAX_NAME_LENGTH, Keyring
@@ -26,6 +30,7 @@ MAGIC: Final = b"CURVEENC"
 _HEADER: Final = struct.Struct(f"<8sI{MAX_NAME_LENGTH}s8s32s")
 _ZERO_NONCE: Final = bytes(12)
 _PLAIN_KEY: Final = bytes(KEY_BYTES)
+_ADD_KEY: Final = "Add that key to the keyring; on Kubernetes, that is the Secret in spec.encryption.secretName"
 
 
 class WrongKey(FailedPrecondition):
@@ -118,9 +123,71 @@ class Sealer:
         if self.keyring is None or name not in self.keyring.keys:
             raise WrongKey(
                 f"it is encrypted with the key {name!r}, which is not in the keyring",
-                todo="Add that key to the keyring; on Kubernetes, that is the Secret in spec.encryption.secretName",
+                todo=_ADD_KEY,
             )
         return self.keyring.keys[name]
+
+
+class WrappedKey(msgspec.Struct, frozen=True):
+    """A data key that is encrypted with a master key. It is not secret.
+
+    Attributes:
+        master: The name that the master key had. `fingerprint` identifies that key.
+        previous: The name of the master key before the last rotation, until all copies of this record are replaced.
+    """
+
+    master: str
+    fingerprint: bytes
+    ciphertext: bytes
+    previous: str = ""
+
+
+class KeyWrapper:
+    """Wraps and unwraps data keys with AES key wrap (RFC 3394).
+
+    A master key is found by its fingerprint, so two keyrings that use the same names can be merged under new names.
+    """
+
+    def __init__(self, keyring: Keyring | None) -> None:
+        keys = keyring.keys if keyring else {}
+        self.active = keyring.active if keyring else ""
+        self._fingerprints = {name: _fingerprint(key) for name, key in keys.items()}
+        # If a key has several names, the active one comes last and prevails.
+        self._names = {self._fingerprints[name]: name for name in sorted(keys, key=self.active.__eq__)}
+        self._wrapping_keys = {name: _derive(key, b"", b"curve key wrap") for name, key in keys.items()}
+
+    @property
+    def names(self) -> list[str]:
+        return sorted(self._fingerprints)
+
+    def find_master(self, wrapped: WrappedKey) -> str:
+        """Return the name under which the keyring has the master key of `wrapped`, or "" if it lacks that key."""
+        return self._names.get(wrapped.fingerprint, "")
+
+    def wrap(self, data_key: bytes) -> WrappedKey:
+        """Encrypt a data key with the active master key, which must exist."""
+        ciphertext = aes_key_wrap(self._wrapping_keys[self.active], data_key)
+        return WrappedKey(self.active, self._fingerprints[self.active], ciphertext)
+
+    def unwrap(self, wrapped: WrappedKey, where: str) -> bytes:
+        """Return the data key of the object `where`. Raise WrongKey, which names the master key, if that is missing."""
+        if not (name := self.find_master(wrapped)):
+            is_replaced = wrapped.master in self._fingerprints
+            raise WrongKey(
+                f"cannot decrypt it: it needs the key {wrapped.master!r}, "
+                + ("but the keyring has a different key of that name" if is_replaced else "which is not in the keyring")
+                + ". Its data is intact",
+                where=where,
+                todo=_ADD_KEY,
+            )
+        try:
+            return aes_key_unwrap(self._wrapping_keys[name], wrapped.ciphertext)
+        except InvalidUnwrap:
+            raise Corruption(
+                f"its data key fails authentication with the key {name!r}",
+                where=where,
+                todo="Check who can write to etcd, and restore the metadata: curve metadata restore",
+            ) from None
 
 
 def _derive(master: bytes, salt: bytes, use: bytes) -> bytes:

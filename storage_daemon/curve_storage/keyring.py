@@ -1,4 +1,4 @@
-"""The keyring, which holds the master keys that encrypt backups. `curve_storage.encryption` uses them.
+"""The keyring, which holds the master keys of all encryption at rest. `curve_storage.encryption` uses them.
 
 It is unrelated to `wire.token.Keyring`, whose keys sign access tokens.
 """
@@ -65,7 +65,7 @@ def parse(data: bytes, where: str) -> Keyring:
     raise ConfigError(
         f"cannot use the keyring: {cause}",
         where=where,
-        todo="Replace it with your copy. Only if no backup needs its keys, create a new one with `curve key generate`",
+        todo="Replace it with your copy. Only if no data needs its keys, create a new one with `curve key generate`",
     )
 
 

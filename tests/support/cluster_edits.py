@@ -171,7 +171,7 @@ EDITS = (
     Edit("etcd.replaceAfter", 20, why="no member is removed unless the others have a majority"),
     Edit("etcd.endpoints", ["a:2379"], "cannot move between its own etcd"),
     Edit("etcd.endpoints", [], why="the same as none"),
-    Edit("encryption", {"secretName": "keys", "allowPlainBackups": True}, why=BACKUP),
+    Edit("encryption", {"secretName": "keys", "allowPlainBackups": True}, why=f"the MDS and {BACKUP}"),
     Edit("backup", {"metadata": {"intervalSeconds": 600, "keep": 3}, "s3": TO_S3}, why=BACKUP),
     Edit("etcd.volumeClaim.size", "8Gi", "etcd.volumeClaim cannot change"),
     Edit("etcd.volumeClaim.storageClassName", "fast", "etcd.volumeClaim cannot change"),

@@ -261,6 +261,14 @@ groups:
       summary: The certificate of {{ or $labels.role $labels.node }} expires in {{ $value | humanizeDuration
         }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvecertificateexpiring
+  - alert: CurveKeyMissing
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"key_missing|keyring_unreadable"})
+    for: 5m
+    labels:
+      severity: critical
+    annotations:
+      summary: A key for encrypted volumes is missing.
+      runbook_url: docs/troubleshooting/runbooks.md#curvekeymissing
   - alert: CurveClockSkew
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason="clock_wrong"})
     for: 10m

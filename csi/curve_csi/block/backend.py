@@ -33,13 +33,13 @@ class Capacity:
 
 
 def check_compatible(found: mds.Volume, wanted: mds.CreateVolumeRequest, limit: int) -> None:
-    """Raise AlreadyExists if a volume has another size, poolset or source than requested. A limit of 0 means none."""
+    """Raise AlreadyExists if a volume differs in size, poolset, encryption or source. A limit of 0 means none."""
     source = found.labels.get(SOURCE_LABEL)
-    fits = found.size >= wanted.size and (not limit or found.size <= limit)
+    fits = found.size >= wanted.size and (not limit or found.size <= limit) and found.encrypted == wanted.encrypted
     if not fits or wanted.poolset not in ("", found.poolset) or source != wanted.labels.get(SOURCE_LABEL):
         raise AlreadyExists(
-            f"a volume of this name exists with {format_size(found.size)} in poolset {found.poolset}, and was "
-            f"created {f'from {source}' if source else 'empty'}",
+            f"{'an encrypted' if found.encrypted else 'a'} volume of this name exists with {format_size(found.size)} "
+            f"in poolset {found.poolset}, and was created {f'from {source}' if source else 'empty'}",
             where=wanted.labels[NAME_LABEL],
             todo="Choose another name, or delete that volume first",
         )
@@ -99,6 +99,7 @@ class BlockBackend:
         owner: str,
         labels: dict[str, str],
         throttle: mds.Throttle | None = None,
+        encrypted: bool = False,
     ) -> mds.CreateVolumeRequest:
         """Describe the volume for the name in a CreateVolume request."""
         return mds.CreateVolumeRequest(
@@ -109,6 +110,7 @@ class BlockBackend:
             labels={NAME_LABEL: name, CREATOR_LABEL: self.driver, **labels},
             throttle=throttle,
             create_parents=True,
+            encrypted=encrypted,
         )
 
     async def create(self, wanted: mds.CreateVolumeRequest, limit: int = 0) -> mds.Volume:

@@ -78,6 +78,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             owner=class_parameters.owner,
             labels=labels,
             throttle=throttle,
+            encrypted=class_parameters.encrypted,
         )
         with self._locks.hold(f"name {request.name}", "CreateVolume"):
             if request.HasField("volume_content_source"):

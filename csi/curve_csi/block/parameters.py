@@ -23,6 +23,7 @@ _IMMUTABLE = (
     "onDelete",
     "accessibility",
     "clusterID",
+    "encrypted",
     WRITE_OWNERSHIP,
     snapshot_space.PARAMETER,
 )
@@ -59,6 +60,7 @@ class Parameters:
     on_delete: str = "trash"
     accessibility: str = "anywhere"
     write_ownership: str = ""
+    encrypted: bool = False
     limits: IoLimits = field(default_factory=IoLimits)
     labels: dict[str, str] = field(default_factory=dict)
 
@@ -120,6 +122,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         ("fsType", filesystem, ("", *FILESYSTEMS)),
         ("onDelete", own.get("onDelete", "trash"), ("trash", "purge")),
         ("accessibility", own.get("accessibility", "anywhere"), ("anywhere", "zone")),
+        ("encrypted", own.get("encrypted", "false"), ("true", "false")),
     ):
         if value not in allowed:
             raise InvalidArgument(
@@ -135,6 +138,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         on_delete=own.get("onDelete", "trash"),
         accessibility=own.get("accessibility", "anywhere"),
         write_ownership=write_ownership_of(own),
+        encrypted=own.get("encrypted") == "true",
         limits=io_limits.parse(own, "StorageClass parameters"),
         labels=snapshot_space.select_label(own),
     )

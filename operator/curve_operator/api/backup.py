@@ -1,4 +1,4 @@
-"""The models of `spec.backup`, the target of all backups, and of `spec.encryption`, their keys."""
+"""The models of `spec.backup`, the target of all backups, and of `spec.encryption`, the keys of backups and volumes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Backup(ApiModel):
 
 
 class Encryption(ApiModel):
-    """The keyring that encrypts and authenticates all backups."""
+    """The keyring for encrypted volumes, which also encrypts and authenticates all backups."""
 
     secret_name: str = Field(
         min_length=1,

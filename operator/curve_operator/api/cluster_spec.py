@@ -490,6 +490,10 @@ class ClusterSpec(ApiModel):
                 "the cluster would store nothing: set storage for block volumes, metaserver for file systems, or both",
             ),
             rule(
+                "!has(self.encryption) || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled",
+                "encryption needs tls.enabled: without TLS, whoever reaches the MDS could get the keys of volumes",
+            ),
+            rule(
                 "has(self.storage) == has(oldSelf.storage)",
                 "storage cannot be added to or removed from an existing cluster. Revert the change; a cluster without "
                 "data can be deleted and recreated",
@@ -535,7 +539,7 @@ class ClusterSpec(ApiModel):
         description="Target for the backups of volumes and shared files. The metadata is backed up to it automatically",
     )
     encryption: Encryption | None = Field(
-        default=None, description="Keys for backups. Without it, they are not encrypted"
+        default=None, description="Keys for encrypted volumes and for all backups. Without it, nothing is encrypted"
     )
     snap_shot_clone: SnapShotClone | None = Field(
         default=None, description="The service that makes backups and copies volumes. It always runs"

@@ -9,7 +9,7 @@ from curve_operator import names
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
 from curve_operator.model.actions import ConditionUpdate, Plan
-from curve_operator.model.daemon_config import ETCD_TLS, KEYRING, TLS, dump, merge
+from curve_operator.model.daemon_config import ENCRYPTION_KEYS, ETCD_TLS, KEYRING, TLS, dump, merge
 from curve_operator.model.observed import component_of
 from curve_operator.model.placement import ClusterLayout, SpreadProgress
 from curve_operator.model.settings import ClusterSettings, MdsSettings, options_of
@@ -27,14 +27,17 @@ REQUESTS = {"requests": {"cpu": "100m", "memory": "96Mi"}}
 
 
 def parse_spec(reader: SpecReader) -> MdsSettings:
-    """Parse and validate `spec.mds`."""
-    mds = reader.spec.mds
+    """Parse and validate `spec.mds` and `spec.encryption`."""
+    mds, encryption = reader.spec.mds, reader.spec.encryption
     if mds.http_port == mds.port:
         reader.problems.append(f"mds.port and mds.httpPort are both {mds.port}: give two ports")
+    if encryption and not reader.spec.tls.enabled:
+        reader.problems.append("encryption needs tls.enabled, because the MDS sends keys to nodes: remove encryption")
     return MdsSettings(
         count=mds.count,
         port=mds.port,
         http_port=mds.http_port,
+        keys_secret=encryption.secret_name if encryption else "",
         pods=options_of(mds, reader.common, reader.config("mds", mds.config)),
     )
 
@@ -126,7 +129,9 @@ def workload(settings: ClusterSettings, nodes: tuple[str, ...], origin: str = ""
         resources=options.pods.resources or REQUESTS,
         ports={"rpc": options.port, "http": options.http_port},
         sources=manifests.projected_sources(settings, f"{settings.name}-mds", "mds.yaml", "mds"),
-        secrets={"etcd-tls": etcd_secret(settings)},
+        secrets={"etcd-tls": etcd_secret(settings), "keys": options.keys_secret},
+        # Without its keyring, the MDS still serves everything that is not encrypted.
+        optional_secrets=("keys",),
     )
 
 
@@ -156,6 +161,8 @@ def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
         "keyring": KEYRING,
         "log_level": settings.log_level,
     }
+    if settings.mds.keys_secret:
+        config["encryption_keys"] = ENCRYPTION_KEYS
     if settings.tls:
         config |= {"tls": TLS, "require_role": True}
     return dump(merge(config, settings.mds.pods.config))

@@ -13,7 +13,7 @@ from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components import mds
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
 from curve_operator.model.actions import ConditionUpdate, Delete, Plan
-from curve_operator.model.daemon_config import TLS, dump, merge
+from curve_operator.model.daemon_config import ENCRYPTION_KEYS, TLS, dump, merge
 from curve_operator.model.observed import component_of, is_restarting
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, SnapshotCloneSettings, options_of
@@ -21,7 +21,6 @@ from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_rollout, template_hash
-from curve_storage import keyring
 from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 NAME = "snapshotclone"
@@ -176,6 +175,7 @@ def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
             "keys": desired.keys_secret,
             "users": desired.users_secret,
         },
+        optional_secrets=(),
     )
 
 
@@ -196,7 +196,7 @@ def _configuration(settings: ClusterSettings, desired: SnapshotCloneSettings, en
         if desired.credentials_secret:
             config["store"]["credentials"] = "/etc/curve-s3"
     if desired.keys_secret:
-        config["encryption_keys"] = f"/etc/curve-keys/{keyring.SECRET_KEY}"
+        config["encryption_keys"] = ENCRYPTION_KEYS
         config["allow_plain_backups"] = desired.allow_plain_backups
     if desired.users_secret:
         config["rest"] = {"listen": f"0.0.0.0:{desired.rest_port}", "users": "/etc/curve-users"}

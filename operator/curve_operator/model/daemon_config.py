@@ -8,6 +8,7 @@ from typing import Any
 import yaml
 
 from curve_operator.model.settings import ClusterSettings
+from curve_storage import keyring
 
 DATA_PATH = "/data"
 _DUMPER: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
@@ -19,6 +20,7 @@ ETCD_TLS = {
     "cert": "/etc/curve-etcd-tls/tls.crt",
     "key": "/etc/curve-etcd-tls/tls.key",
 }
+ENCRYPTION_KEYS = f"/etc/curve-keys/{keyring.SECRET_KEY}"
 KEYRING = "/etc/curve/keyring/keyring.json"
 
 

@@ -83,6 +83,7 @@ class MdsSettings:
     count: int
     port: int
     http_port: int
+    keys_secret: str
     pods: PodOptions
 
 

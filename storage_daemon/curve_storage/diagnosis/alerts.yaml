@@ -415,6 +415,18 @@ CurveCertificateExpiring:
   impact: After it expires, new connections that depend on it fail.
   diagnosis: Check that the operator runs, and read its log and that of the node plugin.
 
+CurveKeyMissing:
+  expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"key_missing|keyring_unreadable"})
+  for: 5m
+  severity: critical
+  summary: A key for encrypted volumes is missing.
+  meaning: The MDS cannot read its keyring, or the keyring lacks a key that volumes need.
+  impact: >-
+    Those volumes cannot be mounted, copied or backed up. Mounted ones continue until their data process restarts, and
+    then wait for the key. No data is lost as long as you have a copy of the key.
+  diagnosis: >-
+    `curve status` names the key and the volumes.
+
 CurveClockSkew:
   expr: max by (curve_cluster) (curve_cluster_health_reason{reason="clock_wrong"})
   for: 10m

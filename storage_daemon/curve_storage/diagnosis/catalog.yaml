@@ -162,6 +162,14 @@ snapshots_block_writes:
   thresholds: {percent: 90}
   remedy: Delete snapshots of the claim and clones that were made from them, or [add disks](../how-to/add-nodes.md).
   runbook: CurvePoolFull
+key_missing:
+  severity: critical
+  effect: may_block
+  link: volume
+  summary: The keyring lacks the key of an encrypted volume, so the volume cannot be mounted.
+  detail: Its data is intact, and pods that have it mounted continue.
+  remedy: Add the key to the keyring again. `curve key list` shows which one is missing.
+  runbook: CurveKeyMissing
 quota_exceeded:
   effect: stuck
   own: true
@@ -351,6 +359,11 @@ drain_stuck:
     Add a disk in its zone, cancel the drain with `curve chunkserver activate`, or
     [replace the disk](../how-to/replace-a-disk.md) without draining it.
   runbook: CurveRebuildStuck
+keyring_unreadable:
+  summary: The MDS cannot read its keyring.
+  detail: No encrypted volume can be created, and none can be mounted after the next restart of the MDS.
+  remedy: Put the keyring back from your copy.
+  runbook: CurveKeyMissing
 clock_wrong:
   summary: The clock of a node is wrong.
   detail: It differs from most others by more than {skew_seconds:g} seconds. I/O is not affected.

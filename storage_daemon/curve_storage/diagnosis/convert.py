@@ -110,6 +110,7 @@ def volume(item: pb.Volume, placement: pb.PlacementReply) -> model.Volume:
         store=item.labels.get(VOLUME_LABEL, ""),
         restored_percent=item.restore.percent if item.restore.task else None,
         restore_problem=item.restore.problem,
+        encrypted=item.encrypted,
         created=item.created_ms / 1000,
         deleted=item.deleted_ms / 1000,
     )

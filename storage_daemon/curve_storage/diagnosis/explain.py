@@ -118,6 +118,8 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
             return
     yield link("metadata service", "a leader answers", "status")
     size = f", {format_size(volume.size)}" if volume.size else ""
+    if volume.encrypted:
+        size += ", encrypted"
     if volume.restored_percent is not None:
         size += f", {volume.restored_percent}% restored from its backup"
     listing = "volumes" if volume.kind == BLOCK else "filesystems"

@@ -138,6 +138,7 @@ class Volume(Struct, kw_only=True):
     nodes: list[str] = []
     pods: list[str] = []
     shared: bool = False
+    encrypted: bool = False
     iops_limit: int = 0
     bandwidth_limit: int = 0
     replicas: int = 0

@@ -19,6 +19,8 @@ Subpackages:
 - `restore`: restoring the metadata from a backup.
 - `api`: the gRPC services.
 
+`master_keys` has the keyring, and `key_rotation` moves the data keys of encrypted volumes to its active key.
+
 Invariants:
 
 - A change is durable in etcd before it is visible in memory or to a client.

@@ -84,6 +84,9 @@ class MdsConfig(ConfigModel):
         "denied",
     )
     keyring: Path = Field(description="JSON file with the keys that sign access tokens, shared with the chunkservers")
+    encryption_keys: Path | None = Field(
+        default=None, description="File with the keyring that encrypted volumes need, which may change at any time"
+    )
     election_ttl: float = Field(default=3.0, ge=1)
     heartbeat: HeartbeatConfig = HeartbeatConfig()
     serve_older_metadata: bool = Field(

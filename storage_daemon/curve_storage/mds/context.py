@@ -13,8 +13,9 @@ from typing import Protocol
 from curve_storage.clock import Clock
 from curve_storage.errors import FailedPrecondition, Unavailable
 from curve_storage.mds.config import MdsConfig
+from curve_storage.mds.master_keys import MasterKeys
 from curve_storage.mds.state.locks import KeyedLocks
-from curve_storage.mds.state.records import BLOCK, PoolRecord
+from curve_storage.mds.state.records import BLOCK, EntryRecord, PoolRecord
 from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
 from curve_storage.mds.view import capacity, trash
 from curve_storage.mds.view.builder import RETIRED
@@ -64,6 +65,7 @@ class MdsContext:
     signer: Signer
     rng: random.Random
     fencer: Fencer | None = None
+    master_keys: MasterKeys = field(default_factory=MasterKeys)
     # One lock per volume or directory ID. It is held for every change of that entry, and is taken before `directories`.
     locks: KeyedLocks = field(default_factory=KeyedLocks)
     # One lock per directory ID. It protects the directory's list of children and is held only briefly.
@@ -117,6 +119,12 @@ class MdsContext:
 
     def now_ms(self) -> int:
         return int(self.clock.wall() * 1000)
+
+    def data_key_of(self, entry: EntryRecord) -> bytes:
+        """Return the secret key of a volume's data, or nothing if it is not encrypted. May raise WrongKey."""
+        if entry.data_key is None:
+            return b""
+        return self.master_keys.wrapper.unwrap(entry.data_key, entry.original_path or self.tables.path(entry))
 
     def is_time_trusted(self) -> bool:
         """Return whether the cluster's wall time can be trusted, because it was compared with the chunkservers' clocks.

@@ -27,6 +27,7 @@ from curve_storage.mds.api.snapshot_service import SnapshotsService
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.copyset_transport import WireTransport
 from curve_storage.mds.leader_term import LeaderTerm
+from curve_storage.mds.master_keys import MasterKeys
 from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.state.etcd_store import EtcdStore
 from curve_storage.mds.state.standby import StandbyTables
@@ -40,6 +41,7 @@ from curve_storage.rpc.overload import OverloadDetector
 from curve_storage.rpc.relay import RelayService
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.system.collector_pauses import unfreeze_tables
+from curve_storage.system.syscalls import disable_core_dumps
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import split_address
@@ -73,6 +75,7 @@ class MdsDaemon:
         self._config = config
         clock = self._clock = ClusterClock(clock)
         self._keyring = Keyring.load(config.keyring, clock)
+        self._master_keys = MasterKeys()
         self._etcd = EtcdClient(config.etcd)
         self._election = EtcdElection(
             self._etcd, ELECTION_KEY, config.name, config.advertise, config.election_ttl, clock, level=LEVEL
@@ -150,6 +153,11 @@ class MdsDaemon:
     async def run(self) -> None:
         """Serve until `stop` is called. Raise Unavailable if a port cannot be bound."""
         config = self._config
+        if config.encryption_keys is not None:
+            disable_core_dumps()
+            await self._master_keys.reload(config.encryption_keys)
+            if config.tls is None:
+                log.warning("without TLS, anybody who can reach the MDS can get the keys of encrypted volumes")
         endpoint = HttpEndpoint(
             *split_address(config.http), metrics.registry(), lambda: None, self.ready, self._metrics
         )
@@ -176,6 +184,8 @@ class MdsDaemon:
             http=config.http,
         )
         tasks = [asyncio.create_task(work) for work in (self._lead(), self._watch_candidates())]
+        if config.encryption_keys is not None:
+            tasks.append(asyncio.create_task(self._master_keys.follow(config.encryption_keys)))
         stopping = asyncio.create_task(self._stopping.wait())
         try:
             await asyncio.wait([*tasks, stopping], return_when=asyncio.FIRST_COMPLETED)
@@ -254,6 +264,7 @@ class MdsDaemon:
             members=lambda: {each.name: each.level for each in self._candidates},
             wait_for_leadership=self._election.wait_while_in_doubt,
             tables=tables,
+            master_keys=self._master_keys,
         )
         self._election.on_resumed = term.resume
         try:

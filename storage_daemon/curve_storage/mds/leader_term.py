@@ -12,12 +12,13 @@ from typing import Any, TypeVar
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import CurveError, FailedPrecondition, Internal, NotLeader
-from curve_storage.mds import feature_level
+from curve_storage.mds import feature_level, key_rotation
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.context import MdsContext, Signer
 from curve_storage.mds.copyset_rpc import CopysetCaller, CopysetLocation, Transport
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.filesystems.registry import FilesystemRegistry
+from curve_storage.mds.master_keys import MasterKeys
 from curve_storage.mds.restore import load_backup
 from curve_storage.mds.restore.procedure import RestoreProcedure
 from curve_storage.mds.scheduler_loop import SchedulerLoop
@@ -81,6 +82,7 @@ class LeaderTerm:
         members: Callable[[], Mapping[str, int]] = dict,
         wait_for_leadership: Callable[[], Awaitable[None]] | None = None,
         tables: Tables | None = None,
+        master_keys: MasterKeys | None = None,
     ) -> None:
         self._wait_for_leadership = wait_for_leadership
         self.ended = asyncio.Event()
@@ -89,6 +91,8 @@ class LeaderTerm:
         self._tasks = TaskSet()
         state = ClusterState(store, self._abandoned, tables)
         self.context = MdsContext(config, clock, state, signer, rng or random.SystemRandom())
+        if master_keys is not None:
+            self.context.master_keys = master_keys
         if on_event is not None:
             self.context.on_event = on_event
         self.context.fencer = caller = CopysetCaller(transport, self._locate, clock)
@@ -102,6 +106,7 @@ class LeaderTerm:
         self.broken_volumes = BrokenVolumes(self.context)
         self.allocations = ChunkAllocations(caller)
         self.facts = facts.FactRecorder(self.context, caller)
+        self.key_rotation = key_rotation.KeyRotation(self.context, self.facts)
         cuts = Cuts(self.context, caller, self.facts)
         self.segments = Segments(
             self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts, self.facts
@@ -173,6 +178,8 @@ class LeaderTerm:
             self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.garbage_collector.run_once))
             self._spawn(self._loop("snapshots", cleaner.INTERVAL_SECONDS, self.snapshot_cleaner.run_once))
             self._spawn(self._loop("facts", facts.INTERVAL_SECONDS, self.facts.run_once))
+            if self.context.config.encryption_keys is not None:
+                self._spawn(self._loop("keys", key_rotation.INTERVAL_SECONDS, self.key_rotation.run_once))
             self._spawn(self._loop("usage", usage.INTERVAL_SECONDS, self.meter.run_once))
             self._spawn(self._loop("full disks", FULL_DISK_INTERVAL, self.garbage_collector.relieve_full_disks))
             self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.garbage_collector.limit_trashed_segments))

@@ -11,6 +11,7 @@ from curve_storage.mds import copyset_survey, health
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_survey import CopysetSurvey
 from curve_storage.mds.leader_term import LeaderTerm
+from curve_storage.mds.master_keys import encrypted_volumes
 from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.state.records import BLOCK, META
 from curve_storage.mds.state.tables import CopysetKey
@@ -93,6 +94,10 @@ _VOLUME_IOPS = scraped.gauge("curve_volume_iops_limit", "Limit on requests per s
 _VOLUME_BANDWIDTH = scraped.gauge(
     "curve_volume_bandwidth_limit_bytes", "Limit on bytes per second, if it is set", _VOLUME
 )
+_KEY_VOLUMES = scraped.gauge(
+    "curve_mds_encrypted_volumes", "Encrypted volumes that need each master key, including deleted ones", ("key",)
+)
+_VOLUME_ENCRYPTED = scraped.gauge("curve_volume_encrypted", "1 for each volume that is encrypted", _VOLUME)
 
 _SNAPSHOTS = scraped.gauge("curve_mds_snapshots", "Snapshots of volumes, ready or hidden", ("state",))
 _SNAPSHOT_BYTES = scraped.gauge("curve_mds_snapshot_bytes", "Bytes per replica that only snapshots hold", ("poolset",))
@@ -237,11 +242,16 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
     yield _VOLUMES.sample(len(volumes))
     yield _UNRECORDED.sample(len(tables.changed_facts))
     yield _SHARED.sample(sum(1 for entry in volumes if entry.shared))
+    needed = Counter(name for _, key in encrypted_volumes(tables) for name in context.master_keys.needed_by(key))
+    for name in sorted({*needed, *context.master_keys.wrapper.names}):
+        yield _KEY_VOLUMES.sample(needed[name], name)
     for listed in volumes:
         if (entry := tables.entries.get(listed.id)) is None:
             continue
         labels = entry.id, tables.path(entry), *claims.claim_of(entry.labels)
         yield _VOLUME_SIZE.sample(entry.size, *labels)
+        if entry.data_key is not None:
+            yield _VOLUME_ENCRYPTED.sample(1, *labels)
         if (usage := context.ledger.usage(entry.id)) is not None:
             yield _VOLUME_ALLOCATED.sample(usage.allocated, *labels)
             if entry.sn:

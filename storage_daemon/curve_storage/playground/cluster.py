@@ -76,7 +76,7 @@ class PlaygroundOptions:
         metaservers: The number of metaservers that `files` adds, and of their copysets.
         snapshotclone: Add the snapshotclone service. The commands always set it. Tests may run their own instances.
         backup_store: Run that service with this directory or s3:// location for backups. `down` never deletes it.
-        encryption_keys: The file with the keyring that encrypts the backups.
+        encryption_keys: The file with the keyring for encrypted volumes and backups.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.
@@ -283,6 +283,7 @@ class Playground:
         if options.encryption_keys is not None:
             keyring.load(options.encryption_keys)
             keys = str(options.encryption_keys.absolute())
+        changes_keys = keys != known.encryption_keys
         if (store, keys) != (known.backup_store, known.encryption_keys):
             known.backup_store, known.encryption_keys = store, keys
             if service := known.identity("snapshotclone"):
@@ -301,8 +302,8 @@ class Playground:
         choose_ports(known, replace_taken=not running)
         state.save(self.directory, known)
         layout.write()
-        # Stop the MDSs, so that they are restarted with the new `file_store` setting.
-        if adds_files:
+        # Stop the MDSs, so that they are restarted with the new `file_store` or `encryption_keys` setting.
+        if adds_files or changes_keys:
             terminate([found for name in running if kind_of(name) == "mds" and (found := known.identity(name))])
         return layout
 

@@ -274,6 +274,7 @@ class PlaygroundLayout:
             "etcd": {"endpoints": [self.address("etcd.client")]},
             "keyring": str(self.keyring),
             **self.tls_section,
+            **({"encryption_keys": self.state.encryption_keys} if self.state.encryption_keys else {}),
             **({"file_store": str(self.objects)} if self.state.metaservers else {}),
         }
 

@@ -146,6 +146,7 @@ class Backup(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     MAX_FILES_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    SOURCE_ENCRYPTED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """A UUID, which is valid in every cluster that uses the same store."""
     name: _builtins.str
@@ -173,6 +174,8 @@ class Backup(_message.Message):
     max_files: _builtins.int
     key: _builtins.str
     """The name of the key in the keyring that is needed to read it. Empty if it is not encrypted."""
+    source_encrypted: _builtins.bool
+    """Whether its source was encrypted. By default, a restored volume is too."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -206,10 +209,11 @@ class Backup(_message.Message):
         files: _builtins.int = ...,
         max_files: _builtins.int = ...,
         key: _builtins.str = ...,
+        source_encrypted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "key", b"key", "labels", b"labels", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "poolset", b"poolset", "size", b"size", "sn", b"sn", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "key", b"key", "labels", b"labels", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "poolset", b"poolset", "size", b"size", "sn", b"sn", "source_encrypted", b"source_encrypted", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -484,6 +488,7 @@ class Target(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
     MAX_FILES_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """Missing directories are created."""
     size: _builtins.int
@@ -493,6 +498,8 @@ class Target(_message.Message):
     owner: _builtins.str
     max_files: _builtins.int
     """0 means unlimited. If absent, the limit of the source."""
+    encrypted: _builtins.bool
+    """If absent, like the source. An encrypted volume gets a new data key."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """No labels are inherited from the source."""
@@ -509,13 +516,19 @@ class Target(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         throttle: _mds_pb2.Throttle | None = ...,
         max_files: _builtins.int | None = ...,
+        encrypted: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_files", b"_max_files", "max_files", b"max_files", "throttle", b"throttle"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "_max_files", b"_max_files", "encrypted", b"encrypted", "max_files", b"max_files", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_files", b"_max_files", "labels", b"labels", "max_files", b"max_files", "owner", b"owner", "path", b"path", "poolset", b"poolset", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "_max_files", b"_max_files", "encrypted", b"encrypted", "labels", b"labels", "max_files", b"max_files", "owner", b"owner", "path", b"path", "poolset", b"poolset", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__encrypted: _TypeAlias = _typing.Literal["encrypted"]  # noqa: Y015
+    _WhichOneofArgType__encrypted: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted"]  # noqa: Y015
     _WhichOneofReturnType__max_files: _TypeAlias = _typing.Literal["max_files"]  # noqa: Y015
     _WhichOneofArgType__max_files: _TypeAlias = _typing.Literal["_max_files", b"_max_files"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__encrypted) -> _WhichOneofReturnType__encrypted | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_files) -> _WhichOneofReturnType__max_files | None: ...
 
 Global___Target: _TypeAlias = Target  # noqa: Y015
@@ -726,6 +739,7 @@ class KeyUse(_message.Message):
     active: _builtins.bool
     backups: _builtins.int
     metadata_backups: _builtins.int
+    """Those that are encrypted with the key, or contain data keys that need it."""
     def __init__(
         self,
         *,
@@ -881,17 +895,21 @@ class OpenRestoreRequest(_message.Message):
 
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
+    WITH_KEY_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     offset: _builtins.int
+    with_key: _builtins.bool
+    """Ask for `data_key`."""
     def __init__(
         self,
         *,
         volume_id: _builtins.int = ...,
         offset: _builtins.int = ...,
+        with_key: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "volume_id", b"volume_id", "with_key", b"with_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -903,8 +921,11 @@ class OpenRestoreReply(_message.Message):
 
     SEGMENT_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    DATA_KEY_FIELD_NUMBER: _builtins.int
     token: _builtins.bytes
     """Allows filling the volume's unrestored blocks."""
+    data_key: _builtins.bytes
+    """Secret. It is empty if the volume is not encrypted."""
     @_builtins.property
     def segment(self) -> _mds_pb2.Segment: ...
     def __init__(
@@ -912,10 +933,11 @@ class OpenRestoreReply(_message.Message):
         *,
         segment: _mds_pb2.Segment | None = ...,
         token: _builtins.bytes = ...,
+        data_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_key", b"data_key", "segment", b"segment", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

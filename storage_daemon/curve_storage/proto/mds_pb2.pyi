@@ -258,6 +258,8 @@ class Volume(_message.Message):
     SHARED_FIELD_NUMBER: _builtins.int
     SPACE_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
+    MASTER_KEY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     path: _builtins.str
     owner: _builtins.str
@@ -288,6 +290,9 @@ class Volume(_message.Message):
     """It shares data with a snapshot, because it was cloned or rolled back and not flattened."""
     flattening: _builtins.bool
     flatten_percent: _builtins.int
+    encrypted: _builtins.bool
+    master_key: _builtins.str
+    """The name of the key in the keyring that is needed to open an encrypted volume."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -340,10 +345,12 @@ class Volume(_message.Message):
         shared: _abc.Iterable[Global___SharedAttachment] | None = ...,
         space: Global___VolumeSpace | None = ...,
         restore: Global___VolumeRestore | None = ...,
+        encrypted: _builtins.bool = ...,
+        master_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "restore", b"restore", "space", b"space", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "poolset", b"poolset", "read_only_attach", b"read_only_attach", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "poolset", b"poolset", "read_only_attach", b"read_only_attach", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -543,12 +550,15 @@ class CreateVolumeRequest(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
     CREATE_PARENTS_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     size: _builtins.int
     owner: _builtins.str
     poolset: _builtins.str
     """If empty, the default poolset."""
     create_parents: _builtins.bool
+    encrypted: _builtins.bool
+    """If absent, a clone is like its source, and any other volume is not encrypted."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -563,12 +573,15 @@ class CreateVolumeRequest(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         throttle: Global___Throttle | None = ...,
         create_parents: _builtins.bool = ...,
+        encrypted: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["throttle", b"throttle"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "encrypted", b"encrypted", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_parents", b"create_parents", "labels", b"labels", "owner", b"owner", "path", b"path", "poolset", b"poolset", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted", "create_parents", b"create_parents", "encrypted", b"encrypted", "labels", b"labels", "owner", b"owner", "path", b"path", "poolset", b"poolset", "size", b"size", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__encrypted: _TypeAlias = _typing.Literal["encrypted"]  # noqa: Y015
+    _WhichOneofArgType__encrypted: _TypeAlias = _typing.Literal["_encrypted", b"_encrypted"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__encrypted) -> _WhichOneofReturnType__encrypted | None: ...
 
 Global___CreateVolumeRequest: _TypeAlias = CreateVolumeRequest  # noqa: Y015
 
@@ -1029,6 +1042,7 @@ class OpenVolumeRequest(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     SHARED_NODE_FIELD_NUMBER: _builtins.int
+    WITH_KEY_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """0 means the current epoch."""
     rights: Global___Rights.ValueType
@@ -1043,6 +1057,8 @@ class OpenVolumeRequest(_message.Message):
     """The machine's persistent ID, if any, because two machines may have the same node name."""
     shared_node: _builtins.str
     """For a shared volume, the node on which the client runs."""
+    with_key: _builtins.bool
+    """Ask for `data_key`. A client that has it can reopen the volume without the master key."""
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
     def __init__(
@@ -1056,10 +1072,11 @@ class OpenVolumeRequest(_message.Message):
         attempt: _builtins.int = ...,
         host: _builtins.str = ...,
         shared_node: _builtins.str = ...,
+        with_key: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "client", b"client", "epoch", b"epoch", "host", b"host", "opener", b"opener", "rights", b"rights", "shared_node", b"shared_node", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "client", b"client", "epoch", b"epoch", "host", b"host", "opener", b"opener", "rights", b"rights", "shared_node", b"shared_node", "volume", b"volume", "with_key", b"with_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1076,6 +1093,7 @@ class OpenVolumeReply(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     TOKEN_EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    DATA_KEY_FIELD_NUMBER: _builtins.int
     session: _builtins.str
     session_ttl_ms: _builtins.int
     epoch: _builtins.int
@@ -1083,6 +1101,8 @@ class OpenVolumeReply(_message.Message):
     token: _builtins.bytes
     """The access token for the chunkservers' data ports."""
     token_expires_ms: _builtins.int
+    data_key: _builtins.bytes
+    """Secret. It is empty if the volume is not encrypted."""
     @_builtins.property
     def volume(self) -> Global___Volume: ...
     def __init__(
@@ -1095,10 +1115,11 @@ class OpenVolumeReply(_message.Message):
         generation: _builtins.int = ...,
         token: _builtins.bytes = ...,
         token_expires_ms: _builtins.int = ...,
+        data_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "generation", b"generation", "session", b"session", "session_ttl_ms", b"session_ttl_ms", "token", b"token", "token_expires_ms", b"token_expires_ms", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_key", b"data_key", "epoch", b"epoch", "generation", b"generation", "session", b"session", "session_ttl_ms", b"session_ttl_ms", "token", b"token", "token_expires_ms", b"token_expires_ms", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3063,6 +3084,70 @@ class BrokenVolumes(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BrokenVolumes: _TypeAlias = BrokenVolumes  # noqa: Y015
+
+@_typing.final
+class KeyUse(_message.Message):
+    """What needs one master key. A data key counts for the old and the new key while it is being rotated."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    ACTIVE_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    DELETED_VOLUMES_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    active: _builtins.bool
+    missing: _builtins.bool
+    """A data key cannot be unwrapped, because the keyring lacks this key or has another of its name."""
+    volumes: _builtins.int
+    deleted_volumes: _builtins.int
+    """In the trash, or kept for their snapshots or clones."""
+    snapshots: _builtins.int
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        active: _builtins.bool = ...,
+        missing: _builtins.bool = ...,
+        volumes: _builtins.int = ...,
+        deleted_volumes: _builtins.int = ...,
+        snapshots: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "deleted_volumes", b"deleted_volumes", "key", b"key", "missing", b"missing", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyUse: _TypeAlias = KeyUse  # noqa: Y015
+
+@_typing.final
+class KeyUses(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    incomplete: _builtins.bool
+    """A restore has skipped copysets, whose volumes may need any key."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyUse]:
+        """The keys of the keyring, and those that are needed."""
+
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[Global___KeyUse] | None = ...,
+        incomplete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incomplete", b"incomplete", "keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyUses: _TypeAlias = KeyUses  # noqa: Y015
 
 @_typing.final
 class RelayRequest(_message.Message):

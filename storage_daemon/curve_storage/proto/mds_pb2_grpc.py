@@ -1526,6 +1526,11 @@ class AdminStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.ListKeys = channel.unary_unary(
+                '/curve.mds.v1.Admin/ListKeys',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.KeyUses.FromString,
+                _registered_method=True)
         self.ReportBrokenVolumes = channel.unary_unary(
                 '/curve.mds.v1.Admin/ReportBrokenVolumes',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.BrokenVolumes.SerializeToString,
@@ -1565,6 +1570,12 @@ class AdminStub:
 
 class AdminServicer:
     """Missing associated documentation comment in .proto file."""
+
+    def ListKeys(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def ReportBrokenVolumes(self, request, context):
         """A node must repeat its report every few seconds.
@@ -1616,6 +1627,11 @@ class AdminServicer:
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'ListKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListKeys,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.KeyUses.SerializeToString,
+            ),
             'ReportBrokenVolumes': grpc.unary_unary_rpc_method_handler(
                     servicer.ReportBrokenVolumes,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.BrokenVolumes.FromString,
@@ -1661,6 +1677,33 @@ def add_AdminServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Admin:
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def ListKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Admin/ListKeys',
+            curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.KeyUses.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def ReportBrokenVolumes(request,

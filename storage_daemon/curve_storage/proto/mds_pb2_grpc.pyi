@@ -374,6 +374,7 @@ class AdminStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AdminAsyncStub: ...
+    ListKeys: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.KeyUses]
     ReportBrokenVolumes: _grpc.UnaryUnaryMultiCallable[_mds_pb2.BrokenVolumes, _mds_pb2.Empty]
     """A node must repeat its report every few seconds."""
     ListBrokenVolumes: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.BrokenVolumes]
@@ -390,6 +391,7 @@ class AdminStub:
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    ListKeys: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.KeyUses]  # type: ignore[assignment]
     ReportBrokenVolumes: _aio.UnaryUnaryMultiCallable[_mds_pb2.BrokenVolumes, _mds_pb2.Empty]  # type: ignore[assignment]
     """A node must repeat its report every few seconds."""
     ListBrokenVolumes: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.BrokenVolumes]  # type: ignore[assignment]
@@ -404,6 +406,13 @@ class AdminAsyncStub(AdminStub):
     """Raises the level without the configured delay."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def ListKeys(
+        self,
+        request: _mds_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.KeyUses, _abc.Awaitable[_mds_pb2.KeyUses]]: ...
+
     @_abc_1.abstractmethod
     def ReportBrokenVolumes(
         self,

@@ -62,6 +62,7 @@ class Snapshot(_message.Message):
     VOLUME_DELETED_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     WRITTEN_AFTER_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     sn: _builtins.int
     """Never 0. A later snapshot of the same volume has a higher number."""
@@ -83,6 +84,7 @@ class Snapshot(_message.Message):
     """The owner of the volume."""
     written_after: _builtins.int
     """Set by Get only: the bytes per replica written between it and the next snapshot."""
+    encrypted: _builtins.bool
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -107,10 +109,11 @@ class Snapshot(_message.Message):
         volume_deleted: _builtins.bool = ...,
         owner: _builtins.str = ...,
         written_after: _builtins.int = ...,
+        encrypted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "poolset", b"poolset", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "dependants", b"dependants", "encrypted", b"encrypted", "flushed", b"flushed", "group", b"group", "hidden", b"hidden", "labels", b"labels", "name", b"name", "owner", b"owner", "poolset", b"poolset", "size", b"size", "sn", b"sn", "volume_deleted", b"volume_deleted", "volume_id", b"volume_id", "volume_path", b"volume_path", "written_after", b"written_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -361,8 +364,11 @@ class OpenRequest(_message.Message):
 
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
+    WITH_KEY_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """List the segments from this offset in the volume."""
+    with_key: _builtins.bool
+    """Ask for `data_key`."""
     @_builtins.property
     def snapshot(self) -> Global___SnapshotRef: ...
     def __init__(
@@ -370,10 +376,11 @@ class OpenRequest(_message.Message):
         *,
         snapshot: Global___SnapshotRef | None = ...,
         offset: _builtins.int = ...,
+        with_key: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "snapshot", b"snapshot", "with_key", b"with_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -387,10 +394,13 @@ class OpenReply(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     SEGMENTS_FIELD_NUMBER: _builtins.int
     NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    DATA_KEY_FIELD_NUMBER: _builtins.int
     token: _builtins.bytes
     """Allows reading this snapshot from the chunkservers."""
     next_offset: _builtins.int
     """The offset of the next page of segments, or 0 if this is the last."""
+    data_key: _builtins.bytes
+    """Secret. It is empty if the volume is not encrypted."""
     @_builtins.property
     def snapshot(self) -> Global___Snapshot: ...
     @_builtins.property
@@ -402,10 +412,11 @@ class OpenReply(_message.Message):
         token: _builtins.bytes = ...,
         segments: _abc.Iterable[Global___SnapshotSegment] | None = ...,
         next_offset: _builtins.int = ...,
+        data_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_offset", b"next_offset", "segments", b"segments", "snapshot", b"snapshot", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_key", b"data_key", "next_offset", b"next_offset", "segments", b"segments", "snapshot", b"snapshot", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,11 +15,20 @@ from msgspec.structs import replace
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
-from curve_storage.errors import Aborted, Corruption, CurveError, NotFound, PermissionDenied
+from curve_storage.errors import Aborted, Corruption, CurveError, FailedPrecondition, NotFound, PermissionDenied
 from curve_storage.snapshotclone import format
 from curve_storage.snapshotclone.context import TaskRun, data_bytes
-from curve_storage.snapshotclone.format import PIECE_BYTES, Content, Index, Page, Piece, SourcePage, SourcePiece
-from curve_storage.snapshotclone.repository import UNREADABLE
+from curve_storage.snapshotclone.format import (
+    PIECE_BYTES,
+    BackupHeader,
+    Content,
+    Index,
+    Page,
+    Piece,
+    SourcePage,
+    SourcePiece,
+)
+from curve_storage.snapshotclone.repository import UNREADABLE, Repository
 from curve_storage.snapshotclone.uploader import Uploader, choose_packs_to_retire
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
@@ -80,6 +89,16 @@ async def _write_index(run: TaskRun, index: Index) -> None:
     await run.context.repository.write_index(index)
 
 
+def check_encrypted(source: BackupHeader, repository: Repository) -> None:
+    """Raise FailedPrecondition if a backup would store the contents of an encrypted source as plaintext."""
+    if source.source_encrypted and not repository.sealer.active_key:
+        raise FailedPrecondition(
+            "cannot back up encrypted data: the snapshotclone service has no keyring, so the backup would be plain",
+            where=source.volume_path,
+            todo="Set `encryption_keys` in the service's configuration, and restart it",
+        )
+
+
 def _lost_upload(run: TaskRun) -> CurveError:
     """Return the error for objects that the store has accepted but lost. It is retryable the first few times."""
     run.lost_uploads += 1
@@ -105,6 +124,7 @@ async def _find_unusable(run: TaskRun, *indexes: Index) -> set[bytes]:
 async def _prepare(run: TaskRun, take_turn: Callable[[], Awaitable[None]]) -> Uploader:
     """Return an uploader that continues from the task's checkpoint and shares the intact packs of its parent."""
     repository = run.context.repository
+    check_encrypted(run.task.source, repository)
     empty = Index(replace(run.task.source, key=repository.sealer.active_key))
     checkpoint = await repository.read_checkpoint(run.task.id)
     if checkpoint is None or bool(checkpoint.header.key) != bool(empty.header.key):

@@ -76,6 +76,7 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     files: Number = 0
     max_files: Number = 0
     key: str = ""
+    source_encrypted: bool = False
 
 
 class Content(IntEnum):

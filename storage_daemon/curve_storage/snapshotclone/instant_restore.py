@@ -81,6 +81,7 @@ async def create(run: TaskRun) -> None:
         owner=target.owner,
         poolset=target.poolset,
         labels=target.labels,
+        encrypted=task.encrypts_target,
         throttle=mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second),
     )
     bitmap = segments.to_bytes(-(-segments.bit_length() // 8), "little")

@@ -13,6 +13,7 @@ from curve_storage.programs import launcher
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.daemon import SnapshotCloneDaemon
 from curve_storage.system.collector_pauses import limit_pauses
+from curve_storage.system.syscalls import disable_core_dumps
 from curve_storage.telemetry import logs
 
 _RELOAD_SECONDS = 5.0
@@ -25,6 +26,8 @@ def main() -> None:
 async def _serve(path: Path, stop: asyncio.Event) -> None:
     config = load(SnapshotCloneConfig, path)
     logs.configure(config.log_level, component="snapshotclone", node=config.name)
+    if config.encryption_keys is not None:
+        disable_core_dumps()
     daemon = SnapshotCloneDaemon(config, SystemClock())
     limit_pauses()
     running = asyncio.create_task(daemon.run())

@@ -28,6 +28,7 @@ from curve_storage.errors import (
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone import directory_steps, format
+from curve_storage.snapshotclone.backup_steps import check_encrypted
 from curve_storage.snapshotclone.catalog import Catalog, error_message
 from curve_storage.snapshotclone.context import TermContext, no_store_error
 from curve_storage.snapshotclone.format import BackupHeader
@@ -73,8 +74,9 @@ class Manager:
         sealer, listed = self.context.repository.sealer, await self.catalog.list_backups()
         backups = Counter(each.key for each in listed if each.state == pb.STATE_DONE)
         manifests = [each async for _, each in self._metadata.store.read_manifests()] if self._metadata else []
-        metadata = Counter(each.key for each in manifests if not isinstance(each, CurveError))
-        unreadable = sum(not each.name for each in listed) + len(manifests) - metadata.total()
+        readable = [each for each in manifests if not isinstance(each, CurveError)]
+        metadata = Counter(key for each in readable for key in {each.key, *each.master_keys})
+        unreadable = sum(not each.name for each in listed) + len(manifests) - len(readable)
         uses = [
             pb.KeyUse(key=key, active=key == sealer.active_key, backups=backups[key], metadata_backups=metadata[key])
             for key in sorted({*backups, *metadata, *(sealer.keyring.keys if sealer.keyring else ())})
@@ -96,6 +98,7 @@ class Manager:
             )
         else:
             source, created_ms = await self._describe_source(request.volume, request.sn)
+        check_encrypted(source, self.context.repository)
         subject = request.directory or source.volume_id
         tag = name_tag(name)
         backup_id = format.make_id(secrets.token_bytes(8 - len(tag)) + tag, source.cluster_id, subject, created_ms)
@@ -253,6 +256,7 @@ class Manager:
             sn=sn,
             created_ms=snapshot.created_ms if snapshot else 0,
             volume_labels=dict(volume.labels),
+            source_encrypted=(snapshot or volume).encrypted,
         )
         return header, volume.created_ms
 
@@ -280,6 +284,10 @@ class Manager:
 
     async def _create_directory(self, task: Task) -> Task:
         """Start a task that restores a quota directory, unless it does not fit."""
+        if task.target.encrypted is not None:
+            raise InvalidArgument(
+                "cannot choose the encryption of a directory", where=task.target.path, todo="Leave it out"
+            )
         async with self.context.lock(task.target.path):
             if earlier := await self._find_earlier(task, partial(directory_steps.find_ino, self.context)):
                 return earlier
@@ -344,7 +352,7 @@ def _request_of(task: Task) -> tuple[object, ...]:
     """Return what must be equal for a request to count as a repetition."""
     source, target = task.source, task.target
     sn = 0 if task.temporary_snapshot else source.sn
-    settings = target.size, target.max_files, target.poolset, target.owner
+    settings = target.size, target.max_files, target.poolset, target.owner, task.encrypts_target
     return task.kind, source.id, source.volume_id, sn, settings, task.user, task.partial, task.instant
 
 

@@ -98,9 +98,12 @@ class MetadataSchedule(ScrapeCollector):
             created_ms = int(context.clock.wall() * 1000)
             try:
                 with tempfile.TemporaryFile() as file:
+                    # A rotation may move data keys from one master key to another meanwhile.
+                    keys = await self._list_needed_keys()
                     await metadata_backup.fetch(context.mds, file)
+                    keys |= await self._list_needed_keys()
                     await asyncio.to_thread(_verify, file)
-                    self.newest, self.error = await self.store.upload(file, cluster_id, serial, created_ms), None
+                    self.newest, self.error = await self.store.upload(file, cluster_id, serial, created_ms, keys), None
             except OSError as error:
                 raise Unavailable(
                     f"cannot buffer the metadata backup: {error.strerror}",
@@ -111,6 +114,10 @@ class MetadataSchedule(ScrapeCollector):
                 await self.store.prune(cluster_id, self._config.keep)
             except CurveError as error:
                 log.warning("cannot delete old metadata backups; will retry after the next one", error=str(error))
+
+    async def _list_needed_keys(self) -> set[str]:
+        uses = await self._context.mds.admin.ListKeys(mds_pb2.Empty())
+        return {each.key for each in uses.keys if each.volumes or each.deleted_volumes}
 
     async def _find_newest(self, cluster_id: str) -> Manifest | None:
         known = [self.newest] if self.newest and self.newest.cluster_id == cluster_id else []

@@ -41,6 +41,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         size: The size of the etcd snapshot, in bytes.
         key: The name of the key that its objects need, which is taken from the manifest's envelope.
+        master_keys: The names of the keys that the data keys in it need.
     """
 
     name: str
@@ -48,6 +49,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     created_ms: Annotated[int, msgspec.Meta(ge=0, lt=1 << 47)]
     size: Annotated[int, msgspec.Meta(gt=0, lt=1 << 40)]
     key: str = ""
+    master_keys: tuple[str, ...] = ()
 
     @property
     def serial(self) -> int:
@@ -168,10 +170,18 @@ class MetadataStore:
                 raise self._unusable(Corruption, name, "it is missing") from error
         file.flush()
 
-    async def upload(self, file: IO[bytes], cluster_id: str, serial: int, created_ms: int) -> Manifest:
+    async def upload(
+        self, file: IO[bytes], cluster_id: str, serial: int, created_ms: int, master_keys: Iterable[str] = ()
+    ) -> Manifest:
         """Store the etcd snapshot in `file` as a new backup, and check that the store has all of it."""
         name = f"{_tag_of(cluster_id)}-{serial:08d}-{secrets.token_hex(4)}"
-        manifest = Manifest(name=name, cluster_id=cluster_id, created_ms=created_ms, size=file.seek(0, 2))
+        manifest = Manifest(
+            name=name,
+            cluster_id=cluster_id,
+            created_ms=created_ms,
+            size=file.seek(0, 2),
+            master_keys=tuple(sorted(master_keys)),
+        )
         file.seek(0)
         # All parts need the key that the manifest shows, even if it is rotated in the meantime.
         sizes, sealer = {}, self._get_sealer()

@@ -121,6 +121,7 @@ def _target(target: pb.Target) -> TargetVolume:
         iops=target.throttle.iops,
         bytes_per_second=target.throttle.bytes_per_second,
         max_files=target.max_files if target.HasField("max_files") else None,
+        encrypted=target.encrypted if target.HasField("encrypted") else None,
     )
 
 

@@ -44,7 +44,7 @@ class TaskError(msgspec.Struct, frozen=True):
 class TargetVolume(msgspec.Struct, frozen=True, kw_only=True):
     """The volume or quota directory that a task creates.
 
-    `replaces` is the ID of the volume that it displaces into the trash.
+    `replaces` is the ID of the volume that it displaces into the trash. If `encrypted` is None, it is like its source.
     """
 
     path: str = ""
@@ -56,6 +56,7 @@ class TargetVolume(msgspec.Struct, frozen=True, kw_only=True):
     bytes_per_second: int = 0
     replaces: int = 0
     max_files: int | None = None
+    encrypted: bool | None = None
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,6 +108,10 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def ended(self) -> bool:
         return self.step == ENDED
+
+    @property
+    def encrypts_target(self) -> bool:
+        return self.source.source_encrypted if self.target.encrypted is None else self.target.encrypted
 
     @property
     def is_cancellable(self) -> bool:

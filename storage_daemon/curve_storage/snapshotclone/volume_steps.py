@@ -71,6 +71,7 @@ async def create(run: TaskRun) -> None:
         size=max(target.size, task.source.size),
         owner=target.owner,
         poolset=target.poolset,
+        encrypted=task.encrypts_target,
         create_parents=True,
     )
     try:

@@ -11,6 +11,7 @@ import ctypes
 import errno
 import os
 import signal
+import sys
 from typing import Any
 
 HAS_RW_FLAGS: bool = hasattr(os, "RWF_NOWAIT")
@@ -22,6 +23,7 @@ RWF_NOWAIT: int = 0x8
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _MFD_CLOEXEC = 0x1
+_PR_SET_DUMPABLE = 4
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -81,3 +83,12 @@ def memfd_create(name: str) -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     return _call("memfd_create", os.fsencode(name), _MFD_CLOEXEC)
+
+
+def disable_core_dumps() -> None:
+    """Keep this process's memory out of core dumps, before it receives a key. On other systems than Linux, do nothing.
+
+    A limit on the size of core files would not suffice, because the kernel ignores it if it pipes dumps to a program.
+    """
+    if sys.platform == "linux":
+        _call("prctl", _PR_SET_DUMPABLE, *map(ctypes.c_ulong, (0, 0, 0, 0)))

@@ -202,6 +202,12 @@ CurveCertificateExpiring:
   quiet:
   - curve_certificate_expiry_timestamp_seconds: 1300000
   - curve_node_certificate_expiry_timestamp_seconds: 0
+CurveKeyMissing:
+  firing:
+  - curve_cluster_health_reason{reason="key_missing"}: 1
+  - curve_cluster_health_reason{reason="keyring_unreadable"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="key_missing"}: 1x2 stale
 CurveClockSkew:
   firing:
   - curve_cluster_health_reason{reason="clock_wrong"}: 1

@@ -39,13 +39,14 @@ DECLARED_ONLY = {
     "curve_fs_maintenance_failures_total",
     "curve_certificate_expiry_timestamp_seconds",
     "curve_cluster_phase",
+    "curve_mds_encrypted_volumes",
     "curve_node_certificate_expiry_timestamp_seconds",
     "curve_snapshotclone_files_total",
     "curve_snapshotclone_rest_requests_total",
     "curve_snapshotclone_stopped_tasks_total",
     "curve_volume_restored_ratio",
 }
-"""These get series only after a failure or a rare operation, or on Kubernetes. The reference must list them."""
+"""These have series only after a rare event, with a keyring, or on Kubernetes. The reference must list them."""
 
 
 @contextmanager

@@ -78,7 +78,8 @@ class Administrator(ClientMachine):
     # ---- Data
 
     async def create(self, path: str, contents: str) -> None:
-        await self.call(self.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path=path, size=2 * GiB))
+        request = mds_pb2.CreateVolumeRequest(path=path, size=2 * GiB, encrypted=bool(self.world.master_keys))
+        await self.call(self.mds.namespace.CreateVolume, request)
         await self.write(path, contents)
 
     async def open(self, volume: str, *, read_only: bool = False) -> BlockVolume:
@@ -231,10 +232,14 @@ class Administrator(ClientMachine):
         return {each.kind for each in state.findings}
 
 
-def run_scenario(scenario: Callable[[Administrator], Awaitable[None]], *, pool_files: int = 40) -> None:
+def run_scenario(
+    scenario: Callable[[Administrator], Awaitable[None]], *, pool_files: int = 40, encrypted: bool = False
+) -> None:
     """Run a scenario on a new cluster of three chunkservers, and raise its exception."""
     world = World(5)
     world.storm, world.pool_files = False, pool_files
+    if encrypted:
+        world.rotate_key()
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
     run_to_end(Administrator(world, scenario), simulated(world))
 

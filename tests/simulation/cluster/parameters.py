@@ -12,6 +12,8 @@ from curve_storage.units import KiB, MiB
 
 NOT_DRAWN: frozenset[str] = frozenset()
 """Disabled faults: names from `faults` or `persistent_faults`, "load while mending" or "builds"."""
+_FIXED_SEEDS = 1000
+"""Tests that expect a certain course of a run, such as those of mutations, use seeds up to this one."""
 
 LASTING = (
     "wrong clock", "broken link", "one-way link", "hanging disk", "slow disk for good", "failing disk", "machine away",
@@ -59,15 +61,21 @@ class RunParameters:
         self.mixed_builds = drawn("builds") and not self.lasting and (rng.random() < 0.15 or focus == "builds")
         if focus == "snapshots":
             self.mixed_builds, self.pool_files = False, self.pool_files + 10
+        if focus == "key rotations":
+            self.mixed_builds = False
         self.grows = not (self.lasting or self.mixed_builds or self.crowded) and self.servers < 5 and rng.random() < 0.3
         """Whether a disk is added just before the faults, which then hit the creation of another copyset."""
         if focus == "copysets added":
             self.servers, self.mixed_builds, self.grows = 3, False, True
+        self.encrypted = not self.mixed_builds and (focus == "key rotations" or (seed > _FIXED_SEEDS and seed % 4 == 0))
+        """Whether the volumes are encrypted, and the master key is rotated every few seconds."""
 
     def apply(self, world: Any) -> None:
         world.pool_files, world.spare_files = self.pool_files, self.spare_files
         world.log_segments, world.mixed_builds = self.log_segments, self.mixed_builds
         world.bulk, world.pool_grows = self.bulk, self.grows
+        if self.encrypted:
+            world.rotate_key()
         if self.lasting:
             world.storm, world.paces = False, (0.3, 1.0)
 

@@ -16,6 +16,7 @@ from crc32c import crc32c
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import BLOCKS, DATA_START
+from curve_storage.mds.master_keys import encrypted_volumes
 from tests.simulation.cluster.checker import History, LinearizabilityError
 from tests.simulation.cluster.faults import Faults
 from tests.simulation.cluster.parameters import RunParameters
@@ -82,6 +83,8 @@ class ClusterRun:
             self.faults.start()
         self._watch_logs()
         self._watch_copies()
+        if self.draw.encrypted:
+            self._rotate_keys()
         deadline = scheduler.time + _LOAD_WITHIN
         start = world.events
         while scheduler.time < deadline:
@@ -113,6 +116,18 @@ class ClusterRun:
 
         self._until(has_grown, _READY_WITHIN, "the pool does not grow")
         world.counts["copysets added"] += 1
+
+    def _rotate_keys(self) -> None:
+        """Add a new active key every few seconds, until the faults end."""
+        world, term = self.world, self.world.term()
+        if world.calm:
+            return
+        if term is not None:
+            world.counts["key rotations"] += any(
+                key.master != "k1" for _, key in encrypted_volumes(term.context.tables)
+            )
+        world.rotate_key()
+        world.scheduler.later(5.0, self._rotate_keys)
 
     def _watch_logs(self) -> None:
         for machine in self.world.chunkservers:

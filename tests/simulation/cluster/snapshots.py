@@ -54,7 +54,10 @@ class SnapshotClient(ClientMachine):
 
     async def work(self, cluster: Cluster) -> None:
         self._cluster, self._service = cluster, cluster.mds.snapshots
-        requests = [pb.CreateVolumeRequest(path=path, size=GiB) for path in ("/data", "/wal")]
+        requests = [
+            pb.CreateVolumeRequest(path=path, size=GiB, encrypted=bool(self.world.master_keys))
+            for path in ("/data", "/wal")
+        ]
         while not self._director.ready:
             await asyncio.sleep(0.1)
         volumes = [(await self._call(cluster.mds.namespace.CreateVolume, each)).volume.id for each in requests]

@@ -309,7 +309,7 @@ class Director(ClientMachine):
         for volume in self.volumes:
             await self.persist(
                 lambda path=volume.path: mds.namespace.CreateVolume(  # type: ignore[misc]
-                    pb.CreateVolumeRequest(path=path, size=GiB), timeout=5
+                    pb.CreateVolumeRequest(path=path, size=GiB, encrypted=bool(self.world.master_keys)), timeout=5
                 )
             )
             await self.attach(cluster, volume, rng.choice(self.nodes))
@@ -440,7 +440,7 @@ class Director(ClientMachine):
         await self.remove(cluster, identity)
 
     async def make(self, cluster: Cluster, volume: Volume, size: int = GiB) -> tuple[int, WriterSession]:
-        create = pb.CreateVolumeRequest(path=volume.path, size=size)
+        create = pb.CreateVolumeRequest(path=volume.path, size=size, encrypted=bool(self.world.master_keys))
         made = await self.persist(lambda: cluster.mds.namespace.CreateVolume(create, timeout=5))
         handle = await BlockVolume.open(cluster, volume_id=made.volume.id, timeout=None)
         assert RUNNING.process is not None

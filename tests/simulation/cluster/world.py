@@ -19,6 +19,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import Corruption, CurveError, DiskFailed
+from curve_storage.keyring import Keyring, with_new_key
 from curve_storage.mds.daemon import MdsDaemon
 from curve_storage.mds.health import CopysetCounts
 from curve_storage.mds.leader_term import LeaderTerm
@@ -77,6 +78,8 @@ class World:
         """Whether machines may run the previous build."""
         self.pool_grows = False
         """Whether the pool has one copyset for each disk, instead of a fixed number."""
+        self.master_keys: Keyring | None = None
+        """The contents of the keyring's file. If it is set before the start, the clients encrypt their volumes."""
         self.counts: Counter[str] = Counter()
         self.trace: list[str] = []
         self.violation: Violation | None = None
@@ -125,6 +128,11 @@ class World:
         self.counts["ended by disk errors"] += 1
         self.kill(process, power=False)
         self.scheduler.later(self.rng.uniform(0.1, 3.0), lambda: None if process.alive else process.start())
+
+    def rotate_key(self) -> None:
+        """Add a new active key to the keyring, which is created if there is none."""
+        self.master_keys = with_new_key(self.master_keys, self.rng.randbytes(32))
+        self.note("-", f"the active key is {self.master_keys.active}")
 
     def daemons(self) -> list[Process]:
         return [*(each.process for each in self.mds), *(each.process for each in self.chunkservers)]
@@ -232,6 +240,7 @@ class MdsMachine:
             http=f"{process.name}:6701",
             etcd=build_module("config", previous=self.previous_build).EtcdConfig(endpoints=[ETCD]),
             keyring=KEYRING,
+            **({"encryption_keys": Path("/master-keys")} if process.world.master_keys else {}),
             heartbeat=model.HeartbeatConfig(unhealthy_after=2.5, offline_after=8.0, grace=3.0),
             session_ttl=6.0,
             trash_retention=5.0,

@@ -34,7 +34,14 @@ KINDS = (
     "duplicates", "attached", "extended", "deleted", "rot", "disks lost", "floods", "writes without space", "hang",
     "ended by disk errors", "full file system",
 )  # fmt: skip
-RARE = (*(kind for kind in LASTING if drawn(kind)), "etcd set back", "restores", "builds", "copysets added")
+RARE = (
+    *(kind for kind in LASTING if drawn(kind)),
+    "etcd set back",
+    "restores",
+    "builds",
+    "copysets added",
+    "key rotations",
+)
 
 
 @pytest.mark.timeout(900)

@@ -98,6 +98,8 @@ class Run:
 
     def _build_cluster(self, seed: int) -> None:
         self.world = World(seed)
+        if seed % 2:
+            self.world.rotate_key()
         self.world.chunkservers += [StorageMachine(self.world, number + 1) for number in range(3)]
         self.admin = Administrator(self.world, self._continue)
 

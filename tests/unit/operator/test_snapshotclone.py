@@ -84,12 +84,17 @@ def test_settings_reach_the_pods(world: Any, tmp_path: Path) -> None:
     assert (world.status().daemons.snapshotclone.ready, world.status().health) == (2, "Healthy")
 
 
-def test_keyring_is_mounted_only_into_the_service(world: Any, tmp_path: Path) -> None:
+def test_keyring_is_mounted_only_into_the_service_and_the_mds(world: Any, tmp_path: Path) -> None:
     config, _ = start(world, tmp_path, backup={"s3": S3})
     assert config.encryption_keys is None
     config, secrets = start(world, tmp_path, encryption={"secretName": "master-keys"})
     assert (secrets[str(config.encryption_keys.parent)], config.encryption_keys.name) == ("master-keys", "keys.json")
-    assert [key for key, each in world.objects.items() if "master-keys" in str(each)] == [("StatefulSet", NAME)]
+    world.settle()
+    mds = "StatefulSet", world.settings.mds_service
+    assert {key for key, each in world.objects.items() if "master-keys" in str(each)} == {("StatefulSet", NAME), mds}
+    volumes = {each["name"]: each for each in world.objects[mds]["spec"]["template"]["spec"]["volumes"]}
+    assert volumes["keys"]["secret"]["optional"], "plain volumes must not depend on the Secret"
+    assert str(config.encryption_keys) in world.objects["ConfigMap", mds[1]]["data"]["mds.yaml"]
     assert not config.allow_plain_backups
     config, _ = start(world, tmp_path, encryption={"secretName": "master-keys", "allowPlainBackups": True})
     assert config.allow_plain_backups

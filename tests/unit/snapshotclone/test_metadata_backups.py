@@ -38,6 +38,7 @@ class Site:
     def __init__(self, bucket: MemoryBucket, cluster_id: str = "own", sealer: Sealer | None = None) -> None:
         self.cluster_id, self.wall, self.has_pool = cluster_id, NOW, True
         self.store = MetadataStore(bucket, 60, lambda: sealer or Sealer(KEYRING))
+        self.key_uses: list[list[dict[str, Any]]] = []
         self.change()
         self.restart()
 
@@ -49,6 +50,9 @@ class Site:
         async def get_status(_: Any) -> Any:
             return mds_pb2.StatusReply(pools=[mds_pb2.Pool()] * self.has_pool)
 
+        async def list_keys(_: Any) -> Any:
+            return mds_pb2.KeyUses(keys=self.key_uses.pop(0) if self.key_uses else [])
+
         async def get_piece(request: Any) -> Any:
             return metadata_pb2.BackupPiece(data=self.snapshot[request.offset :][:700])
 
@@ -59,7 +63,8 @@ class Site:
             config=SimpleNamespace(metadata=MetadataConfig(keep=2)),
             clock=SimpleNamespace(wall=lambda: self.wall),
             mds=SimpleNamespace(
-                admin=SimpleNamespace(GetStatus=get_status), metadata=SimpleNamespace(Backup=get_piece)
+                admin=SimpleNamespace(GetStatus=get_status, ListKeys=list_keys),
+                metadata=SimpleNamespace(Backup=get_piece),
             ),
             get_cluster_id=get_cluster_id,
         )
@@ -219,3 +224,9 @@ async def test_plain_manifest_that_uses_up_the_serial_numbers_is_named_and_can_b
         del bucket.objects[name]
     await site.back_up()
     assert await site.restore() == site.snapshot
+
+
+async def test_manifest_names_the_master_keys_of_volumes_from_before_and_after_the_snapshot() -> None:
+    site = Site(MemoryBucket())
+    site.key_uses = [[{"key": "unused"}, {"key": "old", "deleted_volumes": 1}], [{"key": "new", "volumes": 1}]]
+    assert (await site.back_up()).master_keys == ("new", "old")

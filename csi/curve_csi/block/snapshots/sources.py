@@ -1,8 +1,8 @@
 """Create a volume from a snapshot, a backup or another volume.
 
-Within a poolset, the new volume is a clone that is usable at once, provided that its source's disks can hold it.
-So is a volume from a backup, whose data follows in the background. Otherwise the snapshotclone service copies the data,
-and CreateVolume reports the progress in a retryable error until the copy is complete.
+Within a poolset, the new volume is a clone that is usable at once, provided that its source's disks can hold it and
+that both or neither are encrypted. So is a volume from a backup, whose data follows in the background. Otherwise the
+snapshotclone service copies the data, and CreateVolume reports the progress in a retryable error until it is complete.
 """
 
 from __future__ import annotations
@@ -116,6 +116,7 @@ class VolumeSources:
             owner=volume.owner,
             labels=volume.labels,
             throttle=volume.throttle,
+            encrypted=volume.encrypted,
         )
         rpc = self._backend.backups.rpc
         if source.backup:

@@ -8,6 +8,7 @@ even if it was retried.
 - `session`: the writer's identity and capability token, which the MDS issues.
 - `segment_map`, `split`: the mapping from byte ranges to chunks.
 - `range_lock`: ordering for writes of partial blocks.
+- `cipher`: the encryption of blocks.
 - `throttle`: IOPS and bandwidth limits.
 - `restore_waiter`, `restore_writer`: the reading and the filling of a volume that is being restored.
 - `data_path`, `batching`: chunk requests, sent individually or in batches.

@@ -8,6 +8,7 @@ import msgspec
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client import segment_map
+from curve_storage.block.client.cipher import VolumeCipher
 from curve_storage.block.client.split import split_range
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient
@@ -34,6 +35,7 @@ class RestoreWriter:
         self.generation = 0
         self._mds = cluster.mds
         self._volume_id = volume_id
+        self._cipher: VolumeCipher | None = None
         self._segments: OrderedDict[int, segment_map.Chunks] = OrderedDict()
         stall = StallMonitor(cluster.clock, self.where)
         self._calls = CopysetClient(
@@ -72,12 +74,18 @@ class RestoreWriter:
     async def _fill(self, offset: int, length: int, data: Buffer) -> None:
         segment = offset // SEGMENT_SIZE
         group, chunk = (self._segments.get(segment) or await self._open(segment))[offset % SEGMENT_SIZE // CHUNK_SIZE]
+        if data and self._cipher is not None:
+            data = self._cipher.encrypt(offset, data)
         request = FillRequest(group, self._volume_id, chunk, offset % CHUNK_SIZE, length)
         await self._call(MessageType.CHUNK_FILL, request, data)
 
     async def _open(self, segment: int) -> segment_map.Chunks:
-        request = backups_pb2.OpenRestoreRequest(volume_id=self._volume_id, offset=segment * SEGMENT_SIZE)
+        request = backups_pb2.OpenRestoreRequest(
+            volume_id=self._volume_id, offset=segment * SEGMENT_SIZE, with_key=self._cipher is None
+        )
         reply = await self._mds.restores.Open(request)
+        if reply.data_key:
+            self._cipher = VolumeCipher(reply.data_key)
         self.token = reply.token
         chunks = self._segments[segment] = segment_map.chunks_of(reply.segment)
         if len(self._segments) > _CACHED_SEGMENTS:

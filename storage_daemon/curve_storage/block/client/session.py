@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import ignore_exception
+from curve_storage.block.client.cipher import VolumeCipher
 from curve_storage.client.config import client_name
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import Clock
@@ -43,6 +44,7 @@ class VolumeSession:
         generation: Distinguishes successive sessions within an epoch.
         sn: The highest snapshot sequence number of the volume that the client knows. Every mutation carries it.
         token: The capability token for chunkservers. It is empty until the session is opened.
+        cipher: The cipher of an encrypted volume, once the session has been opened.
         shared_node: This node's name if the volume is shared between nodes, and otherwise empty.
         on_volume: Called with the volume's record whenever the MDS sends it.
         on_lost: Called when the MDS refuses to renew or reopen the session.
@@ -78,6 +80,7 @@ class VolumeSession:
         self.generation = 0
         self.sn = 0
         self.token = b""
+        self.cipher: VolumeCipher | None = None
         self.on_volume: Callable[[mds_pb2.Volume], None] = lambda _volume: None
         self.on_lost: Callable[[CurveError], None] = lambda _error: None
 
@@ -105,8 +108,17 @@ class VolumeSession:
             attempt=self._attempt,
             host=self._host,
             shared_node=self.shared_node,
+            with_key=not self._id,
         )
         reply = await self._mds.namespace.OpenVolume(request, timeout=timeout)
+        if request.with_key:
+            self.cipher = VolumeCipher(reply.data_key) if reply.volume.encrypted else None
+        elif reply.volume.encrypted != (self.cipher is not None):
+            raise FailedPrecondition(
+                "a restore of the metadata has lost or found the volume's key, so new writes would be unreadable",
+                where=reply.volume.path,
+                todo="See `curve metadata status`",
+            )
         self._ref = mds_pb2.VolumeRef(id=reply.volume.id)
         self.volume_id = reply.volume.id
         self.epoch = reply.epoch

@@ -11,8 +11,9 @@ import msgspec
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client import segment_map
+from curve_storage.block.client.cipher import VolumeCipher
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.copyset_client import ANY_LENGTH, CopysetClient
+from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Cancelled, ChunkNotExist, InvalidArgument, NotFound, OutOfRange, SnapshotGone
 from curve_storage.proto import mds_pb2
@@ -72,6 +73,7 @@ class SnapshotReader:
         self.generation = 0
         self._cluster = cluster
         self._timeout = timeout
+        self._cipher: VolumeCipher | None = None
         # The birth and the packed chunk list of each segment, by index.
         self._segments: dict[int, tuple[int, bytes]] = {}
         stall = StallMonitor(cluster.clock, self.where)
@@ -104,12 +106,20 @@ class SnapshotReader:
 
     async def renew_or_reopen(self, generation: int) -> None:
         """Replace a token that the chunkservers no longer accept."""
-        request = pb.OpenRequest(snapshot=_ref(self.snapshot.volume_id, self.snapshot.sn), offset=self.size)
         try:
-            self.token = (await self._cluster.mds.snapshots.Open(request)).token
+            self.token = (await self._reopen(with_key=False)).token
         except NotFound:
-            self._calls.fail_all(SnapshotGone("the snapshot was deleted while it was being read", where=self.where))
+            self._calls.fail_all(self._gone())
             raise
+
+    async def _reopen(self, *, with_key: bool, timeout: float | None = None) -> pb.OpenReply:
+        ref = _ref(self.snapshot.volume_id, self.snapshot.sn)
+        request = pb.OpenRequest(snapshot=ref, offset=self.size, with_key=with_key)
+        reply: pb.OpenReply = await self._cluster.mds.snapshots.Open(request, timeout=timeout)
+        return reply
+
+    def _gone(self) -> SnapshotGone:
+        return SnapshotGone("the snapshot was deleted while it was being read", where=self.where)
 
     async def read(self, offset: int, length: int) -> bytes:
         """Read a range that is aligned to 4 KiB. Blocks that were never written read as zeros."""
@@ -120,8 +130,14 @@ class SnapshotReader:
                 where=self.where,
                 todo=f"Read a range inside the snapshot that is aligned to {BLOCK_SIZE} bytes",
             )
+        # The key is fetched only now, so that a program that merely lists changed blocks never has it.
+        if self.snapshot.encrypted and self._cipher is None:
+            try:
+                self._cipher = VolumeCipher((await self._reopen(with_key=True, timeout=self._timeout)).data_key)
+            except NotFound as error:
+                raise self._gone() from error
         starts = range(offset - offset % _READ_SIZE, end, _READ_SIZE) if length else range(0)
-        pieces: list[bytes] = []
+        pieces: list[Buffer] = []
         for at in range(0, len(starts), _CONCURRENT_READS):
             pieces += await gather_or_cancel(
                 self._read_piece(max(start, offset), min(start + _READ_SIZE, end))
@@ -129,7 +145,7 @@ class SnapshotReader:
             )
         return b"".join(pieces)
 
-    async def _read_piece(self, start: int, end: int) -> bytes:
+    async def _read_piece(self, start: int, end: int) -> Buffer:
         chunks, length = self._chunks_of(start // SEGMENT_SIZE), end - start
         if not chunks:
             return bytes(length)
@@ -139,9 +155,10 @@ class SnapshotReader:
             sn=self.snapshot.sn + 1, seq=0, low=0,
         )  # fmt: skip
         try:
-            return await self._call(MessageType.CHUNK_READ, group, meta.pack(), length)
+            data = await self._call(MessageType.CHUNK_READ, group, meta.pack(), length)
         except ChunkNotExist:
             return bytes(length)
+        return data if self._cipher is None else self._cipher.decrypt(start, data)
 
     async def _call(self, kind: int, group: int, meta: bytes, length: int) -> bytes:
         reply = await self._calls.call(kind, group, lambda _generation, _error: meta, b"", length=length)

@@ -2,7 +2,8 @@
 
 A mutation is durable on a majority of replicas when it completes. Requests are split at chunk boundaries and into parts
 of at most 1 MiB for writes and 4 MiB for reads. A write that covers only part of a 4 KiB block reads, modifies and
-rewrites that block under a `RangeLock`.
+rewrites that block under a `RangeLock`. The blocks of an encrypted volume are encrypted just before they are sent, and
+decrypted on arrival.
 
 Overlapping writes that are in flight together may be applied in either order. A read that is concurrent with a write
 returns either the old or the new contents of each block, never a mixture.
@@ -74,6 +75,7 @@ class BlockVolume:
         self._clock = cluster.clock
         self._session = session
         self._stall = stall
+        self._cipher = session.cipher
         self._data = BatchingDataPath(cluster, session, stall, timeout=timeout)
         self._mds = cluster.mds
         self._segments = SegmentMap(cluster.clock, exclusive=not session.read_only)
@@ -205,6 +207,8 @@ class BlockVolume:
         location = self._fast_path_target(offset, length)
         if location is None:
             return False
+        if self._cipher is not None:
+            done = self._cipher.decrypting(offset, done)
         self._data.start_read(location[0], BatchedRequest(location[1], offset & _CHUNK_MASK, length, b"", done))
         return True
 
@@ -219,6 +223,8 @@ class BlockVolume:
         )
         if location is None:
             return False
+        if self._cipher is not None:
+            data = self._cipher.encrypt(offset, data)
         key, _ = self._range_lock.acquire_shared(offset, offset + length)
 
         def ended(result: Buffer, error: BaseException | None) -> None:
@@ -345,9 +351,10 @@ class BlockVolume:
                 return zeros(length)
         group, chunk = chunks[(offset & _SEGMENT_MASK) >> _CHUNK_SHIFT]
         try:
-            return await self._data.read(group, chunk, offset & _CHUNK_MASK, length)
+            data = await self._data.read(group, chunk, offset & _CHUNK_MASK, length)
         except ChunkNotExist:
             return zeros(length)
+        return data if self._cipher is None else self._cipher.decrypt(offset, data)
 
     async def _write_aligned(self, offset: int, data: Buffer) -> None:
         length = len(data)
@@ -368,6 +375,8 @@ class BlockVolume:
             chunks = await self._segment(offset >> _SEGMENT_SHIFT, allocate=True)
             assert chunks is not None
         group, chunk = chunks[(offset & _SEGMENT_MASK) >> _CHUNK_SHIFT]
+        if self._cipher is not None:
+            data = self._cipher.encrypt(offset, data)
         await self._data.mutate(MessageType.CHUNK_WRITE, group, chunk, offset & _CHUNK_MASK, len(data), data)
 
     async def _discard_aligned(self, first: int, last: int) -> None:

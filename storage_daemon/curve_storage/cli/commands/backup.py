@@ -15,7 +15,7 @@ from rich.text import Text
 
 from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.commands.filesystem_tools import EXIT_DAMAGED
-from curve_storage.cli.commands.volume import parse_labels, short_time
+from curve_storage.cli.commands.volume import EncryptedOption, parse_labels, short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, show_rows, size, styled_state
 from curve_storage.cli.progress import progress_bar
@@ -257,6 +257,7 @@ def restore(
     instant: Annotated[
         bool, typer.Option("--instant", help="Return a usable block volume at once, and copy its data afterwards.")
     ] = False,
+    encrypted: EncryptedOption = None,
     label: LabelOption = None,
     wait: WaitOption = True,
     config: ConfigOption = None,
@@ -264,7 +265,12 @@ def restore(
 ) -> None:
     """Restore a backup as a new volume or quota directory. Without --instant, it appears only when it is complete."""
     target = pb.Target(
-        path=path, size=parse_size(new_size or 0), max_files=files, poolset=poolset, labels=parse_labels(label or [])
+        path=path,
+        size=parse_size(new_size or 0),
+        max_files=files,
+        poolset=poolset,
+        labels=parse_labels(label or []),
+        encrypted=encrypted,
     )
 
     async def work() -> None:

@@ -12,7 +12,7 @@ import typer
 
 from curve_storage.cli.commands.backup import copy_volume
 from curve_storage.cli.commands.snapshot import SnapshotArgument
-from curve_storage.cli.commands.volume import PathArgument, VolumeArgument, parse_labels, show_volume
+from curve_storage.cli.commands.volume import EncryptedOption, PathArgument, VolumeArgument, parse_labels, show_volume
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, run, snapshot_ref, volume_ref
 from curve_storage.cli.output import Format, message_to_dict
 from curve_storage.cli.progress import progress_bar
@@ -56,6 +56,8 @@ async def _copy(
     target = backups_pb2.Target(
         path=wanted.path, size=wanted.size, poolset=wanted.poolset or poolset, owner=wanted.owner, labels=wanted.labels
     )
+    if wanted.HasField("encrypted"):
+        target.encrypted = wanted.encrypted
     task = await copy_volume(config, volume, sn, target)
     request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(id=task.volume_id))
     reply: mds_pb2.VolumeReply = await client.namespace.GetVolume(request)
@@ -67,6 +69,7 @@ def clone(
     path: PathArgument,
     size: Annotated[str, typer.Option("--size", "-s", help="Size in whole GiB. Default: that of the source.")] = "",
     poolset: Annotated[str, typer.Option(help="Make a full copy in this poolset instead.")] = "",
+    encrypted: EncryptedOption = None,
     owner: Annotated[str, typer.Option(help="Owner of the volume, as free text.")] = "",
     label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
     parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parent directories.")] = False,
@@ -75,7 +78,7 @@ def clone(
 ) -> None:
     """Create a volume from a snapshot or from another volume. It is usable at once, and shares the source's data.
 
-    If the source's disks cannot hold the clone, it becomes a full copy.
+    If the source's disks cannot hold the clone, or only one of the two is encrypted, it becomes a full copy.
     """
     target = mds_pb2.CreateVolumeRequest(
         path=path,
@@ -84,6 +87,7 @@ def clone(
         poolset=poolset,
         labels=parse_labels(label or []),
         create_parents=parents,
+        encrypted=encrypted,
     )
     ref = snapshot_ref(source) if "@" in source else snapshots_pb2.SnapshotRef(volume=volume_ref(source))
 

@@ -1,11 +1,11 @@
-"""The `curve key` commands, which create the keyring that encrypts backups, and show which keys are needed."""
+"""The `curve key` commands, which create the keyring for encryption at rest, and show which keys are needed."""
 
 from __future__ import annotations
 
 import secrets
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -14,16 +14,23 @@ from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, r
 from curve_storage.cli.output import Column, Format, message_to_dict, show_rows
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.config import load_client_config
+from curve_storage.errors import DeadlineExceeded, NoBackupStore, Unavailable
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
 
-app = typer.Typer(help="Create and rotate the keys that encrypt backups.", no_args_is_help=True)
+app = typer.Typer(help="Create and rotate the keys that encrypt volumes and backups.", no_args_is_help=True)
+
+_COUNTS = ("volumes", "deleted_volumes", "snapshots", "backups", "metadata_backups")
+
+
+def _count_column(name: str) -> Column:
+    return Column(name.replace("_", " ").upper(), lambda r: "unknown" if r[name] is None else str(r[name]), right=True)
+
 
 COLUMNS = (
     Column("KEY", lambda r: r["key"] or "(not encrypted)"),
-    Column("ACTIVE", lambda r: "yes" if r["active"] else ""),
-    Column("BACKUPS", lambda r: str(r["backups"]), right=True),
-    Column("METADATA BACKUPS", lambda r: str(r["metadata_backups"]), right=True),
+    Column("STATE", lambda r: r["state"]),
+    *map(_count_column, _COUNTS),
 )
 
 
@@ -33,7 +40,7 @@ def generate(
         str, typer.Argument(help="A keyring whose keys to keep, or - for the standard input. It is not changed.")
     ] = "",
 ) -> None:
-    """Print a keyring with a new active key. Keep a copy outside the cluster: no backup can be read without it."""
+    """Print a keyring with a new active key. Keep a copy outside the cluster: encrypted data is lost without it."""
     old = None
     if file == "-":
         old = keyring.parse(sys.stdin.buffer.read(), "the standard input")
@@ -44,16 +51,52 @@ def generate(
 
 @app.command("list")
 def list_keys(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """Show how many backups need each key. An inactive key that none needs can be removed from the keyring."""
+    """Show what needs each key. Only a key whose state is `unused` can be removed from the keyring."""
+    rows, doubts = run(_collect(config))
+    show_rows(rows, COLUMNS, output, empty="There are no keys and no backups.")
+    for doubt in doubts:
+        print(f"warning: {doubt}", file=sys.stderr)
 
-    async def work() -> pb.ListKeysReply:
-        async with connect_mds(config) as mds:
-            reply: pb.ListKeysReply = await BackupClient(mds, load_client_config(config).tls).rpc.ListKeys(
-                mds_pb2.Empty()
-            )
-            return reply
 
-    reply = run(work())
-    show_rows(list(map(message_to_dict, reply.keys)), COLUMNS, output, empty="There are no keys and no backups.")
-    if reply.unreadable:
-        print(f"warning: {reply.unreadable} backup(s) cannot be read, and may need any key", file=sys.stderr)
+async def _collect(config: Path | None) -> tuple[list[dict[str, Any]], list[str]]:
+    """Return a row for each key, and the reasons why the counts may be too low."""
+    doubts = []
+    backups: pb.ListKeysReply | None = pb.ListKeysReply()
+    async with connect_mds(config) as mds:
+        # In this order, a metadata backup cannot take over a use of a key between the two calls without being counted.
+        live = await mds.admin.ListKeys(mds_pb2.Empty())
+        try:
+            backups = await BackupClient(mds, load_client_config(config).tls).rpc.ListKeys(mds_pb2.Empty())
+        except NoBackupStore:
+            pass
+        except (Unavailable, DeadlineExceeded) as error:
+            backups = None
+            doubts.append(f"cannot count the backups, which may need any key: {error}")
+    if backups and backups.unreadable:
+        doubts.append(f"{backups.unreadable} backup(s) cannot be read, and may need any key")
+    if live.incomplete:
+        doubts.append("a restore has skipped copysets, whose volumes may need any key. See `curve metadata status`")
+    in_cluster = {each.key: each for each in live.keys}
+    in_store = {each.key: each for each in backups.keys} if backups else {}
+    rows = []
+    for name in sorted({*in_cluster, *in_store}):
+        use, stored = in_cluster.get(name, mds_pb2.KeyUse(key=name)), in_store.get(name, pb.KeyUse())
+        row = message_to_dict(use) | {
+            "active": use.active or stored.active,
+            "backups": stored.backups if backups else None,
+            "metadata_backups": stored.metadata_backups if backups else None,
+        }
+        rows.append(row | {"state": _state(row, is_certain=not doubts)})
+    return rows, doubts
+
+
+def _state(row: dict[str, Any], *, is_certain: bool) -> str:
+    if not row["key"]:
+        return ""
+    if row["missing"]:
+        return "missing"
+    if row["active"]:
+        return "active"
+    if any(row[name] for name in _COUNTS):
+        return "needed"
+    return "unused" if is_certain else "unknown"

@@ -118,7 +118,8 @@ def up(
         ),
     ] = None,
     encryption_keys: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Encrypt backups with this keyring; see `curve key generate`.")
+        Path | None,
+        typer.Option(metavar="FILE", help="Keyring for volumes and backups; see `curve key generate`."),
     ] = None,
     timeout: Annotated[float, typer.Option(help="Seconds to wait for the cluster to become healthy.")] = 90.0,
 ) -> None:

@@ -16,6 +16,10 @@ app = typer.Typer(help="Create, list, attach, extend, clone, delete and recover 
 
 VolumeArgument = Annotated[str, typer.Argument(metavar="VOLUME", help="Path (/dir/name) or ID of the volume.")]
 PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="Absolute path, such as /team/volume.")]
+EncryptedOption = Annotated[
+    bool | None,
+    typer.Option("--encrypted/--plain", help="Whether the new volume is encrypted. Default: like the source."),
+]
 
 COLUMNS = (
     Column("PATH", lambda r: r["path"] + ("/" if r["directory"] and r["path"] != "/" else "")),
@@ -24,6 +28,7 @@ COLUMNS = (
     Column("ALLOCATED", lambda r: _space(r, "allocated"), right=True),
     Column("HELD", lambda r: _space(r, "held"), right=True),
     Column("ATTACHED TO", lambda r: ", ".join(attached_nodes(r))),
+    Column("ENCRYPTED", lambda r: "yes" if r["encrypted"] else ""),
     Column("OWNER", lambda r: r["owner"]),
     Column("CREATED", lambda r: short_time(r["created"])),
 )
@@ -68,6 +73,7 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("held", f"{_space(data, 'held')} of {_space(data, 'held_limit')}" if data["sn"] else ""),
             ("charged", _space(data, "charged")),
             ("status", data["status"]),
+            ("encrypted", f"yes, needs the key {data['master_key']}" if data["encrypted"] else ""),
             ("snapshots", str(data["snapshots"] or "")),
             ("cloned from", data["origin"]["name"]),
             ("shares data", "yes, with a snapshot" if data["dependent"] else ""),
@@ -118,6 +124,7 @@ def create(
     label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
     iops: Annotated[int, typer.Option(help="Limit on I/O operations per second. 0 means no limit.")] = 0,
     bandwidth: Annotated[str, typer.Option(help="Limit on bytes per second, such as 100Mi.")] = "",
+    encrypted: Annotated[bool, typer.Option("--encrypted", help="Encrypt its data. The MDS needs a keyring.")] = False,
     parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parent directories.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
@@ -131,6 +138,7 @@ def create(
         labels=parse_labels(label or []),
         throttle=_throttle(iops, bandwidth),
         create_parents=parents,
+        encrypted=encrypted,
     )
     reply = call_mds(config, lambda mds: mds.namespace.CreateVolume(request))
     show_volume(message_to_dict(reply.volume), output)

@@ -240,6 +240,10 @@ class AdminService(Service, rpc.AdminServicer):
             io=convert.io_rates(mds_context, block_online),
         )
 
+    async def ListKeys(self, request: pb.Empty, context: Context[Any, Any]) -> pb.KeyUses:
+        # An etcd that has lost its data must not make all keys look unused.
+        return convert.key_uses((await self._term_for_client(context)).context)
+
     async def ListNodes(self, request: pb.ListNodesRequest, context: Context[Any, Any]) -> pb.ListNodesReply:
         term = await self._term_for_client(context)
         return await convert.nodes(term.context, term.node_liveness.holders(), request.silent_ms / 1000)

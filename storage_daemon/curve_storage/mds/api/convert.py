@@ -10,6 +10,8 @@ from curve_storage import snapshot_space
 from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
+from curve_storage.mds.master_keys import encrypted_volumes
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
     BLOCK,
     TRASH_ID,
@@ -65,6 +67,8 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord, path: st
         flattening=entry.flattening,
         flatten_percent=100 * flattened // total,
         restore=_volume_restore(context, entry),
+        encrypted=entry.data_key is not None,
+        master_key=entry.data_key.master if entry.data_key else "",
         shared=[
             pb.SharedAttachment(
                 node=node,
@@ -97,6 +101,21 @@ def _volume_space(context: MdsContext, entry: EntryRecord) -> pb.VolumeSpace | N
         charged=account.charged,
         measured=True,
     )
+
+
+def key_uses(context: MdsContext) -> pb.KeyUses:
+    """Count what needs each master key."""
+    keys, tables = context.master_keys, context.tables
+    uses = {name: pb.KeyUse(key=name, active=name == keys.wrapper.active) for name in keys.wrapper.names}
+    for entry, wrapped in encrypted_volumes(tables):
+        for name in keys.needed_by(wrapped):
+            use = uses.setdefault(name, pb.KeyUse(key=name))
+            use.volumes += entry.parent != TRASH_ID
+            use.deleted_volumes += entry.parent == TRASH_ID
+            use.snapshots += tables.count_snapshots(entry.id)
+        if not keys.wrapper.find_master(wrapped):
+            uses[wrapped.master].missing = True
+    return pb.KeyUses(keys=[uses[name] for name in sorted(uses)], incomplete=restore_findings.has_skipped(tables))
 
 
 async def listing(context: MdsContext, sessions: Sessions, entries: list[EntryRecord]) -> pb.ListDirectoryReply:

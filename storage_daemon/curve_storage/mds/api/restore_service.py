@@ -54,6 +54,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
                 bytes_per_second=volume.throttle.bytes_per_second,
                 create_parents=True,
                 restore=PendingRestore(request.task, request.backup, request.segments),
+                encrypted=volume.encrypted,
             )
             entry = await term.run(creation)
         await record_facts(term, [entry.id], context)
@@ -68,7 +69,8 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
         segment = await term.run(term.instant_restores.segment(request.volume_id, request.offset, time_left(context)))
         expires = term.context.clock.wall() + term.context.config.token_ttl
         token = term.context.signer.sign(scope(RESTORE, request.volume_id), epoch=0, rights="rw", expires=expires)
-        return pb.OpenRestoreReply(segment=convert.segment(segment), token=token)
+        key = term.context.data_key_of(term.instant_restores.find(request.volume_id)) if request.with_key else b""
+        return pb.OpenRestoreReply(segment=convert.segment(segment), token=token, data_key=key)
 
     async def Report(self, request: pb.RestoreReport, context: Context[Any, Any]) -> pb.RestoreReportReply:
         term = await self._term_for_client(context)

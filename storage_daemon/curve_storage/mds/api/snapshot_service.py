@@ -57,6 +57,7 @@ def _describe(term: LeaderTerm, snapshot: SnapshotRecord, layers: dict[int, int]
         dependants=[tables.path(each) for each in tables.dependants_of(snapshot)],
         volume_deleted=entry.parent == TRASH_ID,
         owner=entry.owner,
+        encrypted=entry.data_key is not None,
         written_after=sum(size for birth, size in (layers or {}).items() if snapshot.sn < birth <= following),
     )
 
@@ -139,6 +140,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
                 for index in indices[:SEGMENTS_PER_PAGE]
             ],
             next_offset=indices[SEGMENTS_PER_PAGE] * SEGMENT_SIZE if len(indices) > SEGMENTS_PER_PAGE else 0,
+            data_key=mds.data_key_of(mds.tables.entries[snapshot.volume]) if request.with_key else b"",
         )
 
     async def Clone(self, request: pb.CloneRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
@@ -152,6 +154,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
             iops=wanted.throttle.iops,
             bytes_per_second=wanted.throttle.bytes_per_second,
             create_parents=wanted.create_parents,
+            encrypted=wanted.encrypted if wanted.HasField("encrypted") else None,
         )
         volume, sn = _source(term, request.source)
         entry = await term.run(term.clones.clone(volume, sn, target, time_left(context)))

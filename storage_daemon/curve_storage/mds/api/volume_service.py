@@ -60,6 +60,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 iops=request.throttle.iops,
                 bytes_per_second=request.throttle.bytes_per_second,
                 create_parents=request.create_parents,
+                encrypted=request.encrypted,
             ),
         )
 
@@ -209,6 +210,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 host=request.host[:_MAX_CLIENT_TEXT],
                 node=calling_node(),
                 shared_node=shared_node,
+                with_key=request.with_key,
             )
         )
         term.node_liveness.record_session_contact(opened.entry, opened.session, shared_node)
@@ -222,6 +224,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             generation=opened.session.generation,
             token=opened.token,
             token_expires_ms=opened.token_expires_ms,
+            data_key=opened.data_key,
         )
 
     async def RefreshSession(

@@ -15,7 +15,7 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from curve_storage.aio.pacing import batches
-from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfRange
+from curve_storage.errors import AlreadyExists, FailedPrecondition, FullCopyRequired, InvalidArgument, OutOfRange
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots import admission
@@ -53,7 +53,7 @@ SEGMENTS_PER_ROUND = 256
 
 @dataclass(frozen=True, slots=True)
 class CloneTarget:
-    """The volume to create. A size of 0 and an empty poolset mean those of the source."""
+    """The volume to create. A size of 0, an empty poolset and an encryption of None mean those of the source."""
 
     path: str
     size: int = 0
@@ -63,6 +63,10 @@ class CloneTarget:
     iops: int = 0
     bytes_per_second: int = 0
     create_parents: bool = False
+    encrypted: bool | None = None
+
+    def has_encryption_of(self, entry: EntryRecord) -> bool:
+        return self.encrypted in (None, entry.data_key is not None)
 
 
 class Clones:
@@ -100,7 +104,7 @@ class Clones:
 
         Raises:
             AlreadyExists: The path belongs to something other than this clone.
-            FullCopyRequired: The source's disks cannot hold the clone, or its chain is too long.
+            FullCopyRequired: The source's disks cannot hold the clone, its chain is too long, or encryption differs.
             OutOfRange: The size is smaller than that of the source.
             Unavailable: A copyset did not answer in time. The clone may be completed in the background.
         """
@@ -125,10 +129,11 @@ class Clones:
             and (entry.origin.volume, entry.origin.sn, entry.owner) == (volume, sn, target.owner)
             and target.size in (0, entry.size)
             and target.poolset in ("", entry.poolset)
+            and target.has_encryption_of(entry)
         ):
             return entry
         raise AlreadyExists(
-            "cannot create the clone: the path exists with another source, size, poolset or owner",
+            "cannot create the clone: the path exists with another source, size, poolset, encryption or owner",
             where=target.path,
             todo="Choose another path, or delete that volume first",
         )
@@ -139,6 +144,12 @@ class Clones:
         source = tables.entries[volume] if snapshot else self._namespace.find_complete_volume(volume)
         origin = Origin(volume, sn, tables.snapshot_name(snapshot) if snapshot else tables.path(source))
         size = self._check_target(target, source.poolset, (snapshot or source).size)
+        if not target.has_encryption_of(source):
+            raise FullCopyRequired(
+                f"the source is {'not ' if target.encrypted else ''}encrypted, so the new volume cannot share its data",
+                where=target.path,
+                todo="Make a full copy instead",
+            )
         names = paths.split_new(target.path)
         inherited = context.ledger.inheritance(volume, (snapshot or source).size)
         with context.reserve_space(source.poolset, size, tenant_of(target.owner, target.labels), inherited=inherited):
@@ -153,7 +164,7 @@ class Clones:
             entry = EntryRecord(
                 id=entry_id, parent=parent.id, name=names[-1], owner=target.owner, created_ms=context.now_ms(),
                 size=size, poolset=source.poolset, labels=target.labels, iops=target.iops,
-                bytes_per_second=target.bytes_per_second, status=CLONING, origin=origin,
+                bytes_per_second=target.bytes_per_second, status=CLONING, origin=origin, data_key=source.data_key,
             )  # fmt: skip
             entry = await self._with_pending_clone(entry, snapshot)
             await self._namespace.insert(entry, parent, target.path)

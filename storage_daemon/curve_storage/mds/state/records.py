@@ -18,6 +18,7 @@ from typing import Any
 import crc32c
 import msgspec
 
+from curve_storage.encryption import WrappedKey
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.feature_level import OLDEST
 
@@ -124,6 +125,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         retired: The volume was purged, and the copysets have discarded the data that none of its snapshots includes.
         rollback_id: The ID of the last rollback request, which is used to recognize a retry.
         pending_restore: The instant restore that is filling the volume; see `volumes.instant_restores`.
+        data_key: The key with which clients encrypt the volume, if they do. A clone has that of its source.
     """
 
     id: int
@@ -160,6 +162,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     retired: bool = False
     rollback_id: str = ""
     pending_restore: PendingRestore | None = None
+    data_key: WrappedKey | None = None
 
     @property
     def nodes(self) -> list[str]:

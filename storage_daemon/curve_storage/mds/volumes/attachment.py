@@ -16,7 +16,7 @@ volume gets a new epoch and is fenced in the same way. The new machine may keep 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -55,6 +55,7 @@ class OpenedVolume:
     session: SessionRecord
     token: bytes
     token_expires_ms: int
+    data_key: bytes = field(default=b"", repr=False)
 
 
 def check_node(entry: EntryRecord, node: str, *, write: bool = False) -> None:
@@ -175,6 +176,8 @@ class Attachments:
         entry = self._namespace.find_volume(path, entry_id)
         async with context.locks.hold(entry.id):
             entry = self._namespace.find_complete_volume(entry.id)
+            # The client of a shared volume waits for as long as it cannot open it, so a missing key must fail here.
+            context.data_key_of(entry)
             wanted = SharedAttachment(context.next_epoch(entry.epoch), explicit, read_only, by)
             entry = sharing.with_attachment(entry, node, wanted, context.tables.path(entry))
             await self.commit_sharing(entry, "volume_attached", node)
@@ -266,6 +269,7 @@ class Attachments:
         host: str = "",
         node: str = "",
         shared_node: str = "",
+        with_key: bool = False,
     ) -> OpenedVolume:
         """Open a session on a volume, fencing previous writers first if necessary.
 
@@ -281,6 +285,7 @@ class Attachments:
             host: The ID of the client's machine, or "" if the client did not send one.
             node: See `check_node`.
             shared_node: The node on which the client of a shared volume runs.
+            with_key: Whether to return the data key. If its master key is missing, nothing changes.
         """
         entry = self._namespace.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
@@ -300,6 +305,7 @@ class Attachments:
                     where=where,
                     todo="Attach it as a shared volume, or detach it from all nodes first",
                 )
+            data_key = self._context.data_key_of(entry) if with_key else b""
             if (opened := sharing.with_opened(entry, shared_node)) is not entry:
                 entry = await self._store(opened)
             if write and host and entry.hosts[-1:] != (host,):
@@ -308,7 +314,7 @@ class Attachments:
             entry, session = await self._sessions.open(
                 entry, write=write, client=client, opener=opener, attempt=attempt
             )
-            return self._issue_token(entry, session)
+            return self._issue_token(entry, session, data_key)
 
     def _effective_epoch(self, entry: EntryRecord, epoch: int, host: str) -> int:
         """Return the fencing epoch to validate for a client that opens a volume with `epoch`.
@@ -380,9 +386,9 @@ class Attachments:
                 todo="",
             )
 
-    def _issue_token(self, entry: EntryRecord, session: SessionRecord) -> OpenedVolume:
+    def _issue_token(self, entry: EntryRecord, session: SessionRecord, data_key: bytes = b"") -> OpenedVolume:
         expires = self._context.clock.wall() + self._context.config.token_ttl
         token = self._context.signer.sign(
             volume_scope(entry.id), epoch=session.epoch, rights="rw" if session.write else "r", expires=expires
         )
-        return OpenedVolume(entry, session, token, int(expires * 1000))
+        return OpenedVolume(entry, session, token, int(expires * 1000), data_key)

@@ -26,6 +26,8 @@ from curve_storage.mds.volumes.sessions import Sessions
 
 ROOT = EntryRecord(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
 TRASH = EntryRecord(id=TRASH_ID, parent=ROOT_ID, name=paths.TRASH_NAME, directory=True)
+DATA_KEY_BYTES = 64
+"""AES-256-XTS takes two keys of 256 bits."""
 
 
 class Namespace:
@@ -132,6 +134,7 @@ class Namespace:
         bytes_per_second: int = 0,
         create_parents: bool = False,
         restore: PendingRestore | None = None,
+        encrypted: bool = False,
     ) -> EntryRecord:
         names = paths.split_new(path)
         poolset = poolset or DEFAULT_POOLSET
@@ -146,7 +149,9 @@ class Namespace:
                     raise AlreadyExists(
                         "cannot create the volume: another one has this path", where=path, todo="Choose another path"
                     )
-                return self._check_matches(existing, path, size=size, owner=owner, poolset=poolset)
+                return self._check_matches(existing, path, size=size, owner=owner, poolset=poolset, encrypted=encrypted)
+            keys, rng = self._context.master_keys, self._context.rng
+            data_key = keys.create_data_key(rng, DATA_KEY_BYTES, path) if encrypted else None
             with self._context.reserve_space(poolset, size, tenant_of(owner, labels or {})):
                 entry = EntryRecord(
                     id=await self._context.state.reserve("entry"),
@@ -160,6 +165,7 @@ class Namespace:
                     iops=iops,
                     bytes_per_second=bytes_per_second,
                     pending_restore=restore,
+                    data_key=data_key,
                 )
                 await self._context.state.commit(entry)
                 return entry
@@ -226,7 +232,9 @@ class Namespace:
                 todo="Retry the request",
             )
 
-    def _check_matches(self, existing: EntryRecord, path: str, *, size: int, owner: str, poolset: str) -> EntryRecord:
+    def _check_matches(
+        self, existing: EntryRecord, path: str, *, size: int, owner: str, poolset: str, encrypted: bool
+    ) -> EntryRecord:
         """Return the existing volume if it matches the creation request, or raise AlreadyExists."""
         if existing.directory:
             raise AlreadyExists(
@@ -238,6 +246,7 @@ class Namespace:
                 ("size", existing.size, size),
                 ("owner", existing.owner or "(none)", owner or "(none)"),
                 ("poolset", existing.poolset, poolset),
+                ("encryption", "on" if existing.data_key else "off", "on" if encrypted else "off"),
                 ("source", existing.origin.name if existing.origin else "(none)", "(none)"),
             )
             if have != want

@@ -1,0 +1,92 @@
+"""The master keys of an MDS, and the records that need them.
+
+Each encrypted volume has a random data key, which is stored only in wrapped form. The MDS unwraps it for the clients
+that may open the volume. A missing master key affects nothing else, so the MDS also starts without its keyring.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+from curve_storage import keyring
+from curve_storage.encryption import KeyWrapper, WrappedKey
+from curve_storage.errors import ConfigError, FailedPrecondition
+from curve_storage.keyring import Keyring
+from curve_storage.mds.state.records import EntryRecord
+from curve_storage.mds.state.tables import Tables
+from curve_storage.telemetry import logs
+
+RELOAD_SECONDS = 2.0
+log = logs.get("mds")
+
+
+class MasterKeys:
+    """The keyring as it was last read. It outlives leadership terms.
+
+    Attributes:
+        wrapper: It has no keys until a keyring has been read.
+        error: Why the keyring's file is unusable at present, or None. The keys that were read before still unwrap, but
+            nothing new is wrapped with them, because they may exist nowhere else.
+    """
+
+    def __init__(self) -> None:
+        self.wrapper = KeyWrapper(None)
+        self.error: ConfigError | None = None
+        self._keyring: Keyring | None = None
+
+    def update(self, loaded: Keyring) -> None:
+        """Use these keys from now on."""
+        if loaded != self._keyring or self.error is not None:
+            self._keyring, self.wrapper, self.error = loaded, KeyWrapper(loaded), None
+            log.info("loaded the keyring", active=loaded.active, names=self.wrapper.names)
+
+    async def reload(self, path: Path) -> None:
+        """Read the keyring from a file, or set `error`."""
+        try:
+            self.update(await asyncio.to_thread(keyring.load, path))
+        except ConfigError as error:
+            if str(error) != str(self.error):
+                log.error("cannot load the keyring; no encrypted volume can be created", error=str(error))
+            self.error = error
+
+    async def follow(self, path: Path) -> None:
+        """Reload the keyring periodically until cancelled."""
+        while True:
+            await asyncio.sleep(RELOAD_SECONDS)
+            await self.reload(path)
+
+    def create_data_key(self, rng: random.Random, size: int, where: str) -> WrappedKey:
+        """Return a new data key of `size` bytes for the object `where`. Raise FailedPrecondition without a keyring."""
+        if self.error is not None:
+            raise FailedPrecondition(f"cannot encrypt it: {self.error.what}", where=where, todo=self.error.todo)
+        if not self.wrapper.active:
+            raise FailedPrecondition(
+                "cannot encrypt it: the cluster has no keyring",
+                where=where,
+                todo="Create one with `curve key generate`. Name its Secret in spec.encryption.secretName of the "
+                "CurveCluster, or its file as `encryption_keys` in the configuration of the MDS",
+            )
+        return self.wrapper.wrap(rng.randbytes(size))
+
+    def is_outdated(self, wrapped: WrappedKey) -> bool:
+        """Return whether a data key can be wrapped again with a newer master key."""
+        return self.error is None and self.wrapper.find_master(wrapped) not in ("", self.wrapper.active)
+
+    def rewrap(self, wrapped: WrappedKey, where: str) -> WrappedKey:
+        """Return the same data key under the active master key, with the present one as its `previous`."""
+        new = self.wrapper.wrap(self.wrapper.unwrap(wrapped, where))
+        return WrappedKey(new.master, new.fingerprint, new.ciphertext, self.wrapper.find_master(wrapped))
+
+    def needed_by(self, wrapped: WrappedKey) -> set[str]:
+        """Return the names of the master keys that a data key needs now, or could need after a restore."""
+        return {self.wrapper.find_master(wrapped) or wrapped.master, wrapped.previous} - {""}
+
+
+def encrypted_volumes(tables: Tables) -> Iterator[tuple[EntryRecord, WrappedKey]]:
+    """Yield the encrypted volumes with their keys, including deleted ones whose data can still be read."""
+    for entry in tables.entries.values():
+        if entry.data_key is not None and not tables.is_removable(entry):
+            yield entry, entry.data_key

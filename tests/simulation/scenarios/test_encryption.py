@@ -1,0 +1,214 @@
+"""Test encrypted volumes with the real MDS, chunkservers, clients, CSI controller and snapshotclone service."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_csi.block.backend import BlockBackend
+from curve_csi.block.controller import ControllerService
+from curve_csi.proto import csi_pb2 as csi
+from curve_storage.encryption import Sealer
+from curve_storage.errors import Aborted, AlreadyExists, FailedPrecondition
+from curve_storage.keyring import Keyring
+from curve_storage.mds.master_keys import RELOAD_SECONDS
+from curve_storage.proto import mds_pb2
+from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.tasks import TargetVolume
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
+from tests.simulation.cluster.administrator import Administrator, run_scenario
+from tests.simulation.cluster.snapshotclone import BackupService
+from tests.simulation.scenarios import test_shared_volumes as shared
+from tests.simulation.scenarios.test_instant_restore import paused_restore
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def encrypted(scenario: Callable[[Administrator], Awaitable[None]]) -> Callable[[], None]:
+    """Turn a scenario into a test on a cluster with a keyring, in which `Administrator.create` encrypts."""
+
+    def test() -> None:
+        run_scenario(scenario, encrypted=True)
+
+    return test
+
+
+def on_disks(admin: Administrator, characters: str) -> str:
+    """Return those of the characters of which a block is stored as plaintext in any file of any chunkserver."""
+    files = [file for each in admin.world.chunkservers for _, file in each.disk.files(each.disk.root)]
+    pages = {bytes(page) for file in files for page in file.pages.values()}
+    return "".join(each for each in characters if any(each.encode() * 64 in page for page in pages))
+
+
+async def set_keyring(admin: Administrator, keyring: Keyring) -> None:
+    admin.world.master_keys = keyring
+    await asyncio.sleep(2 * RELOAD_SECONDS)
+
+
+async def replace_key(admin: Administrator) -> None:
+    """Rotate the master key as the guide says, and remove the old one as soon as nothing needs it."""
+    admin.world.rotate_key()
+    new = admin.world.master_keys.active
+    for _ in range(300):
+        uses = (await admin.call(admin.mds.admin.ListKeys, mds_pb2.Empty())).keys
+        if [each.key for each in uses if each.volumes or each.deleted_volumes] == [new]:
+            return await set_keyring(admin, Keyring(new, {new: admin.world.master_keys.keys[new]}))
+        await asyncio.sleep(0.1)
+    raise AssertionError(f"the old key is still needed: {uses}")
+
+
+@encrypted
+async def test_unaligned_and_batched_io_matches_a_model_across_a_chunk_boundary(admin: Administrator) -> None:
+    await admin.create("/v", "....")
+    rng, base, model = random.Random(1), CHUNK_SIZE - 64 * KiB, bytearray(128 * KiB)
+    volume = await admin.open("/v")
+
+    async def batched(start: Callable[..., bool], *arguments: Any) -> Any:
+        result = asyncio.get_running_loop().create_future()
+        assert start(*arguments, lambda data, error: result.set_result(error or bytes(data)))
+        volume.submit()
+        return await result
+
+    for step in range(24):
+        start, length = rng.randrange(len(model) - 40000), rng.randrange(1, 40000)
+        data = bytes(length) if step % 3 == 2 else rng.randbytes(length)
+        await (volume.discard(base + start, length) if step % 3 == 2 else volume.write(base + start, data))
+        model[start : start + length] = data
+        block = rng.randrange(32) * BLOCK_SIZE
+        assert await batched(volume.start_read, base + block, BLOCK_SIZE) == model[block : block + BLOCK_SIZE]
+        model[block : block + BLOCK_SIZE] = data = b"s" * BLOCK_SIZE
+        assert await batched(volume.start_write, base + block, data) == b""
+        assert await volume.read(base + 1, len(model) - 1) == model[1:]
+    await admin.snapshot("/v@s")
+    assert await (await admin.reader("/v@s")).read(base, len(model)) == model
+    await admin.call(admin.mds.namespace.ExtendVolume, mds_pb2.ExtendVolumeRequest(volume={"path": "/v"}, size=3 * GiB))
+    await volume.write(await volume.refresh() - 3, b"end")
+    assert await volume.read(3 * GiB - 5, 5) == b"\0\0end" and not on_disks(admin, "s")
+
+
+@encrypted
+async def test_snapshots_clones_and_backups_store_no_plaintext_and_survive_a_rotation(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.call(admin.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path="/plain", size=2 * GiB))
+    await admin.write("/plain", "p...")
+    await admin.create("/v", "ab.d")
+    await admin.create("/w", "w...")
+    first = await admin.snapshot("/v@group", "/w@group")
+    await admin.write("/v", ".ef.")
+    await admin.snapshot("/v@second")
+    assert await admin.extents("/v@second", first.sn) == [(BLOCK_SIZE, BLOCK_SIZE), (CHUNK_SIZE, BLOCK_SIZE)]
+    await admin.clone("/v@group", "/linked")
+    await admin.clone("/v", "/flat")
+    await admin.write("/linked", "g...")
+    await admin.flatten("/flat")
+    backup = await service.back_up("/v")
+    await admin.rollback("/v@group")
+    await admin.delete("/w", keep_snapshots=True)
+    await replace_key(admin)
+    await service.restore(backup, "/restored")
+    await admin.expect(
+        {"/v": "ab.d", "/v@second": "aefd", "/w@group": "w...", "/linked": "gb.d", "/flat": "aefd", "/restored": "aefd"}
+    )
+    assert on_disks(admin, "abdefgwp") == "p"
+
+    await service.finish((await service.manager.restore(backup, TargetVolume(path="/out", encrypted=False))).id)
+    assert (await admin.read("/out"), on_disks(admin, "aefd")) == ("aefd", "aefd")
+    service.manager.context.repository.sealer = Sealer()
+    with pytest.raises(FailedPrecondition, match="no keyring"):
+        await service.start_backup("/v", "plain")
+
+
+@encrypted
+async def test_instant_restore_encrypts_what_it_fills_in(admin: Administrator) -> None:
+    service, _, task = await paused_restore(admin, "ab.d")
+    await admin.write("/new", ".x..")
+    service.store.away = False
+    await admin.expect({"/new": "ax.d"})
+    await service.finish(task.id)
+    assert (await admin.read("/new"), on_disks(admin, "abdx")) == ("ax.d", "")
+
+
+@encrypted
+async def test_shared_volume_changes_its_owner_after_a_rotation(admin: Administrator) -> None:
+    first, second = await shared.two_nodes(admin)
+    await replace_key(admin)
+    await second.acquire(30)
+    await second.write(BLOCK_SIZE, shared.B)
+    assert await first.read(0, 2 * BLOCK_SIZE) == shared.A + shared.B and not on_disks(admin, "ab")
+
+
+@encrypted
+async def test_restore_of_an_older_etcd_backup_needs_only_the_newest_key(admin: Administrator) -> None:
+    await admin.create("/old", "o...")
+    backup = admin.back_up_metadata()
+    await admin.create("/new", "ab.d")
+    await admin.clone("/new", "/flat")
+    await admin.flatten("/flat")
+    await admin.create("/unwritten", "....")
+    writer = await admin.open("/unwritten")
+    await replace_key(admin)
+    assert not await admin.restore_metadata(backup)
+    await writer.write(0, b"u" * BLOCK_SIZE)
+    await writer.close()
+    await admin.expect({"/old": "o...", "/new": "ab.d", "/flat": "ab.d", "/unwritten": "u..."})
+    assert not on_disks(admin, "oabdu")
+
+
+@encrypted
+async def test_writer_reopens_its_session_and_continues_while_the_key_is_missing(admin: Administrator) -> None:
+    await admin.create("/v", "a...")
+    await admin.snapshot("/v@s")
+    writer, right = await admin.open("/v"), admin.world.master_keys
+    await set_keyring(admin, Keyring("k2", {"k2": bytes(32)}))
+    for name in ("/v", "/v@s"):
+        with pytest.raises(FailedPrecondition, match="needs the key 'k1'"):
+            await admin.read(name)
+    assert await admin.extents("/v@s") == [(0, BLOCK_SIZE)]
+    await writer._session.open()
+    await writer.write(GiB, b"d" * BLOCK_SIZE)
+    await writer.close()
+    await set_keyring(admin, right)
+    await admin.expect({"/v": "a..d", "/v@s": "a..."})
+
+
+@encrypted
+async def test_pvc_gets_the_encryption_of_its_class_whatever_its_source(admin: Administrator) -> None:
+    service, backend = await BackupService.start(admin), BlockBackend(admin.mds, "driver")
+    rpc = BackupsService(lambda: service.manager, tls=False)
+    backend.backups.rpc = SimpleNamespace(
+        Copy=partial(rpc.Copy, context=None), GetTask=partial(rpc.GetTask, context=None)
+    )
+    controller = ControllerService(backend, None)
+
+    async def create(name: str, is_encrypted: bool, source: str = "") -> tuple[str, mds_pb2.Volume]:
+        request = csi.CreateVolumeRequest(
+            name=name,
+            capacity_range={"required_bytes": 2 * GiB},
+            volume_capabilities=[{"block": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}],
+            parameters={"encrypted": "true"} if is_encrypted else {},
+            volume_content_source={"volume": {"volume_id": source}} if source else None,
+        )
+        for _ in range(20):
+            with suppress(Aborted):
+                handle = (await controller.CreateVolume(request, None)).volume.volume_id
+                return handle, await backend.get(handle)
+        raise AssertionError("the copy does not finish")
+
+    plain, volume = await create("plain", False)
+    await admin.write(volume.path, "ab.d")
+    secret, copy = await create("secret", True, plain)
+    await admin.write(copy.path, "..s.")
+    _, clone = await create("clone", True, secret)
+    assert not on_disks(admin, "s")
+    _, decrypted = await create("decrypted", False, secret)
+    found = [(each.encrypted, each.dependent, await admin.read(each.path)) for each in (copy, clone, decrypted)]
+    assert found == [(True, False, "absd"), (True, True, "absd"), (False, False, "absd")]
+    with pytest.raises(AlreadyExists):
+        await create("plain", True)

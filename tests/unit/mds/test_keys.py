@@ -1,0 +1,145 @@
+"""Test the data keys of volumes: their creation, their rotation, and a keyring that is wrong or missing."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from curve_storage.encryption import WrongKey
+from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition
+from curve_storage.keyring import Keyring
+from curve_storage.mds.api import convert
+from curve_storage.mds.metrics import MdsMetrics
+from curve_storage.mds.state.records import EntryRecord
+from curve_storage.mds.volumes.facts import VolumeFacts
+from curve_storage.units import GiB
+from curve_storage.wire.messages import MessageType
+from tests.unit.mds.conftest import MiniCluster
+
+KEYS = {f"k{number}": bytes([number]) * 32 for number in (1, 2, 3)}
+
+
+def use_keys(cluster: MiniCluster, *names: str) -> None:
+    """Give the leader a keyring whose last key is active."""
+    cluster.term.context.master_keys.update(Keyring(names[-1], {name: KEYS[name] for name in names}))
+
+
+async def create(cluster: MiniCluster, path: str = "/v") -> EntryRecord:
+    entry = await cluster.term.namespace.create_volume(path, GiB, encrypted=True)
+    await cluster.term.facts.record(entry.id, 1)
+    return entry
+
+
+async def open_key(cluster: MiniCluster, path: str = "/v") -> bytes:
+    opened = await cluster.term.attachments.open(path, 0, epoch=0, write=False, client="", timeout=1, with_key=True)
+    return opened.data_key
+
+
+def needed(cluster: MiniCluster) -> dict[str, int]:
+    uses = convert.key_uses(cluster.term.context).keys
+    return {each.key: each.volumes + each.deleted_volumes for each in uses if each.volumes or each.deleted_volumes}
+
+
+def master_in_facts(cluster: MiniCluster) -> str:
+    facts = [body["facts"] for kind, _, body in cluster.frames if kind == MessageType.FACTS][-1]
+    return VolumeFacts.decode(facts).entry.data_key.master
+
+
+async def test_each_volume_has_its_own_key_which_is_stored_only_wrapped(pooled: MiniCluster) -> None:
+    with pytest.raises(FailedPrecondition, match="no keyring"):
+        await create(pooled)
+    use_keys(pooled, "k1")
+    assert await create(pooled) == await create(pooled)
+    await create(pooled, "/w")
+    with pytest.raises(AlreadyExists, match="encryption on, not off"):
+        await pooled.term.namespace.create_volume("/v", GiB)
+    keys = {await open_key(pooled), await open_key(pooled, "/w"), KEYS["k1"]}
+    stored = b"".join(pooled.pairs.values())
+    assert len(keys) == 3 and not any(key[:16] in stored for key in keys)
+    samples = list(MdsMetrics(lambda: pooled.term, lambda: True).samples())
+    assert "k1" in str([each for each in samples if "curve_mds_encrypted_volumes" in str(each)])
+
+
+async def test_old_key_is_needed_until_the_facts_have_the_new_one(pooled: MiniCluster) -> None:
+    use_keys(pooled, "k1")
+    await create(pooled)
+    key = await open_key(pooled)
+    for disk in pooled.disks:
+        disk.up = False
+    use_keys(pooled, "k1", "k2")
+    await pooled.term.key_rotation.run_once()
+    # Neither another leader nor another rotation may forget that the copysets have k1 or, after a lost reply, k2.
+    await pooled.lead()
+    use_keys(pooled, "k1", "k2", "k3")
+    await pooled.term.key_rotation.run_once()
+    assert (needed(pooled), master_in_facts(pooled)) == ({"k1": 1, "k2": 1}, "k1")
+    for disk in pooled.disks:
+        disk.up = True
+    await pooled.beats(3)
+    for _ in range(2):
+        await pooled.term.key_rotation.run_once()
+    assert (needed(pooled), master_in_facts(pooled)) == ({"k3": 1}, "k3")
+    use_keys(pooled, "k3")
+    assert await open_key(pooled) == key
+
+
+async def test_trash_needs_its_key_and_is_rotated(pooled: MiniCluster) -> None:
+    use_keys(pooled, "k1")
+    await create(pooled)
+    await pooled.term.namespace.delete("/v", 0, force=False)
+    assert [(each.volumes, each.deleted_volumes) for each in convert.key_uses(pooled.term.context).keys] == [(0, 1)]
+    use_keys(pooled, "k1", "k2")
+    await pooled.term.key_rotation.run_once()
+    assert needed(pooled) == {"k2": 1}
+    await pooled.term.namespace.purge(0)
+    assert not needed(pooled)
+
+
+@pytest.mark.parametrize("wrong", [{"k2": KEYS["k2"]}, {"k1": KEYS["k2"]}])
+async def test_wrong_keyring_is_reported_and_changes_nothing(pooled: MiniCluster, wrong: dict[str, bytes]) -> None:
+    use_keys(pooled, "k1")
+    await create(pooled)
+    key, keys = await open_key(pooled), pooled.term.context.master_keys
+    keys.update(Keyring(next(iter(wrong)), wrong))
+    before = dict(pooled.pairs)
+    await pooled.term.key_rotation.run_once()
+    with pytest.raises(WrongKey, match=r"/v.*'k1'.*intact"):
+        await pooled.term.attachments.open("/v", 0, epoch=0, write=True, client="", timeout=1, with_key=True)
+    with pytest.raises(WrongKey, match="'k1'"):
+        await pooled.term.attachments.attach_shared("/v", 0, node="a", explicit=True, read_only=False, timeout=1)
+    assert pooled.pairs == before and pooled.words() == ("degraded", ["key_missing"])
+    assert [each.key for each in convert.key_uses(pooled.term.context).keys if each.missing] == ["k1"]
+
+    # A volume that was created in the meantime survives if the keyrings are merged, under whichever names.
+    await create(pooled, "/w")
+    other = await open_key(pooled, "/w")
+    keys.update(Keyring("k1", {"k1": KEYS["k1"], "stray": KEYS["k2"]}))
+    assert needed(pooled) == {"k1": 1, "stray": 1}
+    await pooled.term.key_rotation.run_once()
+    use_keys(pooled, "k1")
+    assert (await open_key(pooled), await open_key(pooled, "/w"), pooled.words()[1]) == (key, other, [])
+
+
+async def test_unreadable_keyring_still_opens_volumes_but_creates_none(pooled: MiniCluster, tmp_path: Path) -> None:
+    file, keys = tmp_path / "keys.json", pooled.term.context.master_keys
+    file.write_text(text := Keyring("k1", KEYS).encode())
+    await keys.reload(file)
+    await create(pooled)
+    file.write_text(text[:-20])
+    await keys.reload(file)
+    assert await open_key(pooled) and pooled.words() == ("degraded", ["keyring_unreadable"])
+    with pytest.raises(FailedPrecondition, match="cannot use the keyring"):
+        await create(pooled, "/w")
+    file.write_text(text)
+    await keys.reload(file)
+    assert await create(pooled, "/w") and pooled.words() == ("healthy", [])
+
+
+async def test_changed_record_yields_no_key(pooled: MiniCluster) -> None:
+    use_keys(pooled, "k1")
+    entry = await create(pooled)
+    await pooled.term.context.state.commit(replace(entry, data_key=replace(entry.data_key, ciphertext=bytes(72))))
+    with pytest.raises(Corruption, match="fails authentication"):
+        await open_key(pooled)
