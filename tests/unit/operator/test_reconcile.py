@@ -277,7 +277,9 @@ async def test_watches_restart_when_a_namespace_is_deleted(api: ApiInMemory, mon
     answers = iter([None, Unavailable("restarts"), None, PermissionDenied("no")])
     listing = api.list
 
-    async def refusing(group: str, kind: str, namespace: str = "", selector: str = "") -> list[dict[str, Any]]:
+    async def refusing(
+        group: str, kind: str, namespace: str = "", selector: str = "", **_options: Any
+    ) -> list[dict[str, Any]]:
         if namespace == "b" and (error := next(answers)):
             raise error
         return await listing(group, kind, namespace, selector)
