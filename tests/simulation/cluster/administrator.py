@@ -219,6 +219,13 @@ class Administrator(ClientMachine):
             self.world.scheduler.later(0.001, lambda: self.crash(process))
             await asyncio.sleep(0)
 
+    async def revert_etcd(self, state: tuple[Any, ...]) -> None:
+        """Give etcd an earlier `world.etcd.backup()`. Unlike a restore alone, this loses the counters too."""
+        self.world.kill(self.world.etcd.process, power=False)
+        self.world.etcd.restore(state)
+        self.world.etcd.process.start()
+        await asyncio.sleep(10)
+
     def back_up_metadata(self) -> dict[str, bytes]:
         return records(self.world.etcd.backup())
 

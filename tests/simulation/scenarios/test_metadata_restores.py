@@ -130,6 +130,27 @@ def test_latest_writes_survive_when_two_copysets_are_given_up_in_turn_and_return
     run_scenario(scenario)
 
 
+@pytest.mark.parametrize("whole_segment", [False, True])
+def test_latest_writes_survive_although_only_a_skipped_copyset_knew_the_highest_serial(whole_segment: bool) -> None:
+    async def scenario(admin: Administrator) -> None:
+        backup, etcd = admin.back_up_metadata(), admin.world.etcd.backup()
+        await admin.create("/v", "...." if whole_segment else "aaa.")
+        for _ in range(3):
+            await admin.restore_metadata({})
+        with unreachable((1, 1)):
+            if not whole_segment:
+                await give_up(admin, backup)
+            await admin.write("/v", "bbb.")
+        await admin.revert_etcd(etcd)
+        with unreachable((1, 2)):
+            await give_up(admin, backup)
+            await admin.write("/v", "ccc.")
+        await admin.restore_metadata(backup)
+        await admin.expect({"/v": "ccc."})
+
+    run_scenario(scenario)
+
+
 @pytest.mark.parametrize("rollback", [False, True])
 def test_snapshot_that_only_a_skipped_copyset_has_recorded_returns_with_it(rollback: bool) -> None:
     async def scenario(admin: Administrator) -> None:

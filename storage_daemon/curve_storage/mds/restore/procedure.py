@@ -64,6 +64,12 @@ _STAMPS_PER_MS = 1 << 12
 
 The result exceeds any version that a cluster can have reached, even with a `STAMP_JUMP` in every leadership term.
 """
+_STAMPS_PER_SERIAL = 1000 * _STAMPS_PER_MS >> 5
+"""The factor between the metadata version after a restore and the serial number of segments at which it continues.
+
+Each restore takes the serial numbers further ahead of the wall time, and only skipped copysets may have the highest
+ones. Every disk stores the metadata version, so the next restore learns from it how far they have come.
+"""
 
 
 class RestoreProcedure:
@@ -216,7 +222,8 @@ class RestoreProcedure:
         context, cluster_inventory = self._context, self._inventory
         tables, now = context.tables, context.next_epoch(0)
         traces = cluster_inventory.volumes.values()
-        serials = [0, *(chunk_ids.serial_of(max(each.found, default=0)) for each in traces)]
+        serials = [self._version_guard.latest // _STAMPS_PER_SERIAL]
+        serials += [chunk_ids.serial_of(max(each.found, default=0)) for each in traces]
         serials += [each.generation for each in traces]
         for facts in restored.values():
             serials += [facts.entry.without_pending_clone().first_serial, *(s.end_serial for s in facts.snapshots[-1:])]
@@ -353,6 +360,7 @@ class RestoreProcedure:
         assert tables.restore is not None
         stamp = max(tables.counters.get(STAMP, 0), self._version_guard.latest) + STAMP_JUMP
         stamp = max(stamp, context.next_epoch(0) * 1000 * _STAMPS_PER_MS)
+        stamp = max(stamp, tables.counters[chunk_ids.SERIAL] * _STAMPS_PER_SERIAL)
         cluster = replace(tables.cluster, settled=stamp, restored_ms=max(1, context.now_ms()))
         await context.state.commit(cluster, CounterRecord(name=STAMP, reserved=stamp + 1), delete=[tables.restore])
         context.restore_status, self._inventory = "", ClusterInventory()
