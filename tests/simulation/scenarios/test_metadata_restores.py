@@ -151,6 +151,26 @@ def test_latest_writes_survive_although_only_a_skipped_copyset_knew_the_highest_
     run_scenario(scenario)
 
 
+def test_backup_is_not_trusted_with_a_segment_whose_other_copysets_are_skipped() -> None:
+    async def scenario(admin: Administrator) -> None:
+        empty = admin.back_up_metadata()
+        await admin.create("/v", "aaa.")
+        backup, (volume,) = admin.back_up_metadata(), admin.tables.segments
+        with unreachable((1, 1)):
+            await give_up(admin, empty)
+            await admin.write("/v", "bbb.")
+        with unreachable((1, 2)):
+            await restore_skipping(admin, backup)
+            with pytest.raises(Unavailable, match="skipped"):
+                admin.world.term().segments.get(volume, 0)
+            await admin.call(admin.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await admin.write("/v", "ccc.")
+        await admin.restore_metadata(backup)
+        await admin.expect({"/v": "ccc."})
+
+    run_scenario(scenario)
+
+
 @pytest.mark.parametrize("rollback", [False, True])
 def test_snapshot_that_only_a_skipped_copyset_has_recorded_returns_with_it(rollback: bool) -> None:
     async def scenario(admin: Administrator) -> None:

@@ -64,6 +64,8 @@ class ClusterInventory:
         unreached: The error for each copyset that did not respond.
         reallocated: The volume ID and first chunk of the segments that have a chunk with a generation, and that the
             restored metadata has. It may name copysets for them that have been given up since.
+        skipped: The copysets that did not respond to an earlier attempt. Only they may know that a segment which the
+            restored metadata places partly in them was allocated again.
     """
 
     volumes: defaultdict[int, VolumeTraces] = field(default_factory=lambda: defaultdict(VolumeTraces))
@@ -71,6 +73,7 @@ class ClusterInventory:
     level: int = 0
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
     reallocated: set[tuple[int, int]] = field(default_factory=set)
+    skipped: set[CopysetKey] = field(default_factory=set)
 
 
 async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], inventory: ClusterInventory) -> None:
@@ -112,7 +115,7 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
     async for parts in batches(reply.segments):
         for part in parts:
             traces = inventory.volumes[part.volume]
-            is_recorded = _is_recorded(tables, part)
+            is_recorded = _is_recorded(tables, part, inventory.skipped)
             if part.generations:
                 traces.generation = max(traces.generation, *(generation for _, generation in part.generations))
                 if is_recorded:
@@ -128,10 +131,13 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
                 traces.found.setdefault(part.first_chunk, {})[key] = part
 
 
-def _is_recorded(tables: Tables, part: SegmentPart) -> bool:
-    """Return whether the metadata has a segment, with all its copysets, as part of its volume or of a snapshot."""
+def _is_recorded(tables: Tables, part: SegmentPart, skipped: set[CopysetKey]) -> bool:
+    """Return whether the metadata has a segment, as part of its volume or of a snapshot, and none of it is skipped."""
     if part.first_chunk in restore_findings.incomplete_segments(tables, part.volume):
         return False
-    present = tables.segments_of(part.volume).get(chunk_ids.index_of(part.first_chunk))
-    is_present = present is not None and present.first_chunk == part.first_chunk
-    return is_present or part.first_chunk in tables.held.get(part.volume, ())
+    segment = tables.segments_of(part.volume).get(chunk_ids.index_of(part.first_chunk))
+    if segment is None or segment.first_chunk != part.first_chunk:
+        if (held := tables.held.get(part.volume, {}).get(part.first_chunk)) is None:
+            return False
+        segment = held.segment
+    return not skipped or skipped.isdisjoint((segment.pool, copyset) for copyset in segment.copyset_ids())

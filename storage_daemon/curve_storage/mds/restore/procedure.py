@@ -189,17 +189,17 @@ class RestoreProcedure:
         await asyncio.sleep(_POLL_INTERVAL)
 
     async def _take_inventory(self) -> ClusterInventory:
-        """Collect the inventory of all copysets, and repeat that if it reveals segments that were allocated again.
+        """Collect the inventory of all copysets, and repeat that if it casts doubt on recorded segments.
 
         The parts of recorded segments are not kept, to save memory, but all parts of such a segment are needed.
         """
-        known: set[tuple[int, int]] = set()
+        reallocated, skipped = set[tuple[int, int]](), set[CopysetKey]()
         while True:
-            cluster_inventory = ClusterInventory(reallocated=set(known))
-            await self._ask_copysets(cluster_inventory)
-            if cluster_inventory.reallocated == known:
-                return cluster_inventory
-            known = cluster_inventory.reallocated
+            result = ClusterInventory(reallocated=set(reallocated), skipped=skipped)
+            await self._ask_copysets(result)
+            if result.reallocated == reallocated and skipped.issuperset(result.unreached):
+                return result
+            reallocated, skipped = result.reallocated, skipped.union(result.unreached)
 
     async def _ask_copysets(self, cluster_inventory: ClusterInventory) -> None:
         keys = sorted(self._context.tables.copysets)
