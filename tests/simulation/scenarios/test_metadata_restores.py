@@ -16,6 +16,7 @@ from curve_storage.errors import FailedPrecondition, Unavailable
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import CopysetRecord
 from curve_storage.mds.view.reports import ClusterMonitor
+from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.proto import mds_pb2, metadata_pb2
 from curve_storage.units import CHUNK_SIZE, GiB
 from tests.simulation.cluster.administrator import Administrator, run_scenario
@@ -167,6 +168,28 @@ def test_backup_is_not_trusted_with_a_segment_whose_other_copysets_are_skipped()
         await admin.write("/v", "ccc.")
         await admin.restore_metadata(backup)
         await admin.expect({"/v": "ccc."})
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+def test_copyset_that_returns_with_part_of_an_interrupted_clone_changes_nothing(lost: int) -> None:
+    async def scenario(admin: Administrator) -> None:
+        backup = admin.back_up_metadata()
+        await admin.create("/v", "aaa.")
+        await admin.snapshot("/v@s")
+        with pytest.MonkeyPatch.context() as patch:
+            # This is the last step of a clone.
+            patch.setattr(ChunkAllocations, "announce", lambda *_, **__: asyncio.sleep(10_000))
+            cloning = asyncio.ensure_future(admin.clone("/v@s", "/c"))
+            await asyncio.sleep(1)
+            cloning.cancel()
+        with unreachable((1, lost)):
+            await give_up(admin, backup)
+            await admin.settle()
+            await admin.write("/c", "bbb.")
+        await admin.restore_metadata(backup)
+        await admin.expect({"/c": "bbb."})
 
     run_scenario(scenario)
 

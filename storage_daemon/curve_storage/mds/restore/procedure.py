@@ -291,6 +291,10 @@ class RestoreProcedure:
         context, tables, volume = self._context, self._context.tables, facts.entry.id
         traces, unreached = self._inventory.volumes[volume], self._inventory.unreached
         facts.entry = volumes.with_latest_cut(facts.entry, traces, context.next_epoch)
+        if (pending := facts.entry.pending_clone) is not None:
+            # The interrupted attempt may have allocated the same chunks in copysets that are given up.
+            pending = replace(pending, generation=await chunk_ids.reserve(context))
+            facts.entry = replace(facts.entry, pending_clone=pending)
         layout = SegmentLayout(tables, facts, traces, unreached if self._has_skipped else None)
         async for index in cooperatively(layout.indices(), 50):
             layout.place(index)

@@ -267,8 +267,9 @@ class Clones:
             async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
                 requests = _clone_requests(volume, pending, (sources[index] for index in indices))
                 await self._caller.request_all(MessageType.CLONE, requests, timeout)
-            empty = (segments[index] for index in segments if index not in sources)
-            await self._allocations.announce(volume, empty, timeout)
+            # Cloning has allocated the chunks that have a source, but without a generation.
+            remaining = (segments[index] for index in segments if pending.generation or index not in sources)
+            await self._allocations.announce(volume, remaining, timeout, generation=pending.generation)
             await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
 
     def _new_segments(

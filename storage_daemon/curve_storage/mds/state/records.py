@@ -66,11 +66,15 @@ class Origin(msgspec.Struct, frozen=True):
 
 
 class PendingClone(msgspec.Struct, frozen=True):
-    """A clone of, or rollback to, snapshot `sn` of `volume`. All new segments have the serial number `serial`."""
+    """A clone of, or rollback to, snapshot `sn` of `volume`. All new segments have the serial number `serial`.
+
+    A restore of the metadata sets the `generation` of their chunks, because it may have moved those of the source.
+    """
 
     volume: int
     sn: int
     serial: int
+    generation: int = 0
 
 
 class PendingRestore(msgspec.Struct, frozen=True):
