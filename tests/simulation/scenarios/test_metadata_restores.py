@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -190,6 +190,53 @@ def test_copyset_that_returns_with_part_of_an_interrupted_clone_changes_nothing(
             await admin.write("/c", "bbb.")
         await admin.restore_metadata(backup)
         await admin.expect({"/c": "bbb."})
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("history", ["was given up", "failed to be allocated"])
+def test_writes_to_an_older_segment_survive_the_return_of_a_newer_one_that_was_given_up(history: str) -> None:
+    async def allocate_in(admin: Administrator, key: tuple[int, int]) -> None:
+        writer = await admin.open("/v")
+        with unreachable(*(admin.tables.copysets.keys() - {key})), suppress(FailedPrecondition):
+            await writer._segment(0, allocate=True)
+        await writer.close()
+
+    async def scenario(admin: Administrator) -> None:
+        await admin.call(
+            admin.mds.topology.CreatePool, mds_pb2.CreatePoolRequest(name="second", copysets=2, poolset="default")
+        )
+        backup = admin.back_up_metadata()
+        await admin.create("/v", "....")
+        (home,) = admin.tables.homes.values()
+        older, newer = sorted(admin.tables.copysets.keys() - set(home.copysets))
+        if history == "was given up":
+            await allocate_in(admin, older)
+            await admin.write("/v", "aaa.")
+            with unreachable(older):
+                await give_up(admin, backup)
+        else:
+            announce = ChunkAllocations.announce
+
+            async def lose_reply(*arguments: Any, **options: Any) -> None:
+                await announce(*arguments, **options)
+                raise FailedPrecondition("the reply is lost")
+
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(ChunkAllocations, "announce", lose_reply)
+                await allocate_in(admin, older)
+        await allocate_in(admin, newer)
+        await admin.write("/v", "bbb.")
+        with unreachable(newer):
+            await give_up(admin, backup)
+            await admin.write("/v", "ccc.")
+        await admin.restore_metadata(backup)
+        await admin.expect({"/v": "ccc."})
+        # Giving up an unrelated copyset must not change which segment counts.
+        with unreachable(home.copysets[0]):
+            await give_up(admin, backup)
+        await admin.restore_metadata(backup)
+        await admin.expect({"/v": "ccc."})
 
     run_scenario(scenario)
 

@@ -137,6 +137,10 @@ class RestoreProcedure:
         async with self._context.locks.hold(finding.id):
             every = chain(tables.segments_of(finding.id).values(), tables.held_segments(finding.id))
             segments = [each for each in every if each.first_chunk in finding.segments]
+            # A generation would make a segment supersede its successor; see `SegmentLayout._record`.
+            retired = {first for first, held in tables.held.get(finding.id, {}).items() if held.retired}
+            await self._allocations.announce(finding.id, [s for s in segments if s.first_chunk in retired], timeout)
+            segments = [each for each in segments if each.first_chunk not in retired]
             # Serial numbers keep increasing across restores, as generations must.
             generation = await chunk_ids.reserve(self._context)
             await self._allocations.announce(finding.id, segments, timeout, generation=generation)
@@ -213,6 +217,10 @@ class RestoreProcedure:
     def _skipped_copysets(self) -> list[CopysetKey]:
         return sorted({*self._inventory.unreached, *pools.unrecorded(self._context.tables, self._context.monitor)})
 
+    def _restored_serial(self) -> int:
+        """Return the serial number at which the previous restore continued, or a negligible one if there was none."""
+        return self._version_guard.latest // _STAMPS_PER_SERIAL
+
     async def _raise_counters(self, restored: dict[int, VolumeFacts]) -> None:
         """Advance the ID counters past the highest IDs in the inventory.
 
@@ -222,7 +230,7 @@ class RestoreProcedure:
         context, cluster_inventory = self._context, self._inventory
         tables, now = context.tables, context.next_epoch(0)
         traces = cluster_inventory.volumes.values()
-        serials = [self._version_guard.latest // _STAMPS_PER_SERIAL]
+        serials = [self._restored_serial()]
         serials += [chunk_ids.serial_of(max(each.found, default=0)) for each in traces]
         serials += [each.generation for each in traces]
         for facts in restored.values():
@@ -295,7 +303,7 @@ class RestoreProcedure:
             # The interrupted attempt may have allocated the same chunks in copysets that are given up.
             pending = replace(pending, generation=await chunk_ids.reserve(context))
             facts.entry = replace(facts.entry, pending_clone=pending)
-        layout = SegmentLayout(tables, facts, traces, unreached if self._has_skipped else None)
+        layout = SegmentLayout(tables, facts, traces, unreached if self._has_skipped else None, self._restored_serial())
         async for index in cooperatively(layout.indices(), 50):
             layout.place(index)
         entry = facts.entry

@@ -57,9 +57,19 @@ class SegmentLayout:
     """
 
     def __init__(
-        self, tables: Tables, facts: VolumeFacts, traces: VolumeTraces, unreached: Collection[CopysetKey] | None
+        self,
+        tables: Tables,
+        facts: VolumeFacts,
+        traces: VolumeTraces,
+        unreached: Collection[CopysetKey] | None,
+        restored_serial: int = 0,
     ) -> None:
-        """Start with no changes. `unreached` is None unless copysets or chunkservers were skipped."""
+        """Start with no changes.
+
+        `unreached` is None unless copysets or chunkservers were skipped. Segments with a serial number below
+        `restored_serial` were allocated before the previous restore.
+        """
+        self._restored_serial = restored_serial
         self._tables, self._entry, self._traces, self._unreached = tables, facts.entry, traces, unreached
         self._numbers = [each.sn for each in facts.snapshots]
         self._firsts = [each.first_serial for each in facts.snapshots]
@@ -118,14 +128,23 @@ class SegmentLayout:
             copysets=pack_ids(copysets), born=self._entry.sn,
         )  # fmt: skip
         segment = self._with_birth(segment)
-        # After skipped data has been given up once, a skipped copyset may have a later generation of any chunk.
-        may_be_outdated = self._unreached is not None and any(each.generations for each in parts.values())
+        # A skipped copyset may have a replacement for chunks that were given up, or whose allocation failed.
+        may_be_outdated = self._unreached is not None and (
+            any(each.generations for each in parts.values())
+            or _serial(segment) < self._restored_serial
+            or not self._traces.has_data[first]
+        )
         if len(places) == CHUNKS_PER_SEGMENT and not may_be_outdated:
             return segment, True
         if self._unreached is None or self._is_pending(segment):
             return segment, self._is_pending(segment)
         self.incomplete.add(first)
         return segment, True
+
+    def _last_allocation(self, segment: SegmentRecord) -> int:
+        """Return the highest generation of a segment's chunks or, if they have none, its serial number."""
+        parts = self._traces.found.get(segment.first_chunk, {}).values()
+        return max((generation for part in parts for _, generation in part.generations), default=_serial(segment))
 
     def _with_birth(self, segment: SegmentRecord) -> SegmentRecord:
         """Return the segment with a `born` that makes it part of the first snapshot after its allocation."""
@@ -162,7 +181,7 @@ class SegmentLayout:
         for (is_current, _), group in groupby(
             used, lambda each: (self._is_current(each), self._snapshots_with(each).stop)
         ):
-            rivals = list(group)
+            rivals = sorted(group, key=self._last_allocation)
             kept = [each for each in rivals if self._has_data(each)]
             self.is_ambiguous |= is_current and len(rivals) > 1 and len(kept) != 1
             kept = kept or rivals[-1:]

@@ -564,7 +564,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
     Attributes:
         id: The ID of the affected volume, pool, chunkserver or file system.
         partitions, store_table: The partitions and object stores of a file system that has no record.
-        segments: The first chunk of each of the volume's segments that has chunks in a skipped copyset.
+        segments: The first chunk of each of the volume's segments that may have chunks in a skipped copyset.
     """
 
     kind: str

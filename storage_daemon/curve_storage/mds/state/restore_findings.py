@@ -46,7 +46,7 @@ def incomplete_segments(tables: Tables, volume: int) -> frozenset[int]:
 
 def data_skipped(volume: int, path: str, segments: Collection[int]) -> FindingRecord:
     text = (
-        f"volume {path} and its snapshots may LACK DATA in {len(segments)} GiB, parts of which are in skipped "
+        f"volume {path} and its snapshots may LACK DATA in {len(segments)} GiB, parts of which may be in skipped "
         "copysets. Reads and writes wait there. Accepting this replaces those parts with zeros"
     )
     return FindingRecord(kind=DATA_SKIPPED, id=volume, message=text, segments=frozenset(segments))
