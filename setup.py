@@ -22,7 +22,7 @@ from setuptools.command.build_ext import build_ext
 HOT = {
     "aio": "eager",
     "block.attach": "device nbd_protocol nbd_server volume_file",
-    "block.chunkserver": "service statistics",
+    "block.chunkserver": "service statistics ticket_revocations ticket_service",
     "block.chunkserver.copyset": "allocations chunk_directory commands layer_stack layer_table state_machine"
     " writer_table",
     "block.chunkserver.disk": "block_bitmap chunk_file crc_combine",
@@ -36,7 +36,7 @@ HOT = {
     " outbox output progress quorum reads replication slow_disk",
     "consensus.wal": "appender disk group_index record recovery relocation segment shared_log writer",
     "fs.client": "admission filesystem handles locks open_file write_budget",
-    "fs.client.data": "extents reader staging",
+    "fs.client.data": "extents reader slice_ranges staging",
     "fs.client.meta": "client",
     "fs.client.read_cache": "cache inodes policy",
     "fs.client.write_behind": "client lease lease_policy leased_inodes removals small_files",
@@ -44,8 +44,9 @@ HOT = {
     "fs.metadata.ops": "attributes directories journaled leases slices",
     "fs.mount": "directory_statistics fuse_ops kernel_cache pending_replies privileges replies",
     "fuse": "abi buffers dispatch request session statistics",
+    "objectstore": "direct_reader",
     "telemetry": "latencies",
-    "wire": "channel connection frame messages server",
+    "wire": "channel connection frame messages server tickets",
 }
 MEMORY_PER_COMPILER = 1 << 30
 

@@ -143,6 +143,8 @@ BOARDS = [
             *traffic("Object stores", "curve_fs_store_request_seconds", "curve_fs_store_bytes_total", STORE),
             Chart("Object stores: errors", "cps", rate("curve_fs_store_errors_total", STORE)),
             Chart("Stored data", "bytes", gauge("curve_fs_data_bytes", "filesystem, state")),
+            Chart("Direct reads", "Bps", rate("curve_fs_direct_read_bytes_total", STORE)),
+            Chart("Direct reads: fallbacks", "cps", rate("curve_fs_direct_read_fallbacks_total", STORE)),
             Chart("Store use", "percentunit", gauge("curve_fs_store_used_ratio", "filesystem")),
             Chart("Files by partition", "short", gauge("curve_fs_partition_files", "filesystem, partition")),
             Chart("Snapshots", "short", gauge("curve_fs_snapshots", "filesystem")),

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from curve_storage.errors import Fenced
 from curve_storage.units import BLOCK_SIZE
+from curve_storage.wire.tickets import Ticket
 
 ZEROS = bytes(BLOCK_SIZE)
 
@@ -57,6 +58,9 @@ class MemoryBlocks:
 
     async def discard(self, offset: int, length: int) -> None:
         await self._change("discard", offset, bytes(length))
+
+    def issue_tickets(self, offset: int, length: int, expires: float) -> list[tuple[str, Ticket]]:
+        return []
 
     async def _change(self, kind: str, offset: int, data: bytes | memoryview) -> None:
         blocks = {

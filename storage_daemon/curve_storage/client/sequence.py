@@ -90,5 +90,10 @@ class SequenceAllocator:
             return seq
         return self._next
 
+    @property
+    def next(self) -> int:
+        """The number that the next write will get."""
+        return self._next
+
     def __len__(self) -> int:
         return len(self._pending)

@@ -24,7 +24,7 @@ from curve_storage.errors import (
 )
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import StoreSpace, copy_if_small
-from curve_storage.objectstore.protocol import MAX_DELETE_NAMES, ObjectRequest, address_of, encode
+from curve_storage.objectstore.protocol import MAX_DELETE_NAMES, ObjectPart, ObjectRequest, address_of, encode
 from curve_storage.wire.channel import Channel, ChannelPool
 
 TIMEOUT = 10.0
@@ -72,6 +72,10 @@ class ObjectServerClient:
 
     async def get(self, name: str, offset: int, length: int) -> bytes | memoryview:
         return copy_if_small(await self._call(protocol.GET, ObjectRequest(self._filesystem, name, offset, length)))
+
+    async def request_tickets(self, names: list[str]) -> list[list[ObjectPart]]:
+        """Return the parts of each object for `direct_reader`. Raises Unavailable if the server issues no tickets."""
+        return protocol.decode_parts(await self._call(protocol.TICKETS, ObjectRequest(self._filesystem), encode(names)))
 
     async def delete(self, names: list[str]) -> None:
         for first in range(0, len(names), MAX_DELETE_NAMES):

@@ -35,13 +35,21 @@ SUPERSEDED: Final = 89
 """Notify the formerly active server, whose name is the metadata, that another server has taken the volume."""
 SPACE: Final = 90
 """Ask for the store's capacity and free space. The reply's payload is a `StoreSpace`."""
+TICKETS: Final = 91
+"""Ask for tickets with which objects can be read from the chunkservers. The payload is the list of their names.
+
+The reply's payload has a list of `ObjectPart` for each name. It is empty if the object is missing or must be read with
+GET. Only the active server of a volume implements this request.
+"""
 
 MAX_OBJECT_SIZE: Final = 4 * MiB
 MAX_DELETE_NAMES: Final = 1000
 """The maximum number of names in one DELETE request."""
+MAX_TICKET_NAMES: Final = 16
+"""The maximum number of names in one TICKETS request."""
 _HOLDER_PREFIX: Final = "objects@"
 
-for _kind in (PUT, GET, DELETE, LIST, PROBE, SPACE):
+for _kind in (PUT, GET, DELETE, LIST, PROBE, SPACE, TICKETS):
     frame.declare(_kind, payload=MAX_OBJECT_SIZE)
 for _kind in (PREPARE, CLEAR, RELIEVE, PING, SUPERSEDED):
     frame.declare(_kind)
@@ -68,6 +76,14 @@ class ObjectRequest(msgspec.Struct, array_like=True):
     relay: bool = False
 
 
+class ObjectPart(msgspec.Struct, array_like=True):
+    """The next `length` bytes of an object, which the chunkserver at `address` returns for `ticket`."""
+
+    address: str
+    length: int
+    ticket: bytes
+
+
 def holder_name(address: str, nonce: str) -> str:
     """Return the name that identifies a server process at the MDS and in redirects. `nonce` is unique per process."""
     return f"{_HOLDER_PREFIX}{address}/{nonce}"
@@ -81,6 +97,8 @@ def address_of(holder: str) -> str:
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_request: Final = msgspec.msgpack.Decoder(ObjectRequest).decode
 decode_names: Final = msgspec.msgpack.Decoder(Annotated[list[str], Meta(max_length=MAX_DELETE_NAMES)]).decode
+decode_ticket_names: Final = msgspec.msgpack.Decoder(Annotated[list[str], Meta(max_length=MAX_TICKET_NAMES)]).decode
+decode_parts: Final = msgspec.msgpack.Decoder(list[list[ObjectPart]]).decode
 decode_offsets: Final = msgspec.msgpack.Decoder(list[int]).decode
 decode_listing: Final = msgspec.msgpack.Decoder(list[tuple[str, int]]).decode
 decode_space: Final = msgspec.msgpack.Decoder(StoreSpace).decode

@@ -77,6 +77,12 @@ _STORE_BYTES = scraped.counter(
     "curve_fs_store_bytes", "Bytes read from and written to an object store", (*_STORE, "operation")
 )
 _STORE_ERRORS = scraped.counter("curve_fs_store_errors", "Failed attempts to read or write an object", _STORE)
+_DIRECT_BYTES = scraped.counter(
+    "curve_fs_direct_read_bytes", "Bytes of a store that a mount has read directly from the chunkservers", _STORE
+)
+_DIRECT_FALLBACKS = scraped.counter(
+    "curve_fs_direct_read_fallbacks", "Reads of large slices that had to go through the object server", _STORE
+)
 
 _CLAIM = (*_MOUNT, "directory", *claims.METRIC_LABELS, "operation")
 _CLAIM_SECONDS = scraped.histogram(
@@ -184,5 +190,8 @@ def _sample_mount(mount: FileMount) -> Iterator[Sample]:
     for store_id, store in report.get("stores", {}).items():
         yield from _sample_requests(_STORE_SECONDS, _STORE_BYTES, store | {"others": None}, *labels, store_id)
         yield _STORE_ERRORS.sample(store["errors"], *labels, store_id)
+    for store_id, direct in report.get("direct", {}).items():
+        yield _DIRECT_BYTES.sample(direct["bytes"], *labels, store_id)
+        yield _DIRECT_FALLBACKS.sample(direct["fallbacks"], *labels, store_id)
     for name, directory in report.get("directories", {}).items():
         yield from _sample_requests(_CLAIM_SECONDS, _CLAIM_BYTES, directory, *labels, name, *directory["claim"])

@@ -8,7 +8,7 @@ parameters, and a payload.
 - `connection` and `buffers`: framing and buffer management, which both ends share.
 - `channel`: the client side. It reconnects, but leaves retries to its caller.
 - `server` and `metrics`: the server side, with authorization and admission control.
-- `token` and `tls`: capability tokens and TLS contexts.
+- `token`, `tickets` and `tls`: capability tokens, tickets for single ranges, and TLS contexts.
 
 Message type numbers, status numbers and field layouts are part of the protocol between versions and must not change.
 """

@@ -46,6 +46,8 @@ class MessageType(IntEnum):
     # See `wire.restores`; both need the token of the volume's restore.
     CHUNK_FILL = 25
     UNRESTORED = 26
+    # See `wire.tickets`. The reply's payload is the data.
+    TICKET_READ = 27
     # msgpack {group, volume, epoch}; needs a cluster token. Replicated; older epochs are rejected afterwards.
     FENCE = 32
     # msgpack {group, volume, chunks: [id]}; needs a cluster token.
@@ -99,6 +101,7 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.CHUNK_READV: 4 * MiB,
     MessageType.CHUNK_FILL: MiB,
     MessageType.UNRESTORED: MiB,
+    MessageType.TICKET_READ: 4 * MiB,
     MessageType.RAFT_BATCH: 64 * MiB,
     MessageType.SNAPSHOT_PIECE: 4 * MiB,
     MessageType.INVENTORY: 64 * MiB,

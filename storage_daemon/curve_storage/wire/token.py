@@ -198,7 +198,7 @@ class TokenVerifier:
     """Verifies the signature and expiry of tokens against a keyring."""
 
     def __init__(self, keyring: Keyring, clock: Clock | None = None) -> None:
-        self._keyring = keyring
+        self.keyring = keyring
         self.clock = clock or SystemClock()
 
     def verify(self, token: bytes | bytearray | memoryview) -> TokenClaims:
@@ -220,7 +220,7 @@ class TokenVerifier:
             raise Unauthenticated(
                 "malformed capability token", todo="Use the token exactly as the MDS returned it"
             ) from error
-        key = self._keyring.key(fields.kid)
+        key = self.keyring.key(fields.kid)
         if key is None:
             raise Unauthenticated(
                 "the token is signed with a key that is not in the keyring",

@@ -18,6 +18,7 @@ import pytest
 
 from curve_storage.consensus.api import CheckpointPolicy
 from curve_storage.fs.client.cache import cached_file, disk_cache
+from curve_storage.fs.client.data import slice_ranges
 from curve_storage.fs.client.meta import access_grant
 from curve_storage.fs.client.read_cache import cache as read_cache
 from curve_storage.fs.client.read_cache import lease as read_lease
@@ -182,7 +183,10 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(state_machine.MetadataStateMachine, "_install", counted)
         patch.setattr(disk_cache, "ThreadPoolExecutor", OneThread)
         patch.setattr(access_grant, "open_store", lambda location, *_: world.open_store(location))
-        patch.setattr(access_grant, "ObjectServerClient", lambda *given: RecordedRemoteStore(world.store, *given))
+        patch.setattr(access_grant, "ObjectServerClient", RecordedRemoteStore)
+        patch.setattr(RecordedRemoteStore, "_record", world.store, raising=False)
+        # The simulated files are small.
+        patch.setattr(slice_ranges, "MIN_DIRECT_LENGTH", 0)
         patch_servers(patch)
         patch_maintenance(patch, world)
         _override(patch, world.lease_settings, client, lease, lease_policy)

@@ -9,6 +9,7 @@ from typing import Any
 from curve_storage.errors import CurveError, NoSpace, NotFound, Unavailable
 from curve_storage.objectstore.api import StoreSpace
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
+from curve_storage.objectstore.protocol import ObjectPart
 from tests.simulation.runtime.loop import RUNNING
 
 NAME = "store"
@@ -129,17 +130,20 @@ class Store:
 
 
 class RecordedRemoteStore(ObjectServerClient):
-    """A client of the real object servers that also records each object in `record`, for the ledger's checks."""
+    """A client of the real object servers that also records each object in `_record`, for the ledger's checks."""
 
-    def __init__(self, record: Store, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._record = record
+    _record: Store
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
         data = bytes(data)
         await super().put(name, data)
         self._record.objects[name] = data
         self._record.world.counts["objects on object servers"] += 1
+
+    async def request_tickets(self, names: list[str]) -> list[list[ObjectPart]]:
+        found = await super().request_tickets(names)
+        self._record.world.counts["objects with tickets"] += sum(map(bool, found))
+        return found
 
     async def delete(self, names: list[str]) -> None:
         for name in names:

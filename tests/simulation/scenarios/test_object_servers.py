@@ -17,6 +17,7 @@ from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, GiB
 from tests.simulation.fs import simulation
 from tests.simulation.fs.object_servers import CHUNKSERVERS, MDS_MEMBERS, SERVERS, Scenario, retry, run
+from tests.simulation.scenarios import test_direct_reads
 
 MAX_WAIT = 15.0
 CUTS = {
@@ -226,7 +227,7 @@ def test_acknowledged_objects_survive_random_faults(seed: int) -> None:
 @pytest.mark.parametrize("seed", [1, 2])
 def test_mounts_keep_their_data_on_real_object_servers(seed: int) -> None:
     life = simulation.run(seed, focus=simulation.OBJECT_SERVERS)
-    assert life.world.counts["objects on object servers"]
+    assert life.world.counts["objects on object servers"] and life.world.counts["objects with tickets"]
 
 
 async def crashes_after_puts(scenario: Scenario) -> None:
@@ -249,4 +250,5 @@ def test_acknowledged_puts_survive_an_immediate_crash() -> None:
 def check(focus: str) -> None:
     """Run the scenario that must detect a mutation with this focus."""
     scenarios = {"both cut off": both_cut_off, "damaged index": damaged_index, "crashes": crashes_after_puts}
+    scenarios |= test_direct_reads.SCENARIOS
     run(scenarios.get(focus) or partial(lasting_fault, focus))

@@ -31,6 +31,7 @@ from curve_storage.block.chunkserver.space.compaction import Compactor
 from curve_storage.block.chunkserver.space.deferred_drain import DeferredWriteDrainer
 from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.block.chunkserver.store import ChunkStore
+from curve_storage.block.chunkserver.ticket_service import TicketService
 from curve_storage.clock import Clock
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError
@@ -107,6 +108,7 @@ class ChunkServer:
         )  # fmt: skip
         self.service.register(daemon.server)
         SnapshotService(host, self.service).register(daemon.server)
+        TicketService(host, self.service, self.statistics, daemon.server)
         InventoryService(daemon, self.copysets.by_group, inventory.build_inventory).register()
         daemon.closing.push_async_callback(self.service.stop)
         daemon.serve()

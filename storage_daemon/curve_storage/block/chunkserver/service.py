@@ -53,6 +53,7 @@ from curve_storage.block.chunkserver.space.admission import ChunkAdmission
 from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
 from curve_storage.block.chunkserver.space.peer_space import OfflineMembers, SpaceNotices
 from curve_storage.block.chunkserver.statistics import IoStatistics
+from curve_storage.block.chunkserver.ticket_revocations import TicketRevocations
 from curve_storage.clock import Clock
 from curve_storage.consensus.api import Buffer, CompletionCallback, ConsensusHost
 from curve_storage.errors import (
@@ -121,6 +122,7 @@ class ChunkService:
         self._repairer = repairer
         self._statistics = statistics
         self._tasks = TaskSet()
+        self.revocations = TicketRevocations()
         self.loading = True
 
     def register(self, server: Server) -> None:
@@ -305,7 +307,11 @@ class ChunkService:
         retry = partial(self._retry_mutation, prefix, meta)
         if self._admit(request, meta, [(meta.chunk, meta.seq, meta.offset, meta.length)], retry, wait) is not None:
             header = commands.chunk_command(prefix, meta.pack())
-            self._host.submit(meta.group, header, b"", partial(self._reply_to_mutation, request))
+            self._host.submit(meta.group, header, b"", partial(self._on_discarded, request, meta))
+
+    def _on_discarded(self, request: Request, meta: ChunkMeta, refusal: Any, error: CurveError | None) -> None:
+        self.revocations.record_discard(meta)
+        self._reply_to_mutation(request, refusal, error)
 
     def _retry_mutation(self, prefix: bytes, meta: ChunkMeta, request: Request) -> None:
         self.spawn(request, self._mutate_after_prefetch(request, prefix, self._group(meta.group), meta.chunk))
@@ -417,7 +423,7 @@ class ChunkService:
             raise PermissionDenied(f"chunk {chunk} belongs to volume {owner}, but the request is for volume {volume}")
         return True
 
-    async def _read(
+    async def read_range(
         self, copyset: Copyset, meta: ChunkMeta | VectorMeta, chunk: int, offset: int, length: int
     ) -> Buffer:
         """Read a range of one of the volume's chunks, verifying checksums and repairing bad blocks.
@@ -455,27 +461,32 @@ class ChunkService:
         meta = unpack_chunk(request.meta)
         _check_extent(meta.offset, meta.length, _MAX_READ_LENGTH)
         copyset = self._check_reader(request, meta)
-        known = self.check_chunk(copyset, meta.chunk, meta.volume, False)
         leased = self._host.lease_valid(meta.group)
-        if leased and known:
-            if copyset.allocations.unrestored:
-                copyset.allocations.check_restored(meta.chunk, meta.offset, meta.length)
-            data: Buffer | None
-            try:
-                if meta.sn or meta.volume in copyset.layers.volumes:
-                    data = _read_view_cached(copyset, meta)
-                else:
-                    data = read_cached(copyset, meta.chunk, meta.offset, meta.length)
-            except DiskFailed as error:
-                self._disk.failed(error)
-                raise
+        if leased:
+            data = self.read_without_waiting(copyset, meta)
             if data is not None:
                 request.reply(b"", data)
                 self._statistics.record_read(meta.length, perf_counter() - started, 1)
                 return
-        elif not leased and not copyset.leader:
-            raise self._not_leader(meta.group)
+        else:
+            self.check_chunk(copyset, meta.chunk, meta.volume, False)
+            if not copyset.leader:
+                raise self._not_leader(meta.group)
         self.spawn(request, self._read_slow_path(request, copyset, meta, started, leased))
+
+    def read_without_waiting(self, copyset: Copyset, meta: ChunkMeta) -> Buffer | None:
+        """Do what `read_range` does, or return None if that would wait for the disk or another replica."""
+        if not self.check_chunk(copyset, meta.chunk, meta.volume, False):
+            return None
+        if copyset.allocations.unrestored:
+            copyset.allocations.check_restored(meta.chunk, meta.offset, meta.length)
+        try:
+            if meta.sn or meta.volume in copyset.layers.volumes:
+                return _read_view_cached(copyset, meta)
+            return read_cached(copyset, meta.chunk, meta.offset, meta.length)
+        except DiskFailed as error:
+            self._disk.failed(error)
+            raise
 
     async def _read_slow_path(
         self, request: Request, copyset: Copyset, meta: ChunkMeta, started: float, leased: bool
@@ -483,7 +494,7 @@ class ChunkService:
         if not leased:
             await self._host.read_barrier(meta.group)
             _check_epoch(copyset, meta)
-        data = await self._read(copyset, meta, meta.chunk, meta.offset, meta.length)
+        data = await self.read_range(copyset, meta, meta.chunk, meta.offset, meta.length)
         request.reply(b"", data)
         self._statistics.record_read(meta.length, perf_counter() - started, 1)
 
@@ -550,7 +561,7 @@ class ChunkService:
         async def fill(extent: Extent, start: int) -> None:
             chunk, _, offset, length = extent
             try:
-                target[start : start + length] = await self._read(copyset, meta, chunk, offset, length)
+                target[start : start + length] = await self.read_range(copyset, meta, chunk, offset, length)
             except ChunkNotExist:
                 target[start : start + length] = bytes(length)
 

@@ -41,6 +41,7 @@ from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE
 from curve_storage.wire.connection import SHARED_POOL
 from curve_storage.wire.messages import MAX_PAYLOAD, MessageType
+from curve_storage.wire.tickets import Ticket
 
 MAX_CONCURRENT_DISCARDS: Final = 16
 """How many chunks are discarded concurrently."""
@@ -182,6 +183,30 @@ class BlockVolume:
     async def read_into(self, offset: int, target: memoryview) -> None:
         """Fill the writable buffer `target` with the bytes at `offset`."""
         target[:] = await self.read(offset, len(target))
+
+    def issue_tickets(self, offset: int, length: int, expires: float) -> list[tuple[str, Ticket]]:
+        """Return a ticket (see `wire.tickets`) and the leader's address for each chunk of a range.
+
+        `offset` must be a multiple of 4 KiB. The result is empty if the volume has I/O limits, which tickets would
+        bypass, or if a leader is not known. A read of the range finds it.
+        """
+        self._check(offset, length)
+        if self._throttle.active:
+            return []
+        issued: list[tuple[str, Ticket]] = []
+        for start, size in split_range(offset, length, CHUNK_SIZE):
+            chunks = self._segments.get(start >> _SEGMENT_SHIFT)
+            if chunks is None:
+                return []
+            group, chunk = chunks[(start & _SEGMENT_MASK) >> _CHUNK_SHIFT]
+            route, seq = self._calls.route(group), self._data.sequence(group).next
+            if route.leader not in route.members:
+                return []
+            ticket = Ticket(
+                group, chunk, self.volume_id, self.epoch, self.generation, seq, start & _CHUNK_MASK, size, expires
+            )
+            issued.append((route.members[route.leader], ticket))
+        return issued
 
     async def write(self, offset: int, data: Buffer) -> None:
         """Write `data` durably to a majority of replicas. The buffer must not change until this returns."""

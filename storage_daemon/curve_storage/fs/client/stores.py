@@ -13,6 +13,7 @@ from curve_storage.errors import CurveError, FailedPrecondition, NoSpace, NotFou
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore, StoreSpace
+from curve_storage.objectstore.direct_reader import DirectReader
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 
@@ -47,18 +48,27 @@ class StoreSet:
 
     Args:
         connect: Returns a client for a `StoreEntry.location`. Raises Unavailable if its options are unknown.
+        connect_directly: Returns a reader that bypasses a store's object server, or None for other kinds of store.
 
     Attributes:
         table: The newest store table that this process knows.
+        direct_readers: The results of `connect_directly` so far, by store ID.
         is_in_cluster: Whether all stores from which objects are read are object servers.
         statistics: The successful reads and writes of each store, and the number of failed ones.
     """
 
-    def __init__(self, filesystem: pb.Filesystem, connect: Callable[[str], ObjectStore]) -> None:
+    def __init__(
+        self,
+        filesystem: pb.Filesystem,
+        connect: Callable[[str], ObjectStore],
+        connect_directly: Callable[[ObjectStore], DirectReader | None] = lambda _: None,
+    ) -> None:
         self.filesystem = filesystem
         self._use_table(StoreTable.decode(filesystem.store_table))
         self.connect = connect
         self.statistics: defaultdict[int, SessionStatistics] = defaultdict(SessionStatistics)
+        self.direct_readers: dict[int, DirectReader | None] = {}
+        self._connect_directly = connect_directly
         self._clients: dict[int, ObjectStore] = {}
         # Store 0 is verified when a mount is created. A restarted data process must not depend on its marker.
         self._verified = {0}
@@ -99,6 +109,15 @@ class StoreSet:
                 )
             self._clients[store_id] = self.connect(self.table.entries[store_id].location)
         return self._clients[store_id]
+
+    def direct_reader(self, store_id: int) -> DirectReader | None:
+        """Return the reader that bypasses exactly this store's object server, or None if there is none."""
+        if store_id not in self.direct_readers:
+            try:
+                self.direct_readers[store_id] = self._connect_directly(self.client(store_id))
+            except Unavailable:
+                return None
+        return self.direct_readers[store_id]
 
     async def check(self, store_id: int) -> None:
         """Verify by its marker object that this process sees the right store.

@@ -103,6 +103,11 @@ class FilesystemMount:
                 "age": max((now - each.time for each in staged if each.time), default=0) / 1e9,
             },
             "stores": {str(each): stores.statistics[each].as_dict() for each in stores.table.active},
+            "direct": {
+                str(each): {"bytes": reader.read_bytes, "fallbacks": reader.fallbacks}
+                for each, reader in stores.direct_readers.items()
+                if reader is not None
+            },
         }
 
     async def take_over(

@@ -18,6 +18,7 @@ from curve_storage.clock import Clock
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.telemetry import metrics
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+from curve_storage.wire.tickets import Ticket
 
 T = TypeVar("T")
 STALL_SECONDS: Final = 2.0
@@ -49,6 +50,9 @@ class WatchedVolume:
 
     async def discard(self, offset: int, length: int) -> None:
         await self._watch(offset, length, self._volume.discard(offset, length))
+
+    def issue_tickets(self, offset: int, length: int, expires: float) -> list[tuple[str, Ticket]]:
+        return self._volume.issue_tickets(offset, length, expires)
 
     def stalled_offsets(self) -> list[int]:
         """Return the byte offsets of the chunks for which operations have waited longer than STALL_SECONDS."""

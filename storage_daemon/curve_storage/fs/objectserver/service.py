@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
 from crc32c import crc32c
@@ -28,6 +28,7 @@ from curve_storage.errors import (
     Overloaded,
     PermissionDenied,
     Unavailable,
+    Unimplemented,
 )
 from curve_storage.fs.protocol.requests.base import SCOPE
 from curve_storage.objectstore import protocol
@@ -39,9 +40,10 @@ from curve_storage.objectstore.api import (
     StoreSpace,
     release_marker,
 )
-from curve_storage.objectstore.protocol import ObjectRequest
+from curve_storage.objectstore.protocol import ObjectPart, ObjectRequest
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
+from curve_storage.wire import tickets
 from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server, ServerConnection
 from curve_storage.wire.token import CLUSTER_SCOPE
 
@@ -76,6 +78,15 @@ class StorageBackend(Protocol):
         ...
 
 
+@runtime_checkable
+class TicketIssuer(Protocol):
+    """An object store whose objects clients can read directly from the chunkservers."""
+
+    async def issue_tickets(self, names: list[str], expires: float) -> list[list[tuple[str, tickets.Ticket]]]:
+        """Return the tickets for each object in the order of its data, each with the address of its chunkserver."""
+        ...
+
+
 class ObjectService:
     """Handles the object requests of a wire `Server`, which limits the total number of requests in progress."""
 
@@ -90,7 +101,7 @@ class ObjectService:
     def register(self, server: Server) -> None:
         routes: dict[int, Handler] = {
             protocol.PUT: self._put, protocol.GET: self._get, protocol.DELETE: _delete, protocol.LIST: _list,
-            protocol.PREPARE: _prepare, protocol.CLEAR: _clear, protocol.SPACE: _space,
+            protocol.PREPARE: _prepare, protocol.CLEAR: _clear, protocol.SPACE: _space, protocol.TICKETS: _tickets,
         }  # fmt: skip
         for kind, work in routes.items():
             server.handle(kind, partial(self._begin, work), scope=SCOPE)
@@ -118,7 +129,7 @@ class ObjectService:
             request.identity.check(
                 SCOPE,
                 object_request.filesystem,
-                write=request.type not in (protocol.GET, protocol.LIST, protocol.SPACE),
+                write=request.type not in (protocol.GET, protocol.LIST, protocol.SPACE, protocol.TICKETS),
             )
         self._start(request, self._run_in_store(work, request, object_request))
 
@@ -218,6 +229,24 @@ async def _delete(request: Request, object_request: ObjectRequest, store: Object
             _require_administrator(request)
     await _check_marker(store)
     await store.delete(names)
+
+
+async def _tickets(request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:
+    if not isinstance(store, TicketIssuer):
+        raise Unimplemented("only the active object server of a volume issues tickets", todo="Read with GET")
+    names, server = protocol.decode_ticket_names(request.payload), request.connection.server
+    for name in names:
+        _check_name(name)
+    keyring = None if server.verifier is None else server.verifier.keyring
+    return protocol.encode(
+        [
+            [
+                ObjectPart(address, each.length, tickets.sign(each, keyring, request.identity))
+                for address, each in issued
+            ]
+            for issued in await store.issue_tickets(names, server.clock.wall() + tickets.LIFETIME)
+        ]
+    )
 
 
 async def _list(request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:

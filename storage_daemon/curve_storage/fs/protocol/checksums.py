@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import struct
+from typing import Final
 
 from crc32c import crc32c
 
 from curve_storage.fs.protocol.model import PIECE_SIZE
+
+_ZEROS: Final = memoryview(bytes(PIECE_SIZE))
 
 
 def compute_checksums(data: bytes | bytearray | memoryview) -> list[int]:
@@ -20,3 +23,21 @@ def encode_checksums(data: bytes | memoryview) -> bytes:
     """Return the checksums of the data as little-endian u32 values, which is the format of `SliceObjects.checksums`."""
     sums = compute_checksums(data)
     return struct.pack(f"<{len(sums)}I", *sums)
+
+
+def is_range_intact(
+    checksums: bytes, length: int, start: int, data: memoryview, before: int = 0, after: int = 0
+) -> bool:
+    """Return whether `data` is what a slice with these checksums and this length has at the offset `start`.
+
+    If the data begins or ends within a piece, `before` and `after` must be the CRC32C of the rest of that piece.
+    """
+    end, head = start + len(data), PIECE_SIZE - start % PIECE_SIZE
+    sums = [crc32c(data[:head], before, gil_release_mode=0)]
+    if len(data) > head:
+        sums += compute_checksums(data[head:])
+    if (missing := min(-end % PIECE_SIZE, length - end)) > 0:
+        # CRC32C is affine, so it can be continued over zeros in place of the missing bytes, and corrected afterwards.
+        zeros = _ZEROS[:missing]
+        sums[-1] = crc32c(zeros, sums[-1], gil_release_mode=0) ^ crc32c(zeros, gil_release_mode=0) ^ after
+    return checksums.startswith(struct.pack(f"<{len(sums)}I", *sums), start // PIECE_SIZE * 4)

@@ -26,6 +26,9 @@ MAX_WINDOW: Final = 1 << 18
 """How many unacknowledged requests a writer may have. The service rejects requests beyond that."""
 _PRUNE_FROM: Final = 128
 
+WritePosition = tuple[int, int, int]
+"""The epoch, generation and sequence number of a mutation."""
+
 
 class WriteAdmission(Enum):
     """Whether to apply a client's write, or to skip it as a duplicate or as coming from a fenced writer.
@@ -99,6 +102,13 @@ class WriterTable:
             return True
         writer = self._writers.get(volume)
         return writer is not None and (epoch, generation) < (writer.epoch, writer.generation)
+
+    def latest(self, volume: int) -> WritePosition:
+        """Return a position that no applied mutation of the volume exceeds."""
+        writer = self._writers.get(volume)
+        if writer is None:
+            return 0, 0, 0
+        return writer.epoch, writer.generation, max(writer.low - 1, max(writer.applied, default=0))
 
     def admit(self, volume: int, epoch: int, generation: int, seq: int, low: int) -> WriteAdmission:
         """Decide whether a write is new, a duplicate, or from a fenced client. Record a new one as applied.

@@ -2,5 +2,6 @@
 
 - `staging`: uncommitted writes on the node's disk.
 - `object_io`: uploads and downloads the objects of slices, with checksums.
+- `slice_ranges`: fetches and verifies one range, if possible directly from the chunkservers.
 - `reader`, `extents`: resolve a file's overlapping slices into bytes.
 """

@@ -16,11 +16,12 @@ from msgspec.structs import replace
 from curve_storage.aio import eager
 from curve_storage.aio.backoff import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, Unavailable
+from curve_storage.errors import CurveError, InvalidArgument, NoSpace, Unavailable
+from curve_storage.fs.client.data.slice_ranges import read_directly, read_from_store
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.checksums import encode_checksums
-from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, OBJECT_SIZE, PIECE_SIZE, Slice, SliceObjects
+from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, OBJECT_SIZE, Slice, SliceObjects
 from curve_storage.fs.protocol.requests.space import RequestSpace
 from curve_storage.objectstore.api import copy_if_small
 from curve_storage.units import MiB
@@ -94,7 +95,7 @@ class SliceStore:
         self._uploads = asyncio.Semaphore(_MAX_CONCURRENT_UPLOADS)
         self._buffers: list[memoryview] = []
         self._idle: asyncio.TimerHandle | None = None
-        self._blocks: OrderedDict[_BlockKey, asyncio.Task[bytes | memoryview]] = OrderedDict()
+        self._blocks: OrderedDict[_BlockKey, asyncio.Task[memoryview]] = OrderedDict()
         self._costs: dict[_BlockKey, int] = {}
         """The bytes that each read-ahead block counts towards _MAX_READ_AHEAD_BYTES."""
         self._consumed: set[_BlockKey] = set()
@@ -254,12 +255,10 @@ class SliceStore:
                     await asyncio.wait([whole])
             # The download is cancelled when the file's last handle is closed, but a cache warm-up has no handle.
             if whole is None or whole.cancelled():
-                first = low // PIECE_SIZE * PIECE_SIZE
-                data = await self._get(ino, file_slice, first, high)
-                self._prefetch_budget += _BUDGET_PER_MISSED_BYTE * len(data)
+                parts.append(await self._get(ino, file_slice, low, high))
+                self._prefetch_budget += _BUDGET_PER_MISSED_BYTE * (high - low)
             else:
-                first, data = block * OBJECT_SIZE, whole.result()
-            parts.append(memoryview(data)[low - first : high - first])
+                parts.append(whole.result()[low - block * OBJECT_SIZE : high - block * OBJECT_SIZE])
         return copy_if_small(parts[0]) if len(parts) == 1 else b"".join(parts)
 
     def prefetch(self, ino: int, file_slice: Slice) -> None:
@@ -309,7 +308,7 @@ class SliceStore:
             self._evict(victims[0])
         return True
 
-    def _on_fetched(self, key: _BlockKey, task: asyncio.Task[bytes | memoryview]) -> None:
+    def _on_fetched(self, key: _BlockKey, task: asyncio.Task[memoryview]) -> None:
         if (task.cancelled() or task.exception()) and self._blocks.get(key) is task:
             self._evict(key)
 
@@ -324,27 +323,12 @@ class SliceStore:
         self._consumed.discard(key)
         self._prefetched.discard(key)
 
-    async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes | memoryview:
-        """Download part of one object of a slice, and verify its checksums.
-
-        `start` and `end` are byte offsets within the slice. `start` must be a multiple of PIECE_SIZE, the unit of
-        checksumming, and `end` is rounded up to one.
-        """
-        assert file_slice.objects is not None
-        end, name = (
-            min(-(-end // PIECE_SIZE) * PIECE_SIZE, file_slice.length),
-            file_slice.objects.name(ino, start // OBJECT_SIZE),
-        )
-        store = file_slice.objects.store
-        data = await self._with_retries(lambda: self.stores.get(store, name, start % OBJECT_SIZE, end - start))
-        if len(data) != end - start or not file_slice.objects.checksums.startswith(
-            encode_checksums(data), start // PIECE_SIZE * 4
-        ):
-            raise Corruption(
-                "an object in the object store is corrupt: its length or checksum does not match",
-                where=f"{self.stores.client(self.stores.table.resolve(store)).where}/{name}",
-                todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
-            )
+    async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> memoryview:
+        """Download and verify the bytes between two offsets of a slice, which must lie in one object."""
+        end = min(end, file_slice.length)
+        data = None if self._calls.fatal_error else await read_directly(self.stores, ino, file_slice, start, end)
+        if data is None:
+            data = await self._with_retries(lambda: read_from_store(self.stores, ino, file_slice, start, end))
         return data
 
     async def _with_retries(self, attempt: Callable[[], Awaitable[T]]) -> T:

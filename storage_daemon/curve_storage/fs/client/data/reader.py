@@ -184,6 +184,8 @@ class ContentReader:
         self._chunks.move_to_end(chunk_index)
         if len(self._chunks) > _MAX_CACHED_CHUNKS:
             self._chunks.popitem(last=False)
+        if chunk.version >= known.version and chunk.layout >= known.layout:
+            return chunk.extents
         async with chunk.loading:
             while chunk.version < known.version or chunk.layout < known.layout:
                 reply = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, chunk.after))

@@ -11,6 +11,7 @@ from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFoun
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import ObjectStore
+from curve_storage.objectstore.direct_reader import DirectReader
 from curve_storage.objectstore.location import open_store, server_of
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import filesystems_pb2 as pb
@@ -54,7 +55,9 @@ class AccessGrant:
 
     def stores(self, cluster: Cluster) -> StoreSet:
         """Return the clients for the file system's object stores. They are usable until `close` is called."""
-        self._stores = self._stores or StoreSet(self.filesystem, partial(self._connect_store, cluster))
+        self._stores = self._stores or StoreSet(
+            self.filesystem, partial(self._connect_store, cluster), partial(self._connect_directly, cluster)
+        )
         return self._stores
 
     def use_options(self, location: str, options: Mapping[str, str]) -> None:
@@ -90,7 +93,15 @@ class AccessGrant:
             server, self.filesystem.id, self._channels, lambda: self.renew_or_reopen(self.generation)
         )
 
+    def _connect_directly(self, cluster: Cluster, store: ObjectStore) -> DirectReader | None:
+        if not isinstance(store, ObjectServerClient):
+            return None
+        return DirectReader(store, cluster.channels(lambda: self.token))
+
     async def close(self) -> None:
+        for reader in list(self._stores.direct_readers.values()) if self._stores is not None else ():
+            if reader is not None:
+                await reader.close()
         if self._channels is not None:
             await self._channels.close()
         self._channels = self._stores = None

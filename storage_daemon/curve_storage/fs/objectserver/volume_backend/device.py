@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypeVar
 
 from curve_storage.errors import Corruption, CurveError, Fenced, NoSpace, Unavailable
 from curve_storage.units import BLOCK_SIZE
+from curve_storage.wire.tickets import Ticket
 
 T = TypeVar("T")
 
@@ -29,6 +30,8 @@ class BlockIO(Protocol):
     async def write(self, offset: int, data: bytes | memoryview) -> None: ...
 
     async def discard(self, offset: int, length: int) -> None: ...
+
+    def issue_tickets(self, offset: int, length: int, expires: float) -> list[tuple[str, Ticket]]: ...
 
 
 class Device:
@@ -74,6 +77,10 @@ class Device:
 
     async def discard(self, start: int, count: int) -> None:
         await self._call(lambda: self._blocks.discard(start * BLOCK_SIZE, count * BLOCK_SIZE))
+
+    def issue_tickets(self, start: int, size: int, expires: float) -> list[tuple[str, Ticket]]:
+        """Return tickets for `size` bytes from the block `start` on, as `BlockVolume.issue_tickets` does."""
+        return self._blocks.issue_tickets(start * BLOCK_SIZE, size, expires)
 
     async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
         self.check()

@@ -8,7 +8,8 @@ A reply that is based on the index alone first waits for `PageJournal.sync`, bec
 noticing has a stale index.
 
 The blocks of a removed object are discarded before they are used again. That erases its footer, so that a rebuild does
-not restore the object, and lets the chunkservers treat the next write as one to unwritten blocks.
+not restore the object, revokes the tickets for it, and lets the chunkservers treat the next write as one to unwritten
+blocks.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblo
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, StoreSpace, copy_if_small
 from curve_storage.units import BLOCK_SIZE, MiB
+from curve_storage.wire.tickets import Ticket
 
 T = TypeVar("T")
 LISTING_PAGE_SIZE: Final = 2000
@@ -45,6 +47,8 @@ _MAX_CONCURRENT_EXTENTS: Final = 32
 
 An object can have a thousand extents, and that many simultaneous requests would stall the event loop.
 """
+_MAX_EXTENTS_WITH_TICKETS: Final = 8
+"""An object with more extents gets no tickets."""
 _DEFAULT_LAYOUT: Final = Layout()
 
 
@@ -264,6 +268,24 @@ class VolumeObjectStore:
                 raise self._device.unusable(error) from error
             raise
         return data
+
+    async def _issue_tickets(self, namespace: int, names: list[str], expires: float) -> list[list[tuple[str, Ticket]]]:
+        entries = await self._database.run(lambda: [self._index.find(namespace, name) for name in names])
+        # Do not await from here on: only a discard that begins after a ticket was issued revokes it. If this writer has
+        # been fenced, the chunkservers refuse its tickets.
+        return [[] if entry is None else self._tickets_for(entry, expires) for entry in entries]
+
+    def _tickets_for(self, entry: IndexEntry, expires: float) -> list[tuple[str, Ticket]]:
+        """Return tickets for exactly the data of an object, without its footer, or an empty list."""
+        if len(entry.extents) > _MAX_EXTENTS_WITH_TICKETS:
+            return []
+        issued: list[tuple[str, Ticket]] = []
+        rest = entry.size
+        for start, count in slice_extents(entry.extents, 0, -(-entry.size // BLOCK_SIZE)):
+            if not (more := self._device.issue_tickets(start, min(rest, count * BLOCK_SIZE), expires)):
+                return []
+            issued, rest = issued + more, rest - count * BLOCK_SIZE
+        return issued
 
     async def _delete(self, namespace: int, names: list[str]) -> None:
         if not await self._database.run(partial(self._index.has_namespace, namespace)):
@@ -498,6 +520,9 @@ class _Namespace:
                 todo="Upgrade the client",
             )
         return await self._start(self._store._get(self._namespace, name, offset, length))
+
+    async def issue_tickets(self, names: list[str], expires: float) -> list[list[tuple[str, Ticket]]]:
+        return await self._start(self._store._issue_tickets(self._namespace, names, expires))
 
     async def delete(self, names: list[str]) -> None:
         await self._start(self._store._delete(self._namespace, names))

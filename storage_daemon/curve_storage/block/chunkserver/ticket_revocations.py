@@ -1,0 +1,53 @@
+"""Decide whether the issuer of a ticket may have discarded its range since. This module performs no I/O.
+
+A writer's mutations of a copyset are ordered by (epoch, generation, sequence number), and a ticket records the position
+of its issuer's next mutation. It is revoked by a discard in its chunk at or after that position.
+
+Only the leader remembers discards, in memory. Where it does not know them, as after an election, it assumes that the
+latest applied mutation discarded every chunk. That only makes some readers ask for new tickets.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from curve_storage.block.chunkserver.copyset.writer_table import WritePosition, WriterTable
+from curve_storage.wire.messages import ChunkMeta
+from curve_storage.wire.tickets import Ticket
+
+MAX_RECORDS = 16384
+"""The number of records at which all are dropped."""
+_NEVER: Final = (0, 0, 0)
+
+
+class TicketRevocations:
+    """The recent discards of the volumes that are read with tickets, for all copysets of a chunkserver."""
+
+    def __init__(self) -> None:
+        self._known_since: dict[tuple[int, int], tuple[int, WritePosition]] = {}
+        """For each copyset and volume, a Raft term and the position after which all discards of that term are known."""
+        self._discards: dict[tuple[int, int], WritePosition] = {}
+        """The latest discard for each volume and chunk."""
+
+    def record_discard(self, meta: ChunkMeta) -> None:
+        """Record a discard. Call this after it has been applied, and before it is acknowledged."""
+        if (meta.group, meta.volume) in self._known_since:
+            key = (meta.volume, meta.chunk)
+            self._discards[key] = max(self._discards.get(key, _NEVER), (meta.epoch, meta.generation, meta.seq))
+            self._limit_size()
+
+    def is_revoked(self, ticket: Ticket, term: int, writers: WriterTable) -> bool:
+        """Return whether a ticket is revoked. The caller must lead in `term`, and have applied all earlier terms."""
+        if writers.is_fenced(ticket.volume, ticket.epoch, ticket.generation):
+            return True
+        known = self._known_since.get((ticket.group, ticket.volume))
+        if known is None or known[0] != term:
+            self._limit_size()
+            known = self._known_since[ticket.group, ticket.volume] = (term, writers.latest(ticket.volume))
+        issued = (ticket.epoch, ticket.generation, ticket.next_seq)
+        return issued <= known[1] or issued <= self._discards.get((ticket.volume, ticket.chunk), _NEVER)
+
+    def _limit_size(self) -> None:
+        if len(self._known_since) + len(self._discards) >= MAX_RECORDS:
+            self._known_since.clear()
+            self._discards.clear()

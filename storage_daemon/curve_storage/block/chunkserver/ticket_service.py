@@ -1,0 +1,139 @@
+"""Serve reads from clients that have a ticket instead of the volume's token (see `wire.tickets`)."""
+
+from __future__ import annotations
+
+from time import perf_counter
+from typing import Final
+
+from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
+from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
+from curve_storage.block.chunkserver.integrity.layered_read import locate
+from curve_storage.block.chunkserver.service import ChunkService
+from curve_storage.block.chunkserver.statistics import IoStatistics
+from curve_storage.consensus.api import Buffer, ConsensusHost
+from curve_storage.errors import InvalidArgument, PermissionDenied, Unavailable
+from curve_storage.telemetry import metrics
+from curve_storage.units import BLOCK_SIZE
+from curve_storage.wire import tickets
+from curve_storage.wire.messages import ChunkMeta, MessageType
+from curve_storage.wire.server import ANY, Request, Server
+from curve_storage.wire.tickets import MARGIN_CHECKSUMS, READ, Ticket
+
+_MASK: Final = BLOCK_SIZE - 1
+_READ_SIZE: Final[int] = READ.size
+_NO_CHECKSUMS: Final = MARGIN_CHECKSUMS.pack(0, 0)
+
+_refused: Final = metrics.counter(
+    "curve_chunkserver_refused_tickets_total", "Direct reads of mounts that were refused, by reason", ("reason",)
+)
+
+
+class _Read:
+    """An authorized read of `length` bytes from the start of the whole blocks in `meta`, with its two margins."""
+
+    def __init__(self, ticket: Ticket, offset: int, length: int, before: int, after: int) -> None:
+        self.started = perf_counter()
+        self.ticket = ticket
+        self.meta = ChunkMeta(
+            ticket.group, ticket.chunk, ticket.volume, ticket.epoch, ticket.generation, ticket.offset + offset,
+            (length + _MASK) & ~_MASK, 0, 0, 0,
+        )  # fmt: skip
+        self.length = length
+        self.before = before
+        self.after = after
+
+
+class TicketService:
+    """The handler of TICKET_READ. It registers itself with `server`."""
+
+    def __init__(self, host: ConsensusHost, chunks: ChunkService, statistics: IoStatistics, server: Server) -> None:
+        self._host = host
+        self._chunks = chunks
+        self._statistics = statistics
+        self._keyring = None if server.verifier is None else server.verifier.keyring
+        self._clock = server.clock
+        server.handle(MessageType.TICKET_READ, self.read, scope=ANY)
+
+    def read(self, request: Request) -> None:
+        read = self._authorize(request)
+        copyset = self._chunks.leading_copyset(read.ticket.group)
+        if self._is_up_to_date(copyset):
+            self._check_not_revoked(copyset, read.ticket)
+            data = self._chunks.read_without_waiting(copyset, read.meta)
+            if data is not None:
+                self._reply(request, copyset, read, data)
+                return
+        self._chunks.spawn(request, self._read_slow_path(request, copyset, read))
+
+    async def _read_slow_path(self, request: Request, copyset: Copyset, read: _Read) -> None:
+        meta = read.meta
+        if not self._is_up_to_date(copyset):
+            await self._host.read_barrier(meta.group)
+        data = await self._chunks.read_range(copyset, meta, meta.chunk, meta.offset, meta.length)
+        # The range may have been discarded and reused during the read. If another replica leads by now, a repair may
+        # even have fetched data that this one has not applied.
+        if not self._is_up_to_date(copyset):
+            await self._host.read_barrier(meta.group)
+        if self._chunks.leading_copyset(meta.group) is not copyset or copyset.applied_term != copyset.term:
+            raise Unavailable(
+                "read failed: the copyset's leader has changed", where=f"chunk {meta.chunk}", todo="Retry"
+            )
+        self._check_not_revoked(copyset, read.ticket)
+        self._reply(request, copyset, read, data)
+
+    def _is_up_to_date(self, copyset: Copyset) -> bool:
+        """Return whether this replica has certainly applied every acknowledged mutation."""
+        return copyset.applied_term == copyset.term and self._host.lease_valid(copyset.group)
+
+    def _authorize(self, request: Request) -> _Read:
+        offset, length, before, after = READ.unpack_from(request.meta)
+        try:
+            ticket = tickets.verify(bytes(request.meta[_READ_SIZE:]), self._keyring, request.identity)
+        except PermissionDenied:
+            _refused.labels("signature").inc()
+            raise
+        # Without tokens, this server's clock does not follow the cluster's, and there is no access to end.
+        if self._keyring is not None and not self._clock.wall() < ticket.expires:
+            raise _refusal("expired", "the ticket has expired")
+        if before > offset or offset + length + after > ticket.length:
+            raise _refusal("range", "the range is outside the ticket")
+        if not length or (offset | before | after | (length if after else 0)) & _MASK:
+            raise InvalidArgument(
+                f"read refused: it is empty or not aligned to blocks of {BLOCK_SIZE} bytes", todo="Upgrade the client"
+            )
+        return _Read(ticket, offset, length, before, after)
+
+    def _check_not_revoked(self, copyset: Copyset, ticket: Ticket) -> None:
+        if self._chunks.revocations.is_revoked(ticket, copyset.term, copyset.writers):
+            raise _refusal("revoked", "the ticket's range may have been freed, or its issuer was fenced")
+
+    def _reply(self, request: Request, copyset: Copyset, read: _Read, data: Buffer) -> None:
+        checksums = _margin_checksums(copyset, read) if read.before or read.after else _NO_CHECKSUMS
+        # The rest of the last block is not part of the ticket's range.
+        request.reply(checksums, data if len(data) == read.length else memoryview(data)[: read.length], flush=True)
+        self._statistics.record_read(read.length, perf_counter() - read.started, 1)
+
+
+def _margin_checksums(copyset: Copyset, read: _Read) -> bytes:
+    """Combine the checksums of the margins from those of their blocks, without reading their data."""
+    meta = read.meta
+    file, start, end = meta.chunk, meta.offset, meta.offset + meta.length
+    if meta.volume in copyset.layers.volumes:
+        blocks = mask_of(start - read.before, read.before + meta.length + read.after)
+        places = locate(copyset, meta.chunk, meta.volume, PRESENT, blocks)
+        if len(places) != 1:
+            return _NO_CHECKSUMS
+        file = places[0][0]
+    chunk = copyset.chunks.get(file)
+    if chunk is None:
+        return _NO_CHECKSUMS
+    before = combine_checksums(chunk.table[(start - read.before) // BLOCK_SIZE : start // BLOCK_SIZE])
+    after = combine_checksums(chunk.table[end // BLOCK_SIZE : (end + read.after) // BLOCK_SIZE])
+    return _NO_CHECKSUMS if before < 0 or after < 0 else MARGIN_CHECKSUMS.pack(before, after)
+
+
+def _refusal(reason: str, cause: str) -> PermissionDenied:
+    _refused.labels(reason).inc()
+    return PermissionDenied(f"read refused: {cause}", todo="Ask the object server for a new ticket")

@@ -1,0 +1,257 @@
+"""Read the objects of an object server directly from the chunkservers, with tickets that the server issues.
+
+This is only a shortcut. It makes one attempt, and the caller sends a GET to the object server after any failure. That
+GET also makes the server find a copyset's new leader, whose address then comes with the next tickets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from typing import Final
+
+from curve_storage.aio.tasks import TaskSet
+from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
+from curve_storage.objectstore.objectserver_client import ObjectServerClient
+from curve_storage.objectstore.protocol import ObjectPart
+from curve_storage.telemetry import logs
+from curve_storage.wire.channel import Channel, ChannelPool, Reply
+from curve_storage.wire.connection import SHARED_POOL
+from curve_storage.wire.messages import MessageType
+from curve_storage.wire.tickets import LIFETIME, MARGIN_CHECKSUMS, READ
+
+TIMEOUT: Final = 2.0
+"""Seconds to wait for a chunkserver's reply."""
+_CONNECT_WAIT: Final = 0.1
+"""Seconds for which reads wait for a new connection. The attempt to connect continues without them."""
+_RECONNECT_INTERVAL: Final = 10.0
+"""Seconds between attempts to connect to a chunkserver that did not answer."""
+_TICKET_SECONDS: Final = 0.8 * LIFETIME
+"""Seconds for which a ticket is used. The margin allows for differences between the servers' clocks."""
+_NO_TICKET_SECONDS: Final = 1.0
+"""Seconds after which tickets are requested again for an object that got none."""
+_MAX_OBJECTS: Final = 8192
+"""The maximum number of objects whose tickets are kept."""
+_IDLE_SECONDS: Final = 30.0
+"""Seconds after which an unused connection may be closed. A chunkserver cannot keep one for every mount."""
+_TOLERATED_FAILURES: Final = 3
+"""The consecutive failures after which direct reads are paused. The pause doubles with each further one."""
+_MIN_PAUSE: Final = 0.05
+_MAX_PAUSE: Final = 10.0
+_PING: Final = int(MessageType.PING)
+_TICKET_READ: Final = int(MessageType.TICKET_READ)
+
+_log: Final = logs.get("direct")
+
+
+class DirectData:
+    """Data of an object from `offset` on, and the CRC32C of each margin that was left out, or else 0."""
+
+    def __init__(self, offset: int, data: memoryview, checksum_before: int, checksum_after: int) -> None:
+        self.offset = offset
+        self.data = data
+        self.checksum_before = checksum_before
+        self.checksum_after = checksum_after
+
+
+class _Connection:
+    """The channel to one chunkserver. Reads use it once `probe` has returned True."""
+
+    def __init__(self, channel: Channel, probe: asyncio.Task[bool], wait_until: float) -> None:
+        self.channel = channel
+        self.probe = probe
+        self.wait_until = wait_until
+        self.retry_at = wait_until + _RECONNECT_INTERVAL
+        self.has_failed = False
+        self.was_used = True
+
+
+class DirectReader:
+    """Reads the objects of one store from the chunkservers. It does not verify the data.
+
+    After each `read`, the caller must call `record_success` or `record_failure`.
+
+    Args:
+        channels: Connections that present the same token as those of `store`. `close` closes them.
+
+    Attributes:
+        read_bytes: The bytes of all successful reads.
+        fallbacks: The number of reads that were left to the object server.
+    """
+
+    def __init__(self, store: ObjectServerClient, channels: ChannelPool) -> None:
+        self.read_bytes = self.fallbacks = 0
+        self._store = store
+        self._channels = channels
+        self._loop = asyncio.get_running_loop()
+        self._tickets: OrderedDict[str, tuple[float, list[ObjectPart]]] = OrderedDict()
+        """The expiry time and the parts of each object, with the oldest first."""
+        self._requests: dict[str, asyncio.Task[None]] = {}
+        """The requests for tickets that are in progress, by the first name in each."""
+        self._connections: dict[str, _Connection] = {}
+        self._failures = 0
+        self._paused_until = 0.0
+        self._tasks = TaskSet()
+        self._is_sweeping = False
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether so many reads have failed that a further attempt would probably only delay the GET."""
+        return self._failures > _TOLERATED_FAILURES and self._loop.time() < self._paused_until
+
+    def record_success(self, size: int) -> None:
+        self._failures = 0
+        self.read_bytes += size
+
+    def record_failure(self) -> None:
+        self.fallbacks += 1
+        if not self.is_paused:
+            self._failures += 1
+            doublings = min(self._failures - _TOLERATED_FAILURES - 1, 16)
+            self._paused_until = self._loop.time() + min(_MAX_PAUSE, _MIN_PAUSE * 2.0**doublings)
+
+    def needs_tickets(self, name: str) -> bool:
+        known = self._tickets.get(name)
+        return known is None or known[0] <= self._loop.time()
+
+    def drop_tickets(self, name: str) -> None:
+        self._tickets.pop(name, None)
+
+    async def request_tickets(self, names: list[str]) -> None:
+        """Try to get tickets for these objects. Concurrent calls with the same names share one request."""
+        if names[0] not in self._requests:
+            self._requests[names[0]] = self._tasks.spawn(self._request_tickets(names))
+        await asyncio.wait([self._requests[names[0]]])
+
+    async def _request_tickets(self, names: list[str]) -> None:
+        started = self._loop.time()
+        try:
+            found = await self._store.request_tickets(names)
+        except CurveError:
+            return
+        finally:
+            del self._requests[names[0]]
+        for name, parts in zip(names, found, strict=False):
+            self._tickets[name] = started + (_TICKET_SECONDS if parts else _NO_TICKET_SECONDS), parts
+            self._tickets.move_to_end(name)
+        while len(self._tickets) > _MAX_OBJECTS:
+            self._tickets.popitem(last=False)
+        if not self._is_sweeping:
+            self._is_sweeping = True
+            self._tasks.spawn(self._sweep())
+
+    async def read(self, name: str, start: int, end: int, before: int, after: int) -> DirectData | None:
+        """Read a range of an object with the tickets at hand, or return None if that fails.
+
+        `before` and `after` are the margins in bytes (see `wire.tickets.READ`). If the range and its margins lie in
+        several parts of the object, the result includes the data of the margins instead of their checksums.
+        """
+        known = self._tickets.get(name)
+        if known is None:
+            return None
+        requests: list[tuple[str, bytes]] = []
+        position, low, high = 0, start - before, end + after
+        for part in known[1]:
+            first, last = max(low, position), min(high, position + part.length)
+            if first == low and last == high:
+                requests.append((part.address, READ.pack(start - position, end - start, before, after) + part.ticket))
+                low, high = start, end
+                break
+            if first < last:
+                requests.append((part.address, READ.pack(first - position, last - first, 0, 0) + part.ticket))
+            position += part.length
+        connections: list[_Connection] = []
+        for address, _ in requests:
+            connection = self._connection(address)
+            if not connection.probe.done() and (wait := connection.wait_until - self._loop.time()) > 0:
+                await asyncio.wait([connection.probe], timeout=wait)
+            if connection.has_failed or not _has_answered(connection):
+                return None
+            connections.append(connection)
+        replies = await self._send(connections, [meta for _, meta in requests])
+        if replies is None or sum([len(reply.payload) for reply in replies]) != high - low:
+            if requests:
+                self.drop_tickets(name)
+            return None
+        if len(replies) == 1:
+            checksum_before, checksum_after = MARGIN_CHECKSUMS.unpack(replies[0].meta)
+            return DirectData(low, replies[0].payload, checksum_before, checksum_after)
+        data, position = SHARED_POOL.take(high - low), 0
+        for reply in replies:
+            data[position : position + len(reply.payload)] = reply.payload
+            position += len(reply.payload)
+        return DirectData(low, data, 0, 0)
+
+    async def _send(self, connections: list[_Connection], metas: list[bytes]) -> list[Reply] | None:
+        """Send one read over each connection, and return the replies, or None if any of them fails."""
+        futures: list[asyncio.Future[Reply]] = []
+        for number, connection in enumerate(connections):
+            futures.append(self._loop.create_future())
+            connection.channel.begin(_TICKET_READ, metas[number], b"", timeout=TIMEOUT, outcome=futures[-1])
+        replies: list[Reply] = []
+        try:
+            for future in futures:
+                replies.append(await future)
+        except CurveError as error:
+            connection = connections[len(replies)]
+            # Errors that the chunkserver has sent do not name its address.
+            if isinstance(error, (DeadlineExceeded, Unavailable)) and error.where == connection.channel.address:
+                connection.has_failed, connection.retry_at = True, self._loop.time() + _RECONNECT_INTERVAL
+            return None
+        finally:
+            for future in futures[len(replies) :]:
+                future.cancel()
+        return replies
+
+    def _connection(self, address: str) -> _Connection:
+        """Return the connection to a chunkserver, and start to establish it if that is due."""
+        connection = self._connections.get(address)
+        if connection is not None:
+            connection.was_used = True
+            is_working = not connection.has_failed and _has_answered(connection)
+            if is_working or self._loop.time() < connection.retry_at:
+                return connection
+        # Reads do not wait for a chunkserver that has failed before.
+        wait_until = self._loop.time() + (_CONNECT_WAIT if connection is None else 0.0)
+        channel = self._channels.channel(address)
+        probe = self._tasks.spawn(self._probe(channel, is_first=connection is None))
+        connection = self._connections[address] = _Connection(channel, probe, wait_until)
+        return connection
+
+    async def _probe(self, channel: Channel, is_first: bool) -> bool:
+        try:
+            await channel.call(_PING, b"", timeout=TIMEOUT)
+            return True
+        except CurveError as error:
+            if is_first:
+                _log.warning(
+                    "cannot reach a chunkserver; reading its data through the object server",
+                    address=channel.address,
+                    error=str(error),
+                )
+        # The connection may have broken silently, so the next attempt needs a new one.
+        await self._channels.drop(channel.address, channel)
+        return False
+
+    async def _sweep(self) -> None:
+        """Drop expired tickets and close idle connections, until none are left."""
+        while self._tickets or self._connections:
+            await asyncio.sleep(_IDLE_SECONDS)
+            for name in [name for name in self._tickets if self.needs_tickets(name)]:
+                del self._tickets[name]
+            for address, connection in list(self._connections.items()):
+                if connection.was_used:
+                    connection.was_used = False
+                elif self._connections.get(address) is connection:
+                    del self._connections[address]
+                    await self._channels.drop(address)
+        self._is_sweeping = False
+
+    async def close(self) -> None:
+        await self._tasks.cancel_and_wait()
+        await self._channels.close()
+
+
+def _has_answered(connection: _Connection) -> bool:
+    probe = connection.probe
+    return probe.done() and not probe.cancelled() and probe.result()

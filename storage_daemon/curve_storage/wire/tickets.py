@@ -1,0 +1,99 @@
+"""Tickets, with which the writer of a volume lets another client read one range of one chunk.
+
+An object server issues them, so that mounts read objects directly from the chunkservers. An encoded ticket consists of
+the fields of `Ticket`, an HMAC and the ID of its key in the cluster's keyring. The HMAC also covers the scope and the
+session of the reader's token, so a ticket is useless to every other client.
+
+A ticket is valid until it expires, its issuer is fenced, or its issuer discards any part of the chunk. The issuer must
+discard a range before it stores other data there. A reader then never sees that data, whatever the clocks say.
+"""
+
+from __future__ import annotations
+
+import hmac
+from struct import Struct
+from typing import Final
+
+from curve_storage.errors import PermissionDenied
+from curve_storage.wire.token import Keyring, TokenClaims
+
+LIFETIME: Final = 30.0
+"""Seconds for which a ticket is valid. This limits how long a mount can read after it was released."""
+READ: Final = Struct("<IIII")
+"""The start of a TICKET_READ's meta, which the ticket follows: the offset, the length and two margins, in bytes.
+
+The offset counts from the start of the ticket's range. The margins are the lengths of the data directly before and
+after the read, whose checksums the reader needs. They too must lie within the ticket's range. All four are multiples of
+4 KiB, except for a length that no margin follows.
+"""
+MARGIN_CHECKSUMS: Final = Struct("<II")
+"""The meta of the reply: the CRC32C of each margin. Both are 0 if the chunkserver does not know them."""
+_FIELDS: Final = Struct("<QQQQIQIId")
+_READER: Final = Struct("<QQ")
+_MAC_START: Final[int] = _FIELDS.size
+_MAC_SIZE: Final = 16
+_MAC_END: Final = _MAC_START + _MAC_SIZE
+
+
+class Ticket:
+    """The permission to read `length` bytes at `offset` of a chunk.
+
+    Attributes:
+        epoch: With `generation`, identifies the issuer as the writer of the volume (see `ChunkMeta`).
+        next_seq: The lowest sequence number that the issuer's later mutations of this copyset can have.
+        expires: The cluster time at which the ticket expires, in seconds since the Unix epoch.
+    """
+
+    __slots__ = ("chunk", "epoch", "expires", "generation", "group", "length", "next_seq", "offset", "volume")
+
+    def __init__(
+        self, group: int, chunk: int, volume: int, epoch: int, generation: int, next_seq: int, offset: int, length: int,
+        expires: float,
+    ) -> None:  # fmt: skip
+        self.group = group
+        self.chunk = chunk
+        self.volume = volume
+        self.epoch = epoch
+        self.generation = generation
+        self.next_seq = next_seq
+        self.offset = offset
+        self.length = length
+        self.expires = expires
+
+
+def sign(ticket: Ticket, keyring: Keyring | None, reader: TokenClaims | None) -> bytes:
+    """Encode a ticket for the client with the token `reader`. Both are None in a cluster without tokens."""
+    fields = _FIELDS.pack(
+        ticket.group, ticket.chunk, ticket.volume, ticket.epoch, ticket.generation, ticket.next_seq, ticket.offset,
+        ticket.length, ticket.expires,
+    )  # fmt: skip
+    if keyring is None or reader is None:
+        return fields
+    keyring.refresh()
+    return fields + _mac(keyring.keys[keyring.active], fields, reader) + keyring.active.encode()
+
+
+def verify(encoded: bytes, keyring: Keyring | None, reader: TokenClaims | None) -> Ticket:
+    """Decode a ticket that the client with the token `reader` has presented. The caller must check its expiry.
+
+    Raises:
+        PermissionDenied: The ticket is forged, was issued to another client, or is signed with an unknown key.
+        struct.error: The ticket is too short.
+    """
+    fields = encoded[:_MAC_START]
+    if keyring is not None:
+        key = keyring.key(encoded[_MAC_END:].decode(errors="replace"))
+        mac = encoded[_MAC_START:_MAC_END]
+        if key is None or reader is None or not hmac.compare_digest(_mac(key, fields, reader), mac):
+            raise PermissionDenied(
+                "read refused: the ticket is not signed for this client with a key of the keyring",
+                todo="Ask the object server for a new ticket",
+            )
+    group, chunk, volume, epoch, generation, next_seq, offset, length, expires = _FIELDS.unpack(fields)
+    return Ticket(group, chunk, volume, epoch, generation, next_seq, offset, length, expires)
+
+
+def _mac(key: bytes, fields: bytes, reader: TokenClaims) -> bytes:
+    # No token's body begins with this prefix, so a signature cannot be valid for both.
+    signed = b"ticket" + fields + _READER.pack(reader.number, reader.epoch) + reader.kind.encode()
+    return hmac.digest(key, signed, "sha256")[:_MAC_SIZE]
