@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from bench.harness.fs_cluster import read_metric
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import NotFound, NotLeader, Unavailable
@@ -26,10 +27,11 @@ from curve_storage.objectstore.api import MARKER_NAME, VOLUME_LABEL
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.cluster_token import ClusterToken
-from curve_storage.units import GiB
+from curve_storage.units import GiB, MiB
 from curve_storage.wire.token import Keyring
 from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.test_crashes import load
+from tests.integration.fs.test_disk_cache import folder_of
 from tests.support.ports import free_ports
 
 pytestmark = [
@@ -172,6 +174,32 @@ def test_workload_is_unaffected_by_object_server_restarts_and_failover(
     nodes = files.on_cluster(lambda cluster: cluster.mds.admin.ListNodes(pb.Empty())).nodes
     assert servers.holder() not in str(nodes), "the CSI controller would take it for a node that was deleted"
     files.curve("fs", "delete", "on-volume", "--yes")
+
+
+def test_large_file_is_read_directly_and_not_cached(files: FsPlayground, servers: Servers) -> None:
+    data = random.Random(0).randbytes(20 * MiB + 123)
+
+    def metric(name: str) -> float:
+        return read_metric(files.playground.layout(), "volumehost", name, filesystem="direct")
+
+    with files.made("direct", f"curve://{servers.service.address}") as mounted:
+        (mounted.one / "file").write_bytes(data)
+        for _ in range(2):
+            before = metric("curve_fs_direct_read_bytes_total")
+
+            def has_read_directly(before: float = before) -> bool:
+                with (mounted.other / "file").open("rb", buffering=0) as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                    for offset in random.Random(1).sample(range(len(data)), 50):
+                        assert os.pread(file.fileno(), 100, offset) == data[offset : offset + 100]
+                    assert file.readall() == data
+                return metric("curve_fs_direct_read_bytes_total") > before + len(data)
+
+            until(has_read_directly)
+            servers.end(servers.holder(), signal.SIGKILL)
+            servers.start()
+        assert not list((folder_of(files, mounted.other) / "cache").iterdir())
+    files.curve("fs", "delete", "direct", "--yes")
 
 
 def test_a_damaged_index_is_found_and_rebuilt_while_the_file_system_is_mounted(

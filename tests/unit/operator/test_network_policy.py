@@ -126,6 +126,12 @@ def test_each_port_is_open_only_to_peers_that_need_it() -> None:
     assert connections({}, {}) == expected({"a pod in monitoring"}, set())
 
 
+def test_clients_of_the_object_servers_can_read_directly_from_the_chunkservers() -> None:
+    tools = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "tools"}}}]
+    found = connections({}, {"clientsFrom": tools})
+    assert {"volumehost", "a pod in tools"} <= found["objectserver:data"] <= found["chunkserver:data"]
+
+
 @pytest.mark.parametrize(("named", "port"), [("restFrom", "snapshotclone:rest"), ("dashboardFrom", "dashboard:web")])
 def test_rest_and_dashboard_clients_reach_only_their_port(named: str, port: str) -> None:
     tools = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "tools"}}}]
