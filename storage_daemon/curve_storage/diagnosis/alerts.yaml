@@ -423,7 +423,7 @@ CurveKeyMissing:
   meaning: The MDS cannot read its keyring, or the keyring lacks a key that volumes need.
   impact: >-
     Those volumes cannot be mounted, copied or backed up. Mounted ones continue until their data process restarts, and
-    then wait for the key. No data is lost as long as you have a copy of the key.
+    then wait for the key. No encrypted volume can be created. No data is lost as long as you have a copy of the key.
   diagnosis: >-
     `curve status` names the key and the volumes.
 

@@ -58,8 +58,13 @@ class MasterKeys:
             await asyncio.sleep(RELOAD_SECONDS)
             await self.reload(path)
 
-    def create_data_key(self, rng: random.Random, size: int, where: str) -> WrappedKey:
-        """Return a new data key of `size` bytes for the object `where`. Raise FailedPrecondition without a keyring."""
+    def create_data_key(self, tables: Tables, rng: random.Random, size: int, where: str) -> WrappedKey:
+        """Return a new data key of `size` bytes for the object `where`.
+
+        Raises:
+            FailedPrecondition: There is no keyring, or it lacks a key that is needed. It is then outdated or wrong, and
+                its active key may be discarded when it is corrected.
+        """
         if self.error is not None:
             raise FailedPrecondition(f"cannot encrypt it: {self.error.what}", where=where, todo=self.error.todo)
         if not self.wrapper.active:
@@ -68,6 +73,12 @@ class MasterKeys:
                 where=where,
                 todo="Create one with `curve key generate`. Name its Secret in spec.encryption.secretName of the "
                 "CurveCluster, or its file as `encryption_keys` in the configuration of the MDS",
+            )
+        if missing := {key.master for _, key in encrypted_volumes(tables) if not self.wrapper.find_master(key)}:
+            raise FailedPrecondition(
+                f"cannot encrypt it: the keyring lacks the key {min(missing)!r}, so it may be outdated or wrong",
+                where=where,
+                todo="Add that key. If it is lost, delete the volumes that `curve status` names, and purge the trash",
             )
         return self.wrapper.wrap(rng.randbytes(size))
 

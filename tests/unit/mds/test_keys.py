@@ -112,14 +112,11 @@ async def test_wrong_keyring_is_reported_and_changes_nothing(pooled: MiniCluster
     assert pooled.pairs == before and pooled.words() == ("degraded", ["key_missing"])
     assert [each.key for each in convert.key_uses(pooled.term.context).keys if each.missing] == ["k1"]
 
-    # A volume that was created in the meantime survives if the keyrings are merged, under whichever names.
-    await create(pooled, "/w")
-    other = await open_key(pooled, "/w")
-    keys.update(Keyring("k1", {"k1": KEYS["k1"], "stray": KEYS["k2"]}))
-    assert needed(pooled) == {"k1": 1, "stray": 1}
-    await pooled.term.key_rotation.run_once()
-    use_keys(pooled, "k1")
-    assert (await open_key(pooled), await open_key(pooled, "/w"), pooled.words()[1]) == (key, other, [])
+    with pytest.raises(FailedPrecondition, match="lacks the key 'k1'"):
+        await create(pooled, "/w")
+
+    keys.update(Keyring(next(iter(wrong)), wrong | {"renamed": KEYS["k1"]}))
+    assert (await open_key(pooled), needed(pooled), pooled.words()[1]) == (key, {"renamed": 1}, [])
 
 
 async def test_unreadable_keyring_still_opens_volumes_but_creates_none(pooled: MiniCluster, tmp_path: Path) -> None:

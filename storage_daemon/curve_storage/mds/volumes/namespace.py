@@ -151,7 +151,7 @@ class Namespace:
                     )
                 return self._check_matches(existing, path, size=size, owner=owner, poolset=poolset, encrypted=encrypted)
             keys, rng = self._context.master_keys, self._context.rng
-            data_key = keys.create_data_key(rng, DATA_KEY_BYTES, path) if encrypted else None
+            data_key = keys.create_data_key(self._context.tables, rng, DATA_KEY_BYTES, path) if encrypted else None
             with self._context.reserve_space(poolset, size, tenant_of(owner, labels or {})):
                 entry = EntryRecord(
                     id=await self._context.state.reserve("entry"),
