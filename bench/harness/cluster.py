@@ -144,10 +144,10 @@ class BenchmarkCluster:
             raise RuntimeError(f"curve {' '.join(arguments)}: {done.stderr.strip()}")
         return done.stdout.strip()
 
-    def attach(self, target: str, gibibytes: int, path: str | None = None) -> str:
+    def attach(self, target: str, gibibytes: int, path: str | None = None, *, encrypted: bool = False) -> str:
         """Create and attach a volume, and return its loop device (target "fuse") or NBD socket (target "nbd")."""
         path = path or f"/bench-{target}"
-        self.curve("volume", "create", path, "--size", f"{gibibytes}Gi")
+        self.curve("volume", "create", path, "--size", f"{gibibytes}Gi", *(("--encrypted",) if encrypted else ()))
         return self.curve("volume", "attach", path, *(("--nbd",) if target == "nbd" else ()))
 
     def remove(self, target: str, path: str | None = None) -> None:
@@ -171,6 +171,7 @@ def benchmark_cluster(
     volumehost: bool = True,
     sparse: bool = False,
     backup_store: str | None = None,
+    encryption_keys: Path | None = None,
     metaservers: int = 0,
     log_size: int = LOG_SIZE,
     tls: bool = True,
@@ -190,6 +191,7 @@ def benchmark_cluster(
         volumehost=volumehost,
         sparse=sparse,
         backup_store=backup_store,
+        encryption_keys=encryption_keys,
         files=metaservers > 0,
         metaservers=metaservers,
     )

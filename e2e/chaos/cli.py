@@ -40,6 +40,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--dir", type=Path, default=Path("/var/tmp/curve-chaos"), help="working directory; its contents are deleted"
     )
+    parser.add_argument("--encrypted", action="store_true", help="encrypt the volumes, and keep rotating their key")
     parser.add_argument("--keep", action="store_true", help="keep logs and data even if the run passes")
     parser.add_argument("--clean", action="store_true", help="only clean up after an earlier run")
     return parser
@@ -116,11 +117,13 @@ def _main() -> int:
     os.environ[cleanup.RUN_MARKER_VARIABLE] = str(directory)
     _isolate()
     seed = random.SystemRandom().randrange(2**32) if arguments.seed is None else arguments.seed
-    print(f"seed {seed}: python -m e2e.chaos --minutes {arguments.minutes:g} --seed {seed}", flush=True)
+    flags = " --encrypted" if arguments.encrypted else ""
+    print(f"seed {seed}: python -m e2e.chaos --minutes {arguments.minutes:g} --seed {seed}{flags}", flush=True)
+    options = Options(directory, arguments.minutes, seed, arguments.interval, arguments.encrypted)
     events = directory / "events.jsonl"
     report = Report(events, sys.stdout)
     try:
-        code = asyncio.run(_run(Options(directory, arguments.minutes, seed, arguments.interval), report))
+        code = asyncio.run(_run(options, report))
     finally:
         report.close()
     if code == 0 and not arguments.keep:

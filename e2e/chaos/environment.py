@@ -17,6 +17,7 @@ from pathlib import Path
 
 from grpc.aio import AioRpcError
 
+from curve_storage import keyring
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.playground import Place, Playground, PlaygroundOptions
 from curve_storage.playground.cluster import last_lines
@@ -47,12 +48,14 @@ class ChaosEnvironment:
     """The cluster of a chaos run, with a supervisor that restarts processes that exit.
 
     Attributes:
+        keys: The file with the keyring, if the volumes are encrypted.
         held: Names of the processes that a fault currently keeps from being restarted.
         unexpected: A message for each process that exited without being killed by a fault.
     """
 
-    def __init__(self, directory: Path, seed: int, report: LogFunction) -> None:
+    def __init__(self, directory: Path, seed: int, report: LogFunction, *, encrypted: bool = False) -> None:
         self.directory = directory
+        self.keys = directory / "keys.json" if encrypted else None
         self.log = report
         self.playground = Playground(directory / "pg", lambda text: report(f"  {text}"))
         self.disks = {
@@ -77,7 +80,15 @@ class ChaosEnvironment:
         for disk in self.disks.values():
             await asyncio.to_thread(disk.create)
         places = {name: self._place(name) for name in (*METADATA, *CHUNKSERVERS, *NODE_PROCESSES)}
-        options = PlaygroundOptions(chunkservers=len(CHUNKSERVERS), pool_size=POOL_SIZE, volumehost=True, places=places)
+        options = PlaygroundOptions(
+            chunkservers=len(CHUNKSERVERS),
+            pool_size=POOL_SIZE,
+            volumehost=True,
+            places=places,
+            encryption_keys=self.keys,
+        )
+        if self.keys:
+            self.keys.write_text(keyring.with_new_key(None, os.urandom(keyring.KEY_BYTES)).encode())
         self.layout = await self.playground.up(options, timeout=_STARTUP_TIMEOUT)
         self.mds = MdsClient(self.layout.mds_addresses, deadline=5.0)
         self._supervisor = asyncio.create_task(self._supervise())
@@ -238,6 +249,21 @@ class ChaosEnvironment:
                 if known is not None:
                     return known
         raise Unavailable("has no data process", where=volume)
+
+    async def rotate_key(self) -> None:
+        """Add a new active key, and remove the older ones that the MDS reports as unused."""
+        assert self.keys is not None
+        old, unused = keyring.load(self.keys), set[str]()
+        with contextlib.suppress(CurveError):
+            uses = (await self.mds.admin.ListKeys(mds_pb2.Empty(), timeout=1.0)).keys
+            # An MDS that has not read the latest keyring yet may still move volumes to an earlier key.
+            if any(each.active and each.key == old.active for each in uses):
+                unused = {each.key for each in uses if not (each.active or each.volumes or each.deleted_volumes)}
+        kept = keyring.Keyring(old.active, {name: key for name, key in old.keys.items() if name not in unused})
+        new = keyring.with_new_key(kept, os.urandom(keyring.KEY_BYTES))
+        self.keys.with_suffix(".new").write_text(new.encode())
+        self.keys.with_suffix(".new").replace(self.keys)
+        self.log(f"the keyring has the keys {', '.join(new.keys)}")
 
     # CLI commands
 

@@ -45,6 +45,7 @@ class Options:
     minutes: float
     seed: int
     interval: float
+    encrypted: bool = False
 
 
 @dataclass
@@ -66,7 +67,7 @@ class Run:
         self.options = options
         self.report = report
         self.result = Result()
-        self.world = ChaosEnvironment(options.directory, options.seed, report.log)
+        self.world = ChaosEnvironment(options.directory, options.seed, report.log, encrypted=options.encrypted)
 
     async def execute(self) -> Result:
         """Perform the run and return its result. The cluster is always torn down."""
@@ -131,6 +132,8 @@ class Run:
             if any(problem.lost for load in loads for problem in load.problems):
                 self.report.log("data was lost; no further faults will be injected")
                 break
+            if self.options.encrypted:
+                await self.world.rotate_key()
             tasks.append(asyncio.create_task(self._inject_fault(doing, fault, loads, deadline)))
         await asyncio.gather(*tasks)
 

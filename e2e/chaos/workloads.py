@@ -94,7 +94,7 @@ async def _attach(world: ChaosEnvironment, volume: str) -> dict[str, str]:
 
     async def created() -> str | None:
         """Create the volume. This is idempotent, so it can be retried."""
-        await world.curve("volume", "create", volume, "--size", "1Gi")
+        await world.curve("volume", "create", volume, "--size", "1Gi", *(["--encrypted"] if world.keys else []))
         return None
 
     async def attached() -> str | None:

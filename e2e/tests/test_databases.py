@@ -10,8 +10,9 @@ import re
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 from statistics import median
@@ -46,29 +47,41 @@ def guides(box: KubeCluster, installation: Installation, tmp_path_factory: pytes
     Workload(box).delete("volumesnapshots", "--all")
 
 
-@pytest.fixture(scope="module")
-def mysql(box: KubeCluster, guides: Guides) -> Iterator[MySql]:
+@contextmanager
+def installed_mysql(box: KubeCluster, guides: Guides, values: Mapping[str, str]) -> Iterator[MySql]:
     box.provide_images(MySql.image)
     database = MySql(box, "mysql")
     try:
-        guides.follow("mysql", replace=MYSQL_VALUES)
+        guides.follow("mysql", replace=values)
         database.create_ledger()
         yield database
     finally:
         guides.follow("mysql", "Uninstall")
 
 
-@pytest.fixture(scope="module")
-def postgres(box: KubeCluster, guides: Guides) -> Iterator[Patroni]:
+@contextmanager
+def installed_postgres(box: KubeCluster, guides: Guides, values: Mapping[str, str]) -> Iterator[Patroni]:
     box.provide_images(Patroni.image)
     database = Patroni(box, "pg")
     try:
-        guides.follow("postgresql", replace=POSTGRES_VALUES)
+        guides.follow("postgresql", replace=values)
         database.await_quorum()
         database.create_ledger()
         yield database
     finally:
         guides.follow("postgresql", "Uninstall")
+
+
+@pytest.fixture(scope="module")
+def mysql(box: KubeCluster, guides: Guides) -> Iterator[MySql]:
+    with installed_mysql(box, guides, MYSQL_VALUES) as database:
+        yield database
+
+
+@pytest.fixture(scope="module")
+def postgres(box: KubeCluster, guides: Guides) -> Iterator[Patroni]:
+    with installed_postgres(box, guides, POSTGRES_VALUES) as database:
+        yield database
 
 
 def assert_own_node_and_volume(database: Database, count: int) -> None:
@@ -309,47 +322,60 @@ class TestPostgres:
             guides.follow("postgresql", "Uninstall", {"pg": "alone"})
 
 
+def cut_power_under_load(
+    installation: Installation,
+    guides: Guides,
+    mysql: MySql,
+    postgres: Patroni,
+    before_cut: Callable[[], None] = lambda: None,
+) -> None:
+    """Switch off the node of both primaries, and check that no commit is lost. `before_cut` runs under the load."""
+    box = mysql.box
+    lost = box.node(mysql.nodes()[mysql.source])
+    survivor = next(node.name for node in box.nodes() if node.name != lost.name)
+    (former,) = [name for name, node in postgres.nodes().items() if node == lost.name]
+    if postgres.primary() != former:
+        switch_over(postgres, guides, former)
+    postgres.await_quorum()
+    box.wait("Curve healthy", installation.healthy, 180)
+
+    mysql_load, postgres_load = Load(mysql, interval=0.1), Load(postgres, interval=0.1)
+    try:
+        with mysql_load.running(survivor), postgres_load.running(survivor):
+            postgres_load.await_service(time.time(), count=200)
+            before_cut()
+            cut = time.time()
+            lost.stop()
+            off = time.time()
+            postgres_seconds = postgres_load.await_service(off) - cut
+            lock = postgres.annotations()
+            assert lock["leader"] != former
+            assert postgres.backends("pg") == {postgres.address(lock["leader"])}
+            mysql_seconds = mysql_load.await_service(off) - cut
+            (standby,) = set(postgres.standbys()) - {former}
+            readers = {postgres.address(standby)}
+            box.wait("only the live standby serves reads", lambda: postgres.backends("pg-read") == readers, every=1)
+        assert mysql.nodes()[mysql.source] != lost.name
+        # Check before the node returns, so that its disks cannot help.
+        mysql_commits, postgres_commits = mysql_load.verify(), postgres_load.verify(lock["leader"], standby)
+    finally:
+        lost.start()
+        box.wait("Curve healthy again", installation.healthy, 300, every=2, extend=True)
+        box.wait("driver ready again", installation.driver_ready, 300, every=2, extend=True)
+    postgres.await_quorum()
+    postgres_load.verify(former)
+
+    detected = datetime.fromisoformat(lock["acquireTime"]).timestamp() - cut
+    print(f"MariaDB: service {mysql_seconds:.1f} s after the power cut; all {mysql_commits} commits kept")
+    print(
+        f"PostgreSQL: failover {detected:.1f} s and service {postgres_seconds:.1f} s after the power cut (CLup's "
+        f"10/10/2/5 probes need up to 50 s to detect it); all {postgres_commits} commits kept"
+    )
+
+
 @pytest.mark.slow
 class TestPowerCut:
     def test_no_acknowledged_commit_is_lost_with_the_node_of_both_primaries(
-        self, box: KubeCluster, installation: Installation, guides: Guides, mysql: MySql, postgres: Patroni
+        self, installation: Installation, guides: Guides, mysql: MySql, postgres: Patroni
     ) -> None:
-        lost = box.node(mysql.nodes()[mysql.source])
-        survivor = next(node.name for node in box.nodes() if node.name != lost.name)
-        (former,) = [name for name, node in postgres.nodes().items() if node == lost.name]
-        if postgres.primary() != former:
-            switch_over(postgres, guides, former)
-        postgres.await_quorum()
-        box.wait("Curve healthy", installation.healthy, 180)
-
-        mysql_load, postgres_load = Load(mysql, interval=0.1), Load(postgres, interval=0.1)
-        try:
-            with mysql_load.running(survivor), postgres_load.running(survivor):
-                postgres_load.await_service(time.time(), count=200)
-                cut = time.time()
-                lost.stop()
-                off = time.time()
-                postgres_seconds = postgres_load.await_service(off) - cut
-                lock = postgres.annotations()
-                assert lock["leader"] != former
-                assert postgres.backends("pg") == {postgres.address(lock["leader"])}
-                mysql_seconds = mysql_load.await_service(off) - cut
-                (standby,) = set(postgres.standbys()) - {former}
-                readers = {postgres.address(standby)}
-                box.wait("only the live standby serves reads", lambda: postgres.backends("pg-read") == readers, every=1)
-            assert mysql.nodes()[mysql.source] != lost.name
-            # Check before the node returns, so that its disks cannot help.
-            mysql_commits, postgres_commits = mysql_load.verify(), postgres_load.verify(lock["leader"], standby)
-        finally:
-            lost.start()
-            box.wait("Curve healthy again", installation.healthy, 300, every=2, extend=True)
-            box.wait("driver ready again", installation.driver_ready, 300, every=2, extend=True)
-        postgres.await_quorum()
-        postgres_load.verify(former)
-
-        detected = datetime.fromisoformat(lock["acquireTime"]).timestamp() - cut
-        print(f"MariaDB: service {mysql_seconds:.1f} s after the power cut; all {mysql_commits} commits kept")
-        print(
-            f"PostgreSQL: failover {detected:.1f} s and service {postgres_seconds:.1f} s after the power cut (CLup's "
-            f"10/10/2/5 probes need up to 50 s to detect it); all {postgres_commits} commits kept"
-        )
+        cut_power_under_load(installation, guides, mysql, postgres)

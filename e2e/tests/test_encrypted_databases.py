@@ -1,0 +1,106 @@
+"""Both database charts on an encrypted class, through a rotation of the key and the loss of a node.
+
+`make test-full PART=databases` runs this.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.keyring import SECRET_KEY
+from e2e.smoke.install import CLUSTER, HEALTHY_TIMEOUT, NAMESPACE, Installation, storage_class
+from e2e.smoke.workload import Workload
+from e2e.testcluster.cluster import KubeCluster
+from e2e.tests import test_databases as databases
+from tests.support.guides import Guides
+
+pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(2400)]
+CLASS, SECRET = "curve-block-encrypted", "curve-keys"
+
+
+def curve(box: KubeCluster, *arguments: str) -> Any:
+    pod = ("-n", NAMESPACE, "exec", "deploy/curve-csi-controller", "-c", "driver")
+    return json.loads(box.kubectl(*pod, "--", "curve", *arguments, "--output=json"))
+
+
+def key_states(box: KubeCluster) -> dict[str, str]:
+    return {row["key"]: row["state"] for row in curve(box, "key", "list")}
+
+
+def await_rollout(box: KubeCluster, installation: Installation, *, with_keys: bool) -> None:
+    """Wait until all pods of the MDS and the snapshotclone service are ready, with or without the keyring."""
+
+    def is_done(component: str) -> bool:
+        found = box.get("statefulset", f"{CLUSTER}-{component}", "-n", NAMESPACE)
+        spec, status = found["spec"], found["status"]
+        return (
+            (SECRET in json.dumps(spec["template"]["spec"]["volumes"])) == with_keys
+            and status.get("observedGeneration") == found["metadata"]["generation"]
+            and status.get("updatedReplicas") == status.get("readyReplicas") == spec["replicas"]
+        )
+
+    box.wait("daemons restarted", lambda: is_done("mds") and is_done("snapshotclone"), HEALTHY_TIMEOUT, every=2)
+    box.wait("Curve healthy", installation.healthy, HEALTHY_TIMEOUT, every=2)
+
+
+@pytest.fixture
+def guides(box: KubeCluster, installation: Installation, tmp_path: Path) -> Iterator[Guides]:
+    """Add a keyring by its guide, and an encrypted class. Remove both afterwards."""
+    found, cluster = Guides(box.paths.bin / "kubectl", box.kubeconfig, tmp_path), installation.values["cluster"]
+    encrypted = storage_class(CLASS, "xfs")
+    encrypted["parameters"]["encrypted"] = "true"
+    delete_secret = ("delete", "secret", SECRET, "-n", NAMESPACE, "--ignore-not-found")
+    box.kubectl(*delete_secret)
+    found.follow("encrypt-data", "Create the keyring")
+    cluster["spec"]["encryption"] = {"secretName": SECRET}
+    cluster["storageClasses"].append(encrypted)
+    try:
+        installation.release()
+        await_rollout(box, installation, with_keys=True)
+        yield found
+    finally:
+        del cluster["spec"]["encryption"]
+        cluster["storageClasses"].remove(encrypted)
+        Workload(box).remove_all()
+        installation.release()
+        await_rollout(box, installation, with_keys=False)
+        box.kubectl(*delete_secret)
+
+
+def test_no_commit_is_lost_through_a_key_rotation_and_the_loss_of_a_node(
+    box: KubeCluster, installation: Installation, guides: Guides, tmp_path: Path
+) -> None:
+    def on_encrypted_class(values: dict[str, str]) -> dict[str, str]:
+        return {old: f"{new} --set storage.className={CLASS}" for old, new in values.items()}
+
+    def replace_key() -> None:
+        """Rotate the key and remove the old one, so that the volumes can move to other nodes only with the new one."""
+        servers = {**mysql.servers(), **postgres.servers()}
+        guides.follow("encrypt-data", "Rotate the key")
+        box.wait("old key unused", lambda: key_states(box) == {"k1": "unused", "k2": "active"}, 300, every=5)
+        keys = json.loads((tmp_path / "keys.json").read_text())
+        del keys["keys"]["k1"]
+        patch = json.dumps({"stringData": {SECRET_KEY: json.dumps(keys)}})
+        box.kubectl("patch", "secret", SECRET, "-n", NAMESPACE, "--type=merge", "-p", patch)
+        box.wait("old key removed", lambda: key_states(box) == {"k2": "active"}, 300, every=5)
+        assert lives({**mysql.servers(), **postgres.servers()}) == lives(servers), "the rotation has stopped a pod"
+
+    def lives(pods: dict[str, Any]) -> dict[str, list[int]]:
+        return {
+            pod["metadata"]["uid"]: [each["restartCount"] for each in pod["status"]["containerStatuses"]]
+            for pod in pods.values()
+        }
+
+    with (
+        databases.installed_mysql(box, guides, on_encrypted_class(databases.MYSQL_VALUES)) as mysql,
+        databases.installed_postgres(box, guides, on_encrypted_class(databases.POSTGRES_VALUES)) as postgres,
+    ):
+        claims = [box.get("pvc", f"data-{server}") for server in (*mysql.servers(), *postgres.servers())]
+        volumes = {each["path"]: each["master_key"] for each in curve(box, "volume", "list", "/csi")}
+        assert [volumes[f"/csi/{each['spec']['volumeName']}"] for each in claims] == ["k1"] * 5
+        databases.cut_power_under_load(installation, guides, mysql, postgres, replace_key)
