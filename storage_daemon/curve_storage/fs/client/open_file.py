@@ -28,7 +28,7 @@ from curve_storage.errors import CurveError, NoSpace
 from curve_storage.fs.client.cache.cached_file import ReadRange, align_down, align_up
 from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.cache.prefetch import RandomReadPrefetcher
-from curve_storage.fs.client.data.object_io import SliceStore, gather_or_undo
+from curve_storage.fs.client.data.object_io import ReadInto, SliceStore, gather_or_undo
 from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.data.staging import StagingFile
 from curve_storage.fs.client.meta.client import MetadataClient
@@ -91,6 +91,8 @@ class OpenFile:
         """The mtime and the content version in the attributes that the kernel has last fetched."""
         self.announced_version = -1
         """The content version that the kernel last learned of, from an open, a GETATTR reply or its own change."""
+        self.refreshed_at = float("-inf")
+        """The monotonic time at which the kernel's pages were last checked for a lock under a delegation."""
         self.flushing = asyncio.Lock()
         self.releasing = asyncio.Lock()
         self._directory = directory
@@ -161,9 +163,7 @@ class OpenFile:
         if staging_file is None or self.fullness < 1:
             return None
         self._current = None
-        self._uploads[staging_file] = asyncio.ensure_future(
-            self._upload(staging_file, next(_batches_of(staging_file)), check=True)
-        )
+        self._uploads[staging_file] = asyncio.ensure_future(self._upload(staging_file, next(_batches_of(staging_file))))
         return staging_file
 
     async def wait_for_capacity(self) -> None:
@@ -274,16 +274,12 @@ class OpenFile:
 
     async def _commit_staging_file(self, staging_file: StagingFile) -> None:
         """Upload and commit one staging file, or journal its data, and then remove it."""
-        if not staging_file.extents:
-            # The file may appear empty because its first write is corrupt, in which case this raises EIO.
-            list(staging_file.verify())
+        staging_file.check_recovered()
         batches = list(_batches_of(staging_file))
         journaled = len(batches) == 1 and self._try_journal(staging_file, batches[0])
         for batch, ranges in enumerate([] if journaled else batches):
             begun = staging_file in self._uploads
-            slices = await (
-                self._wait_for_upload(staging_file) if begun else self._upload(staging_file, ranges, check=not batch)
-            )
+            slices = await (self._wait_for_upload(staging_file) if begun else self._upload(staging_file, ranges))
             await self._commit(
                 Write(self.ino, slices, staging_file.time, reserved=True),
                 staging_file.request_id(ranges),
@@ -307,9 +303,7 @@ class OpenFile:
             or not self._budgets.take_inline(self.content.inode, ranges)
         ):
             return False
-        slices = [
-            Slice(ranges[n][0], len(data), None, data) for n, data in enumerate(staging_file.read_verified(ranges))
-        ]
+        slices = [Slice(low, high - low, None, staging_file.read_verified(low, high - low)) for low, high in ranges]
         before = self.content.inode
         reply = self._metadata.journal_with_data(
             Write(self.ino, slices, staging_file.time), staging_file.request_id(ranges)
@@ -321,14 +315,9 @@ class OpenFile:
             self._cache.on_journaled(before, reply.inode, slices)
         return True
 
-    async def _upload(self, staging_file: StagingFile, ranges: list[tuple[int, int]], *, check: bool) -> list[Slice]:
-        """Upload these ranges and return their slices. With `check`, verify the staging file's checksums first."""
-        checked = 0
-        for size in staging_file.verify() if check else ():
-            if (checked := checked + size) >= MiB:
-                checked = 0
-                await asyncio.sleep(0)
-        return await self._create_slices(ranges, staging_file.read)
+    async def _upload(self, staging_file: StagingFile, ranges: list[tuple[int, int]]) -> list[Slice]:
+        """Upload these ranges and return their slices. Raises EIO if their data is corrupt."""
+        return await self._create_slices(ranges, staging_file.read_verified, staging_file.read_into)
 
     async def _wait_for_upload(self, staging_file: StagingFile) -> list[Slice]:
         try:
@@ -340,19 +329,23 @@ class OpenFile:
     async def _undo(self, slices: list[Slice]) -> None:
         await self._objects.delete((self.ino, file_slice) for file_slice in slices)
 
-    async def _create_slices(self, ranges: list[tuple[int, int]], read: ReadRange) -> list[Slice]:
+    async def _create_slices(
+        self, ranges: list[tuple[int, int]], read: ReadRange, read_into: ReadInto | None = None
+    ) -> list[Slice]:
         """Upload (start, end) ranges of the file and return their slices. Small ones stay inline if that is allowed."""
         inline = self._budgets.take_inline(self.content.inode, ranges)
-        parts = [self._create_slice(start, end - start, read, inline) for start, end in ranges]
+        parts = [self._create_slice(start, end - start, read, read_into, inline) for start, end in ranges]
         if len(parts) == 1:
             return [await parts[0]]
         return await gather_or_undo(parts, self._undo)
 
-    async def _create_slice(self, offset: int, length: int, read: ReadRange, inline: bool) -> Slice:
+    async def _create_slice(
+        self, offset: int, length: int, read: ReadRange, read_into: ReadInto | None, inline: bool
+    ) -> Slice:
         is_small_file = offset + length <= INLINE_LIMIT and self._budgets.keeps_small_files(self.content.inode)
         if is_small_file or (inline and length <= INLINE_LIMIT):
             return Slice(offset, length, data=read(offset, length))
-        return await self._objects.write(self.ino, offset, length, read)
+        return await self._objects.write(self.ino, offset, length, read, read_into)
 
     async def _commit(self, command: Write | Append, request_id: int, read: ReadRange | None = None) -> bool:
         """Commit slices and update the disk cache with the data from `read`.

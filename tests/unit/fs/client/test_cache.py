@@ -383,7 +383,8 @@ async def test_buffer_of_timed_out_upload_is_not_reused(world: Any) -> None:
     store.put = times_out_once
     parts = [random.Random(number).randbytes(OBJECT_SIZE - 7 * number) for number in range(3)]
     for number, part in enumerate(parts):
-        await mount.write(part, number * OBJECT_SIZE, os.O_DSYNC)
+        await mount.write(part, number * OBJECT_SIZE)
+        await mount.flush()
     await really(*late[0])
     for number, part in enumerate(parts):
         assert await world.mount(2).files.read(world.node, number * OBJECT_SIZE, len(part), 0) == part

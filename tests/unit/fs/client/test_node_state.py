@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -12,8 +13,11 @@ from curve_storage.fs.client.data import staging
 from curve_storage.fs.client.data.extents import ExtentMap
 from curve_storage.fs.client.handles import HandleTable
 from curve_storage.fs.client.write_behind.journal import Journal, JournalEntry
+from curve_storage.fs.protocol.checksums import encode_checksums
+from curve_storage.fs.protocol.model import PIECE_SIZE
 from curve_storage.fs.protocol.requests.base import Reply, encode
 from curve_storage.fs.protocol.requests.leases import ReleaseInode
+from curve_storage.units import MiB
 from curve_storage.volumehost.fs import mount_state
 
 
@@ -53,20 +57,66 @@ def test_a_staged_write_is_whole_or_absent(tmp_path: Path) -> None:
         again.close()
 
 
-def test_staging_file_check_detects_bit_flip_in_every_byte(tmp_path: Path) -> None:
+def test_bit_flip_in_any_byte_of_a_recovered_staging_file_is_detected(tmp_path: Path) -> None:
     stage = staging.StagingFile(tmp_path, 7, 1)
-    for offset in (0, 10):
+    for offset in (0, 4):
         stage.write(offset, memoryview(b"data"), 1)
-    assert sum(stage.verify()) == stage.size
+    stage.mark_committed(1)
+    stage.close()
     whole = (tmp_path / "7.1").read_bytes()
     for at in range(len(whole)):
         (tmp_path / "7.1").write_bytes(whole[:at] + bytes((whole[at] ^ 4,)) + whole[at + 1 :])
         successor = staging.StagingFile(tmp_path, 7, 1)
-        for each in (stage, successor):
-            with pytest.raises(OSError, match="corrupt"):
-                sum(each.verify())
+        with pytest.raises(OSError, match="corrupt"):
+            successor.check_recovered()
+            successor.read_verified(1, 7)
         successor.close()
+
+
+@pytest.mark.parametrize(
+    "writes",
+    [
+        [(0, 2 * PIECE_SIZE), (2 * PIECE_SIZE, 3 * PIECE_SIZE)],
+        [(0, 100), (100, 2 * PIECE_SIZE), (100 + 2 * PIECE_SIZE, 3 * PIECE_SIZE)],
+        [(0, 5 * PIECE_SIZE), (10, 20), (PIECE_SIZE, 2 * PIECE_SIZE)],
+        [(at, 100) for at in range(0, 200_000, 100)],
+        [(at, 100) for at in reversed(range(0, 1000, 100))],
+    ],
+    ids=["aligned", "unaligned", "overwritten", "more than IOV_MAX", "backwards"],
+)
+def test_upload_reads_staged_data_and_detects_its_corruption(tmp_path: Path, writes: list[tuple[int, int]]) -> None:
+    rng, stage = random.Random(1), staging.StagingFile(tmp_path, 7, 1)
+    content, ends = bytearray(max(offset + length for offset, length in writes)), []
+    for offset, length in writes:
+        content[offset : offset + length] = data = rng.randbytes(length)
+        stage.write(offset, memoryview(data), 1)
+        ends.append(stage.size)
+    buffer = memoryview(bytearray(len(content)))
+    assert stage.read_into(0, buffer) == encode_checksums(content) and buffer == content
+    assert stage.read_into(150, buffer[:-300]) == encode_checksums(content[150:-150])
+    assert buffer[:-300] == stage.read_verified(150, len(content) - 300) == content[150:-150]
+    whole = (tmp_path / "7.1").read_bytes()
+    flips = [whole[: end - 1] + bytes((whole[end - 1] ^ 1,)) + whole[end:] for end in (ends[0], ends[1], ends[-1])]
+    for damaged in (*flips, whole[:-1]):
+        (tmp_path / "7.1").write_bytes(damaged)
+        with pytest.raises(OSError, match="corrupt"):
+            stage.read_into(0, buffer)
+        with pytest.raises(OSError, match="corrupt"):
+            stage.read_verified(0, len(content))
     stage.close()
+
+
+@pytest.mark.parametrize("size", [100, MiB, 2 * MiB])
+@pytest.mark.parametrize("generation", [1, 2], ids=["same process", "next process"])
+async def test_corrupt_staged_write_is_not_committed(world: Any, size: int, generation: int) -> None:
+    mount = world.mount(1)
+    handle = await mount.open()
+    await mount.write(b"x" * size)
+    (path,) = (world.folder / "mount1" / "staged").iterdir()
+    path.write_bytes(path.read_bytes()[:-1] + b"y")
+    with pytest.raises(OSError, match="Input/output error"):
+        await (mount if generation == 1 else world.mount(1, generation)).sync(handle)
+    assert await world.mount(2).read() == b"" and not list(world.store.glob("*/*"))
 
 
 def test_a_mounts_state_is_repaired_from_its_copy(tmp_path: Path) -> None:

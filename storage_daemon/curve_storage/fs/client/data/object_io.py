@@ -27,6 +27,8 @@ from curve_storage.objectstore.api import copy_if_small
 from curve_storage.units import MiB
 
 T = TypeVar("T")
+ReadInto = Callable[[int, memoryview], bytes]
+"""Fills a buffer with a file's bytes from an offset, and returns their `encode_checksums`."""
 _BlockKey = tuple[int, str]
 """A file's inode number and an object name. Clones share objects, but closing one must not cancel another's read."""
 _MAX_CONCURRENT_UPLOADS: Final = 6
@@ -45,8 +47,8 @@ _BUDGET_PER_MISSED_BYTE: Final = 0.125
 """The budget that each byte of an on-demand download earns, so that prefetching can resume after it has stopped."""
 SPACE_WAIT_SECONDS: Final = 30.0
 """Seconds for which an upload to a full store is retried while the store grows or the worker frees space."""
-_THREAD_STEP_BYTES: Final = MiB
-"""Objects larger than this are read and checksummed in a thread, this many bytes at a time."""
+_MAX_UNBUFFERED_BYTES: Final = MiB
+"""Larger objects are read into an upload buffer, in a thread."""
 _BUFFER_IDLE_SECONDS: Final = 1.0
 """Seconds after the last upload at which the upload buffers are freed."""
 
@@ -119,13 +121,16 @@ class SliceStore:
         """Record that these slices have been committed, journaled or given up."""
         self._uncommitted.difference_update([each.objects.number for each in slices if each.objects])
 
-    async def write(self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes]) -> Slice:
+    async def write(
+        self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes], read_into: ReadInto | None = None
+    ) -> Slice:
         """Upload a range of a file and return the slice that refers to it. The caller must `release` or `delete` it.
 
-        `read` returns the file's bytes at an offset and may be called from any thread. Its errors are propagated, as is
-        NoSpace. If all stores are full but free space is expected, the upload waits for up to SPACE_WAIT_SECONDS.
+        `read` returns the file's bytes at an offset. For large objects, `read_into` is called instead, in another
+        thread. Their errors are propagated, as is NoSpace. If all stores are full but free space is expected, the
+        upload waits for up to SPACE_WAIT_SECONDS.
         """
-        attempt = partial(self._write, ino, offset, length, read)
+        attempt = partial(self._write, ino, offset, length, read, read_into)
         deadline, backoff, retry = None, Backoff(0.1, 1.0), True
         while retry:
             with suppress(NoSpace):
@@ -149,7 +154,15 @@ class SliceStore:
 
         return await self._with_retries(try_stores)
 
-    async def _write(self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes], store: int) -> Slice:
+    async def _write(
+        self,
+        ino: int,
+        offset: int,
+        length: int,
+        read: Callable[[int, int], bytes],
+        read_into: ReadInto | None,
+        store: int,
+    ) -> Slice:
         objects = self.allocate(store)
 
         async def put(block: int) -> bytes:
@@ -159,8 +172,8 @@ class SliceStore:
                 min(OBJECT_SIZE, length - block * OBJECT_SIZE),
             )
             async with self._uploads:
-                if size > _THREAD_STEP_BYTES:
-                    return await self._put_large(store, name, start, size, read)
+                if read_into is not None and size > _MAX_UNBUFFERED_BYTES:
+                    return await self._put_large(store, name, start, size, read_into)
                 data = read(start, size)
                 await self._with_retries(lambda: self._put(store, name, data))
                 return encode_checksums(data)
@@ -195,9 +208,7 @@ class SliceStore:
             raise
         self.healthy = True
 
-    async def _put_large(
-        self, store: int, name: str, offset: int, size: int, read: Callable[[int, int], bytes]
-    ) -> bytes:
+    async def _put_large(self, store: int, name: str, offset: int, size: int, read_into: ReadInto) -> bytes:
         """Upload a large block and return its checksums.
 
         Buffers are reused, because allocating costs more than copying.
@@ -205,19 +216,12 @@ class SliceStore:
         buffer = self._buffers.pop() if self._buffers else memoryview(mmap.mmap(-1, OBJECT_SIZE, mmap.MAP_PRIVATE))
         data, attempts = buffer[:size], 0
 
-        def load() -> bytes:
-            sums = []
-            for at in range(0, size, _THREAD_STEP_BYTES):
-                data[at : at + _THREAD_STEP_BYTES] = part = read(offset + at, min(_THREAD_STEP_BYTES, size - at))
-                sums.append(encode_checksums(part))
-            return b"".join(sums)
-
         def attempt() -> Awaitable[None]:
             nonlocal attempts
             attempts += 1
             return self._put(store, name, data)
 
-        sums = await asyncio.to_thread(load)
+        sums = await asyncio.to_thread(read_into, offset, data)
         await self._with_retries(attempt)
         # Reuse the buffer only if there was no retry, because an abandoned attempt may still be reading it.
         if attempts == 1:

@@ -1,7 +1,7 @@
 """Staging files, which hold uncommitted writes on the node's disk so that they survive a process crash.
 
 A file named `<ino>.<number>` is a sequence of records. Each has an offset (u64), a length (u32), a time (i64), the
-CRC32C of the data and the CRC32C of these fields, all little-endian, followed by the data. The second checksum is
+checksum of the data and the CRC32C of these fields, all little-endian, followed by the data. The second checksum is
 seeded with the record's position and the first record's checksum, so stale data from another file or position is never
 accepted. The files are never synced, and are not read after a reboot; close and fsync commit the data instead.
 
@@ -14,7 +14,6 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -23,17 +22,46 @@ from typing import Final
 from crc32c import crc32c
 
 from curve_storage.fs.client.data.extents import ExtentMap
+from curve_storage.fs.protocol.checksums import encode_checksums
+from curve_storage.fs.protocol.model import PIECE_SIZE
 
 _FIELDS: Final = Struct("<QIqI")
 _HEADER_SIZE: Final = _FIELDS.size + 4
 _COMMITTED_MARKER: Final = (1 << 64) - 1
+_MAX_VECTOR_LENGTH: Final = 1023
+"""One less than IOV_MAX, the most buffers that one system call fills."""
+
+
+def _checksum(data: bytes | memoryview) -> int:
+    """Return the checksum of a record's data.
+
+    For more than one piece it is the CRC32C of the checksums of the pieces. An upload needs those anyway, so it
+    verifies a large write without another pass over the data.
+    """
+    return crc32c(data if len(data) <= PIECE_SIZE else encode_checksums(data))
+
+
+class _Record:
+    """A staged write of `length` bytes at the file offset `offset`. Its data is at `position` in the staging file."""
+
+    __slots__ = ("checksum", "length", "offset", "position")
+
+    def __init__(self, offset: int, length: int, position: int, checksum: int) -> None:
+        self.offset = offset
+        self.length = length
+        self.position = position
+        self.checksum = checksum
+
+    def locate(self, offset: int) -> int:
+        """Return the position in the staging file of the data at a file offset."""
+        return self.position + offset - self.offset
 
 
 class StagingFile:
     """An append-only file of uncommitted writes to one inode. All methods raise OSError.
 
     Attributes:
-        extents: The written ranges. Adding a range's value to a file offset gives the position of its data here.
+        extents: The written ranges, each with the record that has its data.
         size: The size of the staging file in bytes.
         written: The bytes of data that it contains.
         preallocated: The part of `written` that is known to need no quota. The writer counts it.
@@ -47,9 +75,9 @@ class StagingFile:
         A torn last write was never acknowledged and is removed.
         """
         self.number = number
-        self.extents: ExtentMap[int] = ExtentMap()
+        self.extents: ExtentMap[_Record] = ExtentMap()
         self.size = self.written = self.preallocated = self.time = 0
-        self.resolved = False
+        self.resolved = self._is_corrupt = False
         self._seed = 0
         self._path = directory / f"{ino}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -59,66 +87,101 @@ class StagingFile:
             if fields is not None and not self.size:
                 self._seed = fields[3]
             if fields is None:
-                # Keep the corrupt record in the file, so that `verify` reports it.
-                self.size = file_size
+                # Keep the corrupt record in the file, so that the process after this one finds it too.
+                self.size, self._is_corrupt = file_size, True
             elif self.size + _HEADER_SIZE + fields[1] > file_size:
                 break
             elif fields[0] == _COMMITTED_MARKER:
                 data = os.pread(self._file, fields[1], self.size + _HEADER_SIZE)
                 if crc32c(data) == fields[3]:
                     self.extents.remove_before(int.from_bytes(data, "little"))
+                else:
+                    self._is_corrupt = True
                 self.size += _HEADER_SIZE + fields[1]
             else:
-                self._index_write(*fields[:3])
+                self._index_write(fields[0], fields[1], fields[2], fields[3])
         if self.size != file_size:
             os.ftruncate(self._file, self.size)
 
     def _read_header(self, at: int) -> tuple[int, ...] | None:
         """Return the fields of the record header at a position, or None if it is corrupt."""
-        return self._parse_header(os.pread(self._file, _HEADER_SIZE, at), at)
-
-    def _parse_header(self, head: bytes, at: int) -> tuple[int, ...] | None:
+        head = os.pread(self._file, _HEADER_SIZE, at)
         sealed = len(head) == _HEADER_SIZE and self._with_checksum(head[: _FIELDS.size], at) == head
         return _FIELDS.unpack_from(head) if sealed else None
 
     def _with_checksum(self, fields: bytes, at: int) -> bytes:
         return fields + int(crc32c(fields, at and (self._seed + at) & 0xFFFFFFFF)).to_bytes(4, "little")
 
-    def verify(self) -> Iterator[int]:
-        """Verify the records one by one, yielding the size of each. Raises EIO at a corrupt record."""
-        at = 0
-        while at < self.size:
-            fields = self._read_header(at)
-            if fields is None or crc32c(os.pread(self._file, fields[1], at + _HEADER_SIZE)) != fields[3]:
-                raise OSError(errno.EIO, "the staging file is corrupt", str(self._path))
-            at += _HEADER_SIZE + fields[1]
-            yield _HEADER_SIZE + fields[1]
+    def check_recovered(self) -> None:
+        """Raise EIO if an earlier data process has left the file with a corrupt header or marker."""
+        if self._is_corrupt:
+            raise self._corruption()
 
-    def read_verified(self, ranges: list[tuple[int, int]]) -> list[bytes]:
-        """Verify a small staging file and return the data of each (start, end) range, with a single system call."""
-        whole, at = os.pread(self._file, self.size, 0), 0
-        view = memoryview(whole)
-        while at < self.size:
-            fields = self._parse_header(whole[at : at + _HEADER_SIZE], at)
-            if (
-                fields is None
-                or len(whole) < self.size
-                or crc32c(view[at + _HEADER_SIZE : at + _HEADER_SIZE + fields[1]]) != fields[3]
-            ):
-                raise OSError(errno.EIO, "the staging file is corrupt", str(self._path))
-            at += _HEADER_SIZE + fields[1]
-        return [
-            b"".join([view[low + shift : high + shift] for low, high, shift in self.extents.within(start, end)])
-            for start, end in ranges
-        ]
+    def _corruption(self) -> OSError:
+        return OSError(errno.EIO, "the staging file is corrupt", str(self._path))
+
+    def read_verified(self, offset: int, length: int) -> bytes:
+        """Return the data of a range that has been written without gaps. Raises EIO if it is corrupt."""
+        data = bytearray(length)
+        self._load(offset, memoryview(data), with_checksums=False)
+        return bytes(data)
+
+    def read_into(self, offset: int, buffer: memoryview) -> bytes:
+        """Fill a buffer as `read_verified` does, and return its `encode_checksums`. Any thread may call this."""
+        return self._load(offset, buffer, with_checksums=True)
+
+    def _load(self, offset: int, buffer: memoryview, *, with_checksums: bool) -> bytes:
+        complete: list[_Record] = []
+        # A record can be verified only as a whole, so those of which only parts are needed take a second copy.
+        partial: dict[int, memoryview] = {}
+        for low, high, record in self.extents.within(offset, offset + len(buffer)):
+            if high - low == record.length:
+                complete.append(record)
+                continue
+            data = partial.get(record.position)
+            if data is None:
+                data = partial[record.position] = memoryview(os.pread(self._file, record.length, record.position))
+                if len(data) != record.length or _checksum(data) != record.checksum:
+                    raise self._corruption()
+            buffer[low - offset : high - offset] = data[low - record.offset : high - record.offset]
+        self._scatter(complete, offset, buffer)
+        sums = encode_checksums(buffer) if with_checksums else b""
+        for record in complete:
+            start, end = record.offset - offset, record.offset - offset + record.length
+            if sums and record.length > PIECE_SIZE and not (start % PIECE_SIZE or end % PIECE_SIZE):
+                checksum = crc32c(sums[start // PIECE_SIZE * 4 : end // PIECE_SIZE * 4])
+            else:
+                checksum = _checksum(buffer[start:end])
+            if checksum != record.checksum:
+                raise self._corruption()
+        return sums
+
+    def _scatter(self, records: list[_Record], offset: int, buffer: memoryview) -> None:
+        """Read records into a buffer that begins at a file offset, with one system call for consecutive ones."""
+        header = memoryview(bytearray(_HEADER_SIZE))
+        vector: list[memoryview] = []
+        start = end = 0
+        for record in records:
+            if vector and record.position == end + _HEADER_SIZE and len(vector) < _MAX_VECTOR_LENGTH:
+                vector.append(header)
+            else:
+                self._read_exactly(vector, start, end)
+                vector, start = [], record.position
+            vector.append(buffer[record.offset - offset : record.offset - offset + record.length])
+            end = record.position + record.length
+        self._read_exactly(vector, start, end)
+
+    def _read_exactly(self, vector: list[memoryview], start: int, end: int) -> None:
+        if vector and os.preadv(self._file, vector, start) != end - start:
+            raise self._corruption()
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
         """Append a write, completely or not at all."""
-        self._append(offset, data, time)
-        self._index_write(offset, len(data), time)
+        self._index_write(offset, len(data), time, self._append(offset, data, time))
 
-    def _append(self, offset: int, data: memoryview, time: int) -> None:
-        checksum = crc32c(data)
+    def _append(self, offset: int, data: memoryview, time: int) -> int:
+        """Write a record at the end of the file, and return the checksum of its data."""
+        checksum = _checksum(data)
         if not self.size:
             self._seed = checksum
         head = self._with_checksum(_FIELDS.pack(offset, len(data), time, checksum), self.size)
@@ -126,6 +189,7 @@ class StagingFile:
         if written != _HEADER_SIZE + len(data):
             os.ftruncate(self._file, self.size)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
+        return checksum
 
     def mark_committed(self, end: int) -> None:
         """Record that the staged writes below the file offset `end` are committed, so that they are not sent again.
@@ -140,8 +204,8 @@ class StagingFile:
         # Restore the modification time, because `request_id` depends on it.
         os.utime(self._file, ns=(time, time))
 
-    def _index_write(self, offset: int, length: int, time: int) -> None:
-        self.extents.cover(offset, offset + length, self.size + _HEADER_SIZE - offset)
+    def _index_write(self, offset: int, length: int, time: int, checksum: int) -> None:
+        self.extents.cover(offset, offset + length, _Record(offset, length, self.size + _HEADER_SIZE, checksum))
         self.size += _HEADER_SIZE + length
         self.written += length
         self.time = time
@@ -149,16 +213,16 @@ class StagingFile:
     def parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
         """Return the staged data within a range of the file, as (offset, data) pairs."""
         found = []
-        for low, high, shift in self.extents.within(start, end):
-            found.append((low, os.pread(self._file, high - low, low + shift)))
+        for low, high, record in self.extents.within(start, end):
+            found.append((low, os.pread(self._file, high - low, record.locate(low))))
             if len(found[-1][1]) != high - low:
                 raise OSError(errno.EIO, "the staging file is truncated", str(self._path))
         return found
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return the data of a range that has been written without gaps."""
+        """Return the data of a range that has been written without gaps, and do not verify it."""
         found = self.extents.within(offset, offset + length)
-        places = [(low + shift, high + shift) for low, high, shift in found]
+        places = [(record.locate(low), record.locate(high)) for low, high, record in found]
         first, last = min(low for low, _ in places), max(high for _, high in places)
         # The writes lie close together in the staging file, so one system call can read them all.
         if len(found) > 1 and last - first <= 2 * length:
