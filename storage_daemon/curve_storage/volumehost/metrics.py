@@ -64,6 +64,9 @@ _METADATA_HITS = scraped.counter(
 _METADATA_MISSES = scraped.counter(
     "curve_fs_metadata_cache_misses", "Cacheable metadata queries that a mount has sent to the metaservers", _MOUNT
 )
+_DELEGATED_LOCKS = scraped.counter(
+    "curve_fs_delegated_lock_requests", "Changes of file locks that a mount has made without the metaservers", _MOUNT
+)
 _UNSENT_BYTES = scraped.gauge("curve_fs_unsent_bytes", "Writes that wait in staging files on this node", _MOUNT)
 _UNSENT_AGE = scraped.gauge(
     "curve_fs_unsent_age_seconds", "Time since the last write to the oldest staging file, or 0", _MOUNT
@@ -184,6 +187,7 @@ def _sample_mount(mount: FileMount) -> Iterator[Sample]:
     if metadata_cache := report.get("metadata_cache"):
         yield _METADATA_HITS.sample(metadata_cache["hits"], *labels)
         yield _METADATA_MISSES.sample(metadata_cache["misses"], *labels)
+    yield _DELEGATED_LOCKS.sample(report.get("delegated_lock_requests", 0), *labels)
     if unsent := report.get("unsent"):
         yield _UNSENT_BYTES.sample(unsent["bytes"], *labels)
         yield _UNSENT_AGE.sample(unsent["age"], *labels)

@@ -135,8 +135,9 @@ class CachingKernel(Kernel):
         if opcode == Opcode.LOOKUP:
             self._on_entry(node, body[:-1], reply, 0, since)
         elif opcode == Opcode.READDIRPLUS:
-            for name, at in decode_listing(reply):
-                self._on_entry(node, name, reply, at, since)
+            for name, _, at in decode_listing(reply):
+                if at is not None:
+                    self._on_entry(node, name, reply, at, since)
         elif opcode in (Opcode.GETATTR, Opcode.SETATTR):
             seconds, nanoseconds, _ = abi.ATTR_OUT_HEAD.unpack_from(reply)
             seen = decode_attributes(reply, abi.ATTR_OUT_HEAD.size)

@@ -36,7 +36,13 @@ class Editor:
         if self.rng.random() < self.program.load.share_of_locks:
             await self._pause_and(pauses, self._read)
             span = self.rng.choice((None, None, range(10), range(5, 20), range(10, 20)))
-            await self._lock(span, bool(self.handle.flags & os.O_RDWR), wait=self.rng.random() < 0.2)
+            exclusive = bool(self.handle.flags & os.O_RDWR)
+            # Only the locks after the first can be granted under a delegation.
+            if self.rng.random() < 0.5:
+                await self._lock(span, exclusive, wait=False)
+                await self._unlock()
+                await self._pause_and(pauses, self._read)
+            await self._lock(span, exclusive, wait=self.rng.random() < 0.2)
         for _ in range(self.rng.randint(1, 5)):
             await self._pause_and(pauses, self.rng.choice(steps))
         if self.rng.random() < 0.6:

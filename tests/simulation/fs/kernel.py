@@ -52,15 +52,18 @@ def decode_attributes(reply: bytes, at: int) -> Seen:
     return Seen(fields[0], fields[12], fields[9], fields[1], fields[10])
 
 
-def decode_listing(reply: bytes) -> Iterator[tuple[bytes, int]]:
-    """Yield the name and the offset of each entry in a reply to READDIRPLUS, except for "." and ".."."""
+def decode_listing(reply: bytes) -> Iterator[tuple[bytes, int, int | None]]:
+    """Yield the name, the inode number and the offset of each entry in a reply to READDIRPLUS, except "." and "..".
+
+    The offset is None if the entry has no attributes.
+    """
     at = 0
     while at < len(reply):
         dirent = at + abi.ENTRY_OUT_HEAD.size + abi.ATTR.size
-        length = abi.DIRENT.unpack_from(reply, dirent)[2]
+        node, _, length, _ = abi.DIRENT.unpack_from(reply, dirent)
         name = reply[dirent + abi.DIRENT.size :][:length]
         if name not in (b".", b".."):
-            yield name, at
+            yield name, node, at if abi.ENTRY_OUT_HEAD.unpack_from(reply, at)[0] else None
         at = dirent + abi.DIRENT.size + length + -length % 8
 
 
@@ -182,6 +185,8 @@ class Kernel:
         self._request = self.device.request
         self._pages: dict[int, dict[int, bytes]] = {}
         """The page cache. A read fills the dictionary that existed when it began, so it cannot undo an invalidation."""
+        self._listed: dict[int, Seen] = {}
+        """The last attributes that a listing had for each inode."""
         self._held: dict[int, int] = {}
         """For each inode, the number of shared holders of its lock, or -1 if it is held exclusively."""
         self._waiting: list[asyncio.Future[None]] = []
@@ -237,10 +242,17 @@ class Kernel:
         async with self.locked(node, shared=True):
             reply = await self._request(Opcode.READDIRPLUS, node, abi.IO_IN.pack(0, 0, 4 * PAGE, 0, 0, 0, 0))
         found = {}
-        for name, at in decode_listing(reply):
+        for name, child, at in decode_listing(reply):
             if name in found:
                 self._process.world.fail(f"{self._process.name} lists {name!r} twice")
-            found[name] = decode_attributes(reply, at + abi.ENTRY_OUT_HEAD.size)
+            if at is None:
+                self._process.world.counts["repeated entries"] += 1
+                # The thread that has received the attributes may not have run yet.
+                while child not in self._listed:
+                    await asyncio.sleep(0.01)
+            else:
+                self._listed[child] = decode_attributes(reply, at + abi.ENTRY_OUT_HEAD.size)
+            found[name] = self._listed[child]
         return found
 
     async def _change(self, opcode: int, parent: int, body: bytes, *more: int, tag: int = 0) -> bytes:

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from curve_storage.consensus.api import CheckpointPolicy
+from curve_storage.fs.client import lock_delegations
 from curve_storage.fs.client.cache import cached_file, disk_cache
 from curve_storage.fs.client.data import slice_ranges
 from curve_storage.fs.client.meta import access_grant
@@ -159,6 +160,12 @@ def simulated_files(world: Any) -> Iterator[None]:
         world.counts["prefetched listings"] += has_fetched
         return has_fetched
 
+    store_locks = lock_delegations._Delegation.store
+
+    def stored_locks(self: Any, held: Any) -> bool:
+        world.counts["delegated lock requests"] += 1
+        return store_locks(self, held)
+
     def cpu_time_if_runnable(thread: int) -> float | None:
         return 0.0 if any(device.is_runnable(thread) for device in world.devices.values()) else None
 
@@ -191,6 +198,8 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch_maintenance(patch, world)
         _override(patch, world.lease_settings, client, lease, lease_policy)
         _override(patch, world.read_lease_settings, read_cache, read_lease, read_policy, read_leases, read_requests)
+        _override(patch, world.delegation_settings, lock_delegations)
+        patch.setattr(lock_delegations._Delegation, "store", stored_locks)
         patch.setattr(read_cache.ReadCache, "answer", answered)
         patch.setattr(read_cache.ReadCache, "_prefetch_listings", prefetched_listings)
         yield

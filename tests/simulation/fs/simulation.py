@@ -369,6 +369,7 @@ class FilesLife(ClusterRun):
         world.nodes[0].read_leases |= workload in (StaleReadLeaseWorkload, RereadingWorkload)
         if workload is RereadingWorkload:
             world.read_lease_settings |= {"RETRY_SECONDS": 0.1, "CONTENDED_MS": 300}
+        self._configure_delegations(random.Random(f"delegations {seed}"))
         self.load.configure()
         world.workers += [WorkerMachine(world, f"worker{number}") for number in range(2)]
         if scarce:
@@ -397,6 +398,14 @@ class FilesLife(ClusterRun):
         for node in self.world.nodes:
             node.read_leases = rng.random() < 0.8
         self.world.read_lease_settings["MISSES_BEFORE_LISTING"] = rng.choice((1, 3))
+
+    def _configure_delegations(self, rng: random.Random) -> None:
+        """Let the first lock request lead to a delegation in most runs, and make it last long enough to meet faults."""
+        self.world.delegation_settings = {
+            "MIN_REQUESTS_PER_SECOND": rng.choice((1, 1, 1, 16)),
+            "DELEGATION_SECONDS": rng.choice((0.1, 1.0, 3.0)),
+            "CONTENDED_SECONDS": rng.choice((0.1, 30.0)),
+        }
 
     def clients(self) -> list[Process]:
         servers = self.world.object_servers.machines.values() if self.world.object_servers else ()

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from curve_storage.aio import eager
 from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import eviction
+from curve_storage.fs.client import lock_delegations
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.data import staging
 from curve_storage.fs.client.data.object_io import SliceStore
@@ -25,9 +26,11 @@ from curve_storage.fs.metadata.partition import BYPASS_NO_LEASES, LeaseConflictE
 from curve_storage.fs.metaserver.kv_store import FrozenView
 from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
+from curve_storage.fs.mount.recent_listings import RecentListings
 from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import Slice, SliceObjects
 from curve_storage.fs.protocol.requests.base import REQUEST_HEADER, RequestHeader
+from curve_storage.fs.protocol.requests.locks import ReturnLocks
 from curve_storage.fs.protocol.requests.sessions import EvictSession
 from curve_storage.fs.protocol.requests.slices import Write
 from tests.simulation.mutations.registry import FILES, mutation
@@ -80,6 +83,22 @@ def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
 @mutation("A lock is released before the data written under it is stored", FILES, "locks")
 def unlock_does_not_flush(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LockManager, "_flush", _nothing)
+
+
+@mutation("A lock is granted although another mount has the file's delegation", FILES, "locks")
+def delegations_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(locks, "_check_not_delegated", lambda *_, **__: None)
+
+
+@mutation("A new data process forgets the locks that its predecessor granted under a delegation", FILES, "locks")
+def delegated_locks_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(lock_delegations, "_read_inherited", lambda path, ino: ReturnLocks(ino))
+
+
+@mutation("A mount repeats a listing after it has changed the directory", FILES)
+def own_changes_keep_listings(patch: pytest.MonkeyPatch) -> None:
+    forget = RecentListings.forget
+    patch.setattr(RecentListings, "forget", lambda self, ino: None if self._find_complete(ino) else forget(self, ino))
 
 
 @mutation("An object counts as stored before the object store has replied", FILES, "maintenance races")

@@ -9,6 +9,7 @@ kernel is therefore recorded in the mount's state directory (open handles, stagi
 process continues. None of it is synced: a power failure loses what the application had not synced.
 
 - `filesystem`: the operations of a mount. `open_file`, `handles` and `locks` hold the state of open files.
+- `lock_delegations`: grants the locks of a busy file without asking the metaservers.
 - `background`: session renewal and periodic flushes.
 - `admission`, `write_budget`: whether a write may be staged, and whether it has to wait for space in the store.
 - `meta`: requests to the metaservers. `write_behind`: write leases and journals. `read_cache`: read leases.

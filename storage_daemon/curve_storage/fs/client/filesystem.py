@@ -135,6 +135,8 @@ class Filesystem:
         self.files: dict[int, OpenFile] = {}
         self.open_unlinked: set[int] = set()
         """Unlinked files that count towards a quota until this mount reports that it has closed them."""
+        self.delegated_lock_requests = 0
+        """The number of changes of locks that needed no metaserver. See `lock_delegations`."""
         self._budgets = WriteBudgets(metadata)
         self.admission = StagingAdmission(metadata, self._budgets, self.files, self.start_flush, cache)
         self._staged = directory / "staged"
@@ -580,16 +582,15 @@ class Filesystem:
         await asyncio.get_running_loop().run_in_executor(self._name_executor, self.kernel.expire_names, names)
 
     async def refresh_after_lock(self, inode: Inode | None) -> None:
-        """Update the kernel's pages and size after a lock was acquired, so that they show the last holder's writes.
-
-        The caller must invalidate the attributes afterwards, because a local truncation may have overtaken the size.
-        """
+        """Update the kernel's pages and size after a lock was acquired, so that they show the last holder's writes."""
         inode = self.local_view(inode)
         with self.using(inode.ino) as file:
             if inode.version not in file.page_versions.values() or len(set(file.page_versions.values())) > 1:
                 loop, grown = asyncio.get_running_loop(), inode.size > file.kernel_size
                 await loop.run_in_executor(self._invalidation_executor, self._refresh_in_kernel, inode, grown)
                 file.page_versions = dict.fromkeys(self.handles.by_inode.get(inode.ino, ()), inode.version)
+                # A local truncation may have overtaken the size.
+                self.kernel.invalidate_attributes(inode.ino)
 
     def _refresh_in_kernel(self, inode: Inode, grown: bool) -> None:
         """Make the kernel drop a file's cached pages, and notify it of the size if the file has grown.

@@ -7,7 +7,7 @@ pages are dropped when one is acquired.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -15,9 +15,10 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.protocol.model import FileLock
+from curve_storage.fs.client.lock_delegations import LockDelegations
+from curve_storage.fs.protocol.model import FileLock, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode
-from curve_storage.fs.protocol.requests.locks import CloseLocks, GetLock, SetLock
+from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
 
 T = TypeVar("T")
 _RELEASE_DELAYS: Final = [0.005, 0.02, 0.075]
@@ -44,9 +45,14 @@ async def run_uninterrupted(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
 
 
 class LockManager:
-    """Acquires and releases a mount's locks at the metaserver. Methods raise OSError or CurveError."""
+    """Acquires and releases a mount's locks. Methods raise OSError or CurveError.
 
-    def __init__(self, filesystem: Filesystem) -> None:
+    `is_current` returns whether an inode that was requested at a monotonic time still has all changes by other mounts.
+    """
+
+    def __init__(self, filesystem: Filesystem, is_current: Callable[[float], bool]) -> None:
+        self._delegations = LockDelegations(filesystem)
+        self._is_current = is_current
         self._filesystem = filesystem
         self._metadata = filesystem.metadata
         self._handles = filesystem.handles
@@ -54,24 +60,39 @@ class LockManager:
         self._polls_by_file = FairQueue()
         self._polls_by_quota_dir = FairQueue()
 
-    async def find_conflict(self, ino: int, requested: FileLock) -> FileLock | None:
-        """Return a lock that conflicts with the requested one, or None."""
+    async def find_conflict(self, ino: int, requested: FileLock, wait: bool = True) -> FileLock | None:
+        """Return a lock that conflicts with the requested one, or None. See `LockDelegations` for `wait`."""
         with self._filesystem.using(ino) as file:
             # Wait for a release in progress, because close(2) returns before its FUSE RELEASE request is handled.
             async with file.releasing:
                 pass
-        return (await self._metadata.query(ino, GetLock(ino, requested))).lock
+        return await self._delegations.find_conflict(ino, requested, wait=wait)
 
-    async def acquire(self, ino: int, handle: int, lock: FileLock) -> None:
-        """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it."""
+    async def acquire(self, ino: int, handle: int, lock: FileLock, wait: bool = True) -> None:
+        """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it. See `LockDelegations` for `wait`."""
         await self._record_owner(ino, handle, lock)
         if not lock.exclusive:
             # A shared lock may replace an exclusive one, so flush as if releasing that.
             await self._flush(ino)
-        reply = await self._metadata.execute(ino, SetLock(ino, lock))
+            await self._metadata.flush_journals(ino)
+        inode = await self._delegations.execute(SetLock(ino, lock), wait=wait)
         # Record the owner again, because a close in another thread may have removed the first record.
         await self._record_owner(ino, handle, lock)
-        await self._filesystem.refresh_after_lock(reply.inode)
+        if inode is not None:
+            await self._refresh(inode)
+            return
+        # Under a delegation no other mount has had a lock, but one may have written without it.
+        with self._filesystem.using(ino) as file:
+            if self._is_current(file.refreshed_at):
+                await self._filesystem.refresh_after_lock(file.content.inode)
+            else:
+                now = self._filesystem.clock.monotonic()
+                await self._refresh(await self._filesystem.query_inode(ino, GetInode(ino)))
+                file.refreshed_at = now
+
+    async def _refresh(self, inode: Inode) -> None:
+        await self._filesystem.refresh_after_lock(inode)
+        self._filesystem.kernel.invalidate_attributes(inode.ino)
 
     async def acquire_nonblocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Take a lock without blocking. Raises EAGAIN if another owner holds it.
@@ -104,7 +125,7 @@ class LockManager:
                     if quota_dir < 0:
                         quota_dir = (await self._filesystem.query_inode(ino, GetInode(ino))).quota_dir
                     await self._wait_for_poll(ino, quota_dir)
-                if await self.find_conflict(ino, lock) is None:
+                if await self.find_conflict(ino, lock, False) is None:
                     break
 
     async def _wait_for_poll(self, ino: int, quota_dir: int) -> None:
@@ -117,7 +138,7 @@ class LockManager:
 
     async def _try_acquire(self, ino: int, handle: int, lock: FileLock) -> bool:
         with suppress(BlockingIOError):
-            await self.acquire(ino, handle, lock)
+            await self.acquire(ino, handle, lock, False)
             return True
         # flock(2) drops the old lock when a conversion blocks. Otherwise two holders that both upgrade would deadlock.
         if lock.is_flock:
@@ -125,10 +146,14 @@ class LockManager:
         return False
 
     async def unlock(self, ino: int, lock: FileLock) -> None:
-        """Commit the file's staged writes, so that the next lock holder sees them, and then unlock a range."""
+        """Commit the file's staged writes, so that the next lock holder sees them, and then unlock a range.
+
+        The journals are sent too, so that the failure of this node cannot undo what was done under the lock.
+        """
         if self._handles.has_locked(ino, lock.owner):
             await self._flush(ino)
-            await self._metadata.execute(ino, SetLock(ino, lock, release=True))
+            await self._metadata.flush_journals(ino)
+            await self._delegations.execute(SetLock(ino, lock, release=True))
 
     async def on_close(self, ino: int, owner: int) -> None:
         """Release a process's fcntl(2) locks on a file, because it has closed one of its descriptors."""
@@ -136,7 +161,7 @@ class LockManager:
             with self._filesystem.using(ino) as file:
                 async with file.releasing:
                     await self._flush(ino)
-                    await self._metadata.execute(ino, CloseLocks(ino, [owner], last=False))
+                    await self._delegations.execute(CloseLocks(ino, [owner], last=False))
                     self._handles.on_unlock(ino, owner)
 
     async def on_release(self, ino: int, handle: int) -> None:
@@ -147,7 +172,11 @@ class LockManager:
         owners = list(self._handles.by_inode[ino][handle])
         last = len(self._handles.by_inode[ino]) == 1
         if owners or last:
-            await self._metadata.execute(ino, CloseLocks(ino, owners, last))
+            await self._delegations.execute(CloseLocks(ino, owners, last))
+
+    def on_closed(self, ino: int) -> None:
+        """Record that the last handle of a file has been released."""
+        self._delegations.on_closed(ino)
 
     async def _flush(self, ino: int) -> None:
         # close and fsync report a failed flush. It must not prevent the lock from being released.

@@ -52,7 +52,7 @@ from curve_storage.fs.protocol.requests.leases import (
     WatchLease,
     WatchReply,
 )
-from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
+from curve_storage.fs.protocol.requests.locks import CloseLocks, DelegateLocks, RecallLocks, ReturnLocks, SetLock
 from curve_storage.fs.protocol.requests.partitions import ExportPage, FormatPartition, ImportPage
 from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand, SnapshotQuery
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory
@@ -87,6 +87,9 @@ _READ_ONLY_MOUNT_COMMANDS = (
     ReleaseReadLease,
     SetLock,
     CloseLocks,
+    DelegateLocks,
+    ReturnLocks,
+    RecallLocks,
     CloseUnlinked,
 )
 """The commands that read-only mounts may send too."""

@@ -23,6 +23,7 @@ from curve_storage.fs.mount.directory_statistics import DirectoryStatistics
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.moved_directories import MovedDirectories
 from curve_storage.fs.mount.pending_replies import KernelReply
+from curve_storage.fs.mount.recent_listings import RecentListings
 from curve_storage.fs.protocol.model import FIRST_POSITION, MAX_INT64, FileLock, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
@@ -97,6 +98,7 @@ class FilesystemOperations(Operations):
     ) -> None:
         self._moved = MovedDirectories(filesystem, mount_point)
         self._cache = cache or KernelCache(filesystem, inherited=False)
+        self._listings = RecentListings(filesystem.clock.monotonic, self._cache.is_current)
         self.handlers = HANDLERS
         self.granted = 0
         self.directories = DirectoryStatistics(filesystem)
@@ -104,7 +106,7 @@ class FilesystemOperations(Operations):
         self._warmer = None if disk_cache is None else CacheWarmer(disk_cache, filesystem.metadata, filesystem.objects)
         self._files = filesystem
         self._metadata = filesystem.metadata
-        self._locks = LockManager(filesystem)
+        self._locks = LockManager(filesystem, self._cache.is_current)
 
     def on_negotiated(self, flags: int) -> None:
         """Record the flags that FUSE_INIT has negotiated."""
@@ -138,6 +140,8 @@ class FilesystemOperations(Operations):
 
     async def _lookup(self, request: Request, ino: int, body: memoryview) -> bytes | int:
         name, answer = _names(body)[0], self._cache.begin(request)
+        if self._listings.lacks(ino, name):
+            return errno.ENOENT
         reply = await self._metadata.query(ino, Lookup(ino, name), expected=_MISSING)
         if reply.errno:
             return errno.ENOENT
@@ -153,6 +157,7 @@ class FilesystemOperations(Operations):
     ) -> Inode:  # fmt: skip
         now = self._files.now()
         command = CreateInode(parent, name, mode, umask, request.uid, request.gid, now, device, target, or_open)
+        self._listings.forget(parent)
         return await self._files.change_inode(parent, command, request.fuse_request_id)
 
     async def _mknod(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -208,11 +213,13 @@ class FilesystemOperations(Operations):
     async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:
         linked, name = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0]
         answer = self._cache.begin(request)
+        self._listings.forget(ino)
         inode = await self._files.change_inode(ino, Link(linked, ino, name, self._files.now()), request.fuse_request_id)
         return self._entry(ino, name, inode, answer)
 
     async def _unlink(self, request: Request, ino: int, body: memoryview, directory: bool = False) -> bytes:
         command = Remove(ino, _names(body)[0], directory, self._files.now())
+        self._listings.forget(ino)
         reply = await self._metadata.execute(ino, command, request.fuse_request_id)
         self._cache.forget((ino, command.name))
         await self._files.charge_if_open(reply.unlinked)
@@ -233,6 +240,8 @@ class FilesystemOperations(Operations):
             raise _error(errno.EINVAL)
         how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
         command = Rename(source, names[0], target, names[1], self._files.now(), *how)
+        self._listings.forget(source)
+        self._listings.forget(target)
         reply = await self._metadata.execute(source, command, request.fuse_request_id)
         moved = self._cache.on_renamed((source, names[0]), (target, names[1]), exchange=how[1])
         if moved in self._moved.parents:
@@ -252,6 +261,8 @@ class FilesystemOperations(Operations):
             return b""
         limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), MAX_PAGE_ITEMS))
         answer = self._cache.begin(request)
+        if (known := self._listings.find(ino, after, size // abi.DIRENT.size)) is not None:
+            return replies.listing(known, size, plus=plus, encode=None)[0]
         reply = await self._metadata.query(ino, ListDirectory(ino, after, limit))
         assert reply.inode is not None
         dots = [(b".", _DOT, ino, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
@@ -264,9 +275,15 @@ class FilesystemOperations(Operations):
         for *_, inode in found if plus else ():
             if inode.ino in self._files.files:
                 await self._files.invalidate_stale_pages(inode)
-        return replies.listing(
-            [*dots, *found], size, plus=plus, encode=lambda name, inode: self._entry(ino, name, inode, answer)
+        entries: list[replies.ListingEntry] = [*dots, *found]
+        page, count = replies.listing(
+            entries, size, plus=plus, encode=lambda name, inode: self._entry(ino, name, inode, answer)
         )
+        if answer.is_cacheable:
+            self._listings.add(
+                ino, answer.since, after, entries[:count], is_last=reply.is_last and count == len(entries)
+            )
+        return page
 
     async def _readdirplus(self, request: Request, ino: int, body: memoryview) -> bytes:
         return await self._readdir(request, ino, body, plus=True)
@@ -406,6 +423,8 @@ class FilesystemOperations(Operations):
             async with file.releasing:
                 await self._locks.on_release(inode, handle)
                 await self._files.release(inode, handle)
+                if inode not in self._files.handles.by_inode:
+                    self._locks.on_closed(inode)
 
     async def fallocate(
         self, request: Request, inode: int, handle: int, offset: int, length: int, mode: abi.Fallocate
@@ -439,10 +458,11 @@ class FilesystemOperations(Operations):
     async def _setlk(self, request: Request, ino: int, body: memoryview, wait: bool = False) -> bytes:
         handle, kind, lock = self._decode_lock(body)
         if kind == fcntl.F_UNLCK:
-            await run_uninterrupted(self._locks.unlock(ino, lock))
+            # Only SETLKW requests can be interrupted.
+            unlock = self._locks.unlock(ino, lock)
+            await (run_uninterrupted(unlock) if wait else unlock)
         else:
             await (self._locks.acquire_blocking if wait else self._locks.acquire_nonblocking)(ino, handle, lock)
-            self._files.kernel.invalidate_attributes(ino)
         return b""
 
     async def _setlkw(self, request: Request, ino: int, body: memoryview) -> bytes:

@@ -104,6 +104,13 @@ class KernelCache:
         self._pending.on_request(request.pid)
         return KernelReply(request.pid, self._now(), is_cacheable=request.pid != 0 and not request.resent)
 
+    def is_current(self, since: float) -> bool:
+        """Return whether a cacheable reply that was requested at the monotonic time `since` may still be used.
+
+        No change of its inodes by another mount has returned then. Changes by this mount are not detected.
+        """
+        return self._invalidated_at < since and self._now() < since + CACHE_SECONDS
+
     def _timeout(self, reply: KernelReply, now: float) -> float:
         # A reply that was in flight during an invalidation may be older than it.
         if not reply.is_cacheable or reply.since <= self._invalidated_at:

@@ -98,6 +98,7 @@ class FilesystemMount:
         return {
             "cache": {"used": cache.used, "hits": cache.hits, "misses": cache.misses, "prefetched": prefetched},
             "metadata_cache": {"hits": self._metadata.read_cache.hits, "misses": self._metadata.read_cache.misses},
+            "delegated_lock_requests": filesystem.delegated_lock_requests,
             "unsent": {
                 "bytes": sum(each.written for each in staged),
                 "age": max((now - each.time for each in staged if each.time), default=0) / 1e9,

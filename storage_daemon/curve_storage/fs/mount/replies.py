@@ -14,7 +14,11 @@ _PREFERRED_IO_SIZE: Final = 128 * KiB
 _UNLIMITED_BYTES: Final = 1 << 50
 _UNLIMITED_FILES: Final = 1 << 32
 ENTRY_SIZE: Final = abi.ENTRY_OUT_HEAD.size + abi.ATTR.size
+_NO_ENTRY: Final = bytes(ENTRY_SIZE)
 _SECOND: Final = 10**9
+
+ListingEntry = tuple[bytes, int, int, Inode | None]
+"""A name, its position, its inode number and its inode. The inode is None for "." and ".."."""
 
 
 def _attributes(inode: Inode, links: int = 0) -> bytes:
@@ -40,26 +44,23 @@ def entry(inode: Inode, name_timeout: float, timeout: float, links: int = 0) -> 
 
 
 def listing(
-    entries: Iterable[tuple[bytes, int, int, Inode | None]],
-    limit: int,
-    *,
-    plus: bool,
-    encode: Callable[[bytes, Inode], bytes],
-) -> bytes:
-    """Encode as many directory entries as fit into `limit` bytes, for READDIR or, with `plus`, READDIRPLUS.
+    entries: Iterable[ListingEntry], limit: int, *, plus: bool, encode: Callable[[bytes, Inode], bytes] | None
+) -> tuple[bytes, int]:
+    """Encode as many directory entries as fit into `limit` bytes, and return the reply and their number.
 
-    Each entry is a name, a position, an inode number and an inode. The inode is None for "." and "..".
+    It is for READDIR or, with `plus`, READDIRPLUS. Without `encode`, the latter leaves the kernel's cache as it is.
     """
-    out = bytearray()
+    out, count = bytearray(), 0
     for name, position, ino, inode in entries:
         kind = (stat.S_IFDIR if inode is None else inode.mode) >> 12
         record = abi.DIRENT.pack(ino, position, len(name), kind) + name + bytes(-len(name) % 8)
         if len(out) + len(record) + plus * ENTRY_SIZE > limit:
             break
         if plus:
-            out += bytes(ENTRY_SIZE) if inode is None else encode(name, inode)
+            out += _NO_ENTRY if inode is None or encode is None else encode(name, inode)
         out += record
-    return bytes(out)
+        count += 1
+    return bytes(out), count
 
 
 def statfs(usage: QuotaUsage, store_free: int | None) -> bytes:

@@ -59,7 +59,7 @@ from curve_storage.fs.protocol.requests.leases import (
     ReleaseLeases,
     ReplayJournal,
 )
-from curve_storage.fs.protocol.requests.locks import CloseLocks
+from curve_storage.fs.protocol.requests.locks import CloseLocks, RecallLocks, ReturnLocks
 from curve_storage.fs.protocol.requests.quotas import GetUsage
 from curve_storage.fs.protocol.requests.reservations import ReserveQuota
 from curve_storage.fs.protocol.requests.sessions import RenewSession
@@ -82,7 +82,9 @@ _MAX_PREFETCHED_NAMES: Final = 40_000
 """Directories with more entries than this are never fetched completely."""
 _JOURNALED: Final = frozenset(get_args(JournaledCommand))
 _NAMESPACE_COMMANDS: Final = frozenset({CreateInode, Remove, Rename, Link})
-_LEASE_INDEPENDENT_COMMANDS: Final = frozenset({RenewSession, RequestSpace, CloseLocks, ReserveQuota})
+_LEASE_INDEPENDENT_COMMANDS: Final = frozenset(
+    {RenewSession, RequestSpace, CloseLocks, ReturnLocks, RecallLocks, ReserveQuota}
+)
 _LOCAL_QUERIES: Final = frozenset({Lookup, GetInode, GetXattr, GetSlices, NextChunk})
 
 

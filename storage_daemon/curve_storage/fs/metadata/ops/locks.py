@@ -3,6 +3,10 @@
 The metaserver never queues a lock request; clients poll. The lock of an expired session stays until another mount
 requests it. After that, the old holder cannot change the file until it has closed it, because its applications still
 believe that they hold the lock.
+
+The locks of a file that only one mount locks can be delegated to it for a short time (see
+`fs.client.lock_delegations`). The stored locks are then out of date, so other mounts wait until they are returned. If
+that mount's session expires first, it counts as having held a conflicting lock.
 """
 
 from __future__ import annotations
@@ -17,21 +21,42 @@ from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import FileLock
 from curve_storage.fs.protocol.requests.base import InodeReply, Reply, encode
-from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
+from curve_storage.fs.protocol.requests.leases import RecallReply
+from curve_storage.fs.protocol.requests.locks import (
+    MAX_DELEGATED_LOCKS,
+    CloseLocks,
+    DelegationReply,
+    ReturnLocks,
+    ReturnReply,
+    SetLock,
+)
+from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 
 MAX_LOCKS_PER_FILE: Final = 4096
 """The maximum number of locks on one file."""
-FREE_LOCKS: Final = 16
-"""Each file may have this many locks even when its quota directory has reached MAX_EXTRA_LOCKS."""
+FREE_LOCKS: Final = MAX_DELEGATED_LOCKS
+"""Each file may have this many locks even when its quota directory has reached MAX_EXTRA_LOCKS.
+
+Returning a delegation therefore cannot fail.
+"""
 MAX_EXTRA_LOCKS: Final = 65536
 """The maximum number of locks in one quota directory, not counting the first FREE_LOCKS of each file."""
+_MAX_RECALL_MS: Final = int(2 * SESSION_TTL * 1000)
+"""Milliseconds after its recall at which a delegation is revoked even from a mount that is responsive."""
 
 
 class LockTable(msgspec.Struct, array_like=True):
-    """The locks that are held on one file, and the sessions whose locks on it were revoked after they expired."""
+    """The locks that are held on one file, and the sessions whose locks on it were revoked after they expired.
+
+    Attributes:
+        delegate: The session to which the locks are delegated, or 0.
+        recalled_at: When another mount first asked for the end of that delegation, on the partition's clock.
+    """
 
     held: list[FileLock] = []
     revoked_sessions: list[int] = []
+    delegate: int = 0
+    recalled_at: int | None = None
 
 
 _decode: Final = msgspec.msgpack.Decoder(LockTable).decode
@@ -53,7 +78,7 @@ def _store(partition: Partition, ino: int, locks: LockTable) -> None:
         if more > 0 and quota_dir.extra_locks > MAX_EXTRA_LOCKS:
             fail(errno.ENOLCK)
         partition.store_quota_dir(quota_dir)
-    if locks.held or locks.revoked_sessions:
+    if locks.held or locks.revoked_sessions or locks.delegate:
         partition.put(keys.key(keys.LOCKS, ino), encode(locks))
     else:
         partition.delete(keys.key(keys.LOCKS, ino))
@@ -73,6 +98,26 @@ def _conflicts(one: FileLock, other: FileLock) -> bool:
     return overlap and (one.exclusive or other.exclusive) and not _has_same_owner(one, other)
 
 
+def first_conflict(held: list[FileLock], requested: FileLock) -> FileLock | None:
+    """Return the first of these locks that conflicts with the requested one, or None."""
+    return next((lock for lock in held if _conflicts(lock, requested)), None)
+
+
+def _check_not_delegated(locks: LockTable, session: int, *, releases: bool) -> None:
+    """Fail if a delegation makes a request impossible. Other mounts have no locks then, so they may release them."""
+    if locks.delegate and locks.delegate == session:
+        fail(errno.EALREADY)
+    if locks.delegate and not releases:
+        fail(errno.EBUSY)
+
+
+def _revoke(partition: Partition, locks: LockTable, revoked: set[int]) -> None:
+    locks.held = [lock for lock in locks.held if lock.session not in revoked]
+    locks.revoked_sessions = [
+        each for each in sorted({*locks.revoked_sessions, *revoked}) if not sessions.load(partition, each).ended
+    ]
+
+
 def list_locks(partition: Partition, ino: int) -> list[FileLock]:
     """Return the locks of a file, except those of expired sessions, which block nobody."""
     return [lock for lock in _load(partition, ino).held if sessions.is_alive(partition, lock.session)]
@@ -80,7 +125,9 @@ def list_locks(partition: Partition, ino: int) -> list[FileLock]:
 
 def find_conflict(partition: Partition, ino: int, requested: FileLock) -> FileLock | None:
     """Return a lock of a live session that conflicts with the requested one, or None."""
-    conflicting = (lock for lock in _load(partition, ino).held if _conflicts(lock, requested))
+    locks = _load(partition, ino)
+    _check_not_delegated(locks, requested.session, releases=False)
+    conflicting = (lock for lock in locks.held if _conflicts(lock, requested))
     return next((lock for lock in conflicting if sessions.is_alive(partition, lock.session)), None)
 
 
@@ -99,16 +146,13 @@ def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply
     if lock.start > lock.last:
         fail(errno.EINVAL)
     locks = _load(partition, inode.ino)
+    _check_not_delegated(locks, session, releases=request.release)
     if not request.release:
         check_not_revoked(partition, inode.ino, session)
         if find_conflict(partition, inode.ino, lock) is not None:
             fail(errno.EAGAIN)
-        expired = {other.session for other in locks.held if _conflicts(other, lock)}
-        locks.held = [other for other in locks.held if other.session not in expired]
-        locks.revoked_sessions = [
-            each for each in sorted({*locks.revoked_sessions, *expired}) if not sessions.load(partition, each).ended
-        ]
-    locks.held = _remove_range(locks.held, lock) if request.release else _add_lock(locks.held, lock)
+        _revoke(partition, locks, {other.session for other in locks.held if _conflicts(other, lock)})
+    locks.held = remove_range(locks.held, lock) if request.release else add_lock(locks.held, lock)
     if len(locks.held) > MAX_LOCKS_PER_FILE:
         fail(errno.ENOLCK)
     _store(partition, inode.ino, locks)
@@ -118,6 +162,7 @@ def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply
 def close_locks(partition: Partition, request: CloseLocks, session: int) -> Reply:
     """Release the locks that the given owners hold on a file, or all of the mount's if it no longer has it open."""
     locks = _load(partition, request.ino)
+    _check_not_delegated(locks, session, releases=True)
     locks.held = [
         lock for lock in locks.held if lock.session != session or not (request.last or lock.owner in request.owners)
     ]
@@ -127,7 +172,45 @@ def close_locks(partition: Partition, request: CloseLocks, session: int) -> Repl
     return Reply()
 
 
-def _remove_range(held: list[FileLock], removed: FileLock) -> list[FileLock]:
+def delegate(partition: Partition, ino: int, session: int) -> DelegationReply:
+    """Delegate the locks of a file to a mount and return them, unless another mount has any or they are too many."""
+    locks = _load(partition, partition.inode(ino).ino)
+    is_shared = any(lock.session != session for lock in locks.held)
+    if is_shared or locks.delegate or session in locks.revoked_sessions or len(locks.held) > MAX_DELEGATED_LOCKS:
+        return DelegationReply()
+    locks.delegate = session
+    _store(partition, ino, locks)
+    return DelegationReply(held=locks.held)
+
+
+def end_delegation(partition: Partition, request: ReturnLocks, session: int) -> ReturnReply:
+    """Take back the locks of a file from the mount to which they are delegated."""
+    locks = _load(partition, request.ino)
+    if locks.delegate != session:
+        return ReturnReply()
+    if request.held is not None:
+        locks.held = [replace(lock, session=session) for lock in request.held]
+    if request.lost:
+        _revoke(partition, locks, {session})
+    _store(partition, request.ino, LockTable(locks.held, locks.revoked_sessions))
+    return ReturnReply(recalled=locks.recalled_at is not None)
+
+
+def recall(partition: Partition, ino: int, session: int) -> RecallReply:
+    """Ask for the end of another mount's delegation, and revoke its locks if it has failed to return them."""
+    locks, now = _load(partition, ino), partition.state.clock
+    if locks.delegate in (0, session):
+        return RecallReply()
+    if locks.recalled_at is None:
+        locks.recalled_at = now
+    if not sessions.is_alive(partition, locks.delegate) or now - locks.recalled_at > _MAX_RECALL_MS:
+        _revoke(partition, locks, {locks.delegate})
+        locks = LockTable(locks.held, locks.revoked_sessions)
+    _store(partition, ino, locks)
+    return RecallReply(still_held=bool(locks.delegate))
+
+
+def remove_range(held: list[FileLock], removed: FileLock) -> list[FileLock]:
     """Return the locks with the range of `removed` cut out of those that have the same owner."""
     left = []
     for lock in held:
@@ -141,10 +224,10 @@ def _remove_range(held: list[FileLock], removed: FileLock) -> list[FileLock]:
     return left
 
 
-def _add_lock(held: list[FileLock], new: FileLock) -> list[FileLock]:
+def add_lock(held: list[FileLock], new: FileLock) -> list[FileLock]:
     """Return the locks with `new` added. It replaces its owner's overlapping locks and merges with adjacent ones."""
     left = []
-    for lock in _remove_range(held, new):
+    for lock in remove_range(held, new):
         touches = lock.last + 1 == new.start or new.last + 1 == lock.start
         if touches and _has_same_owner(lock, new) and lock.exclusive == new.exclusive:
             new = replace(new, start=min(lock.start, new.start), last=max(lock.last, new.last))

@@ -2,8 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Annotated, Final
+
+from msgspec import Meta
+
 from curve_storage.fs.protocol.model import FileLock, Number
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
+from curve_storage.fs.protocol.requests.leases import RecallReply
+
+MAX_DELEGATED_LOCKS: Final = 16
+"""The most locks that a file may have under a delegation."""
 
 
 class LockReply(Reply):
@@ -18,8 +26,24 @@ class ListLocksReply(Reply):
     locks: list[FileLock] = []
 
 
+class DelegationReply(Reply):
+    """The reply to `DelegateLocks`: the file's locks, or None if they cannot be delegated."""
+
+    held: list[FileLock] | None = None
+
+
+class ReturnReply(Reply):
+    """The reply to `ReturnLocks`: whether another mount has been waiting for the delegation."""
+
+    recalled: bool = False
+
+
 class SetLock(BaseCommand[InodeReply], tag=15):
-    """Acquire a lock, or unlock its range if `release` is set. Fails with EAGAIN if another owner holds it."""
+    """Acquire a lock, or unlock its range if `release` is set. Fails with EAGAIN if another owner holds it.
+
+    Like `CloseLocks` and `GetLock`, it fails with EALREADY if the file's locks are delegated to the calling mount. If
+    another mount has them, acquiring a lock and `GetLock` fail with EBUSY.
+    """
 
     ino: Number
     lock: FileLock
@@ -32,6 +56,29 @@ class CloseLocks(BaseCommand[Reply], tag=16):
     ino: Number
     owners: list[int]
     last: bool
+
+
+class DelegateLocks(BaseCommand[DelegationReply], tag=55):
+    """Let the mount manage a file's locks by itself until `ReturnLocks`, provided that no other mount has any."""
+
+    ino: Number
+
+
+class ReturnLocks(BaseCommand[ReturnReply], tag=56):
+    """End the mount's delegation of a file's locks, if it has one.
+
+    `held` replaces the locks, unless it is None. `lost` means that the mount no longer knows them, so they are revoked.
+    """
+
+    ino: Number
+    held: Annotated[list[FileLock], Meta(max_length=MAX_DELEGATED_LOCKS)] | None = None
+    lost: bool = False
+
+
+class RecallLocks(BaseCommand[RecallReply], tag=57):
+    """Record that the mount waits for the end of another mount's delegation, and revoke that if it is overdue."""
+
+    ino: Number
 
 
 class GetLock(BaseQuery[LockReply], tag=70):

@@ -1,0 +1,305 @@
+"""Grant the locks of a busy file inside the mount, like a delegation in NFSv4.
+
+SQLite changes its locks nine times in each transaction, and each change at the metaservers is a Raft command. A mount
+that makes many lock requests on a file, while no other mount has a lock on it, therefore takes over the file's lock
+table for DELEGATION_SECONDS, and then sends it back. Another mount's request waits for that, and keeps both mounts from
+asking for the next delegation for a while. `fs.metadata.ops.locks` is the server side.
+
+Each delegation has a file in the mount's state directory, from which the next data process returns it after a crash. It
+is empty until a lock has changed, and then has the length (u32) and the CRC32C (u32) of the encoded table, and the
+table. The file is shorter than a page, so a crash of the process cannot tear a write to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct
+from typing import Final, cast
+
+import msgspec
+from crc32c import crc32c
+from msgspec.structs import replace
+
+from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.tasks import ignore_exception
+from curve_storage.errors import CurveError
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.metadata.ops import locks
+from curve_storage.fs.protocol.model import MAX_INT64, FileLock, Inode
+from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, Reply, encode
+from curve_storage.fs.protocol.requests.leases import LEASE_VALID_SECONDS
+from curve_storage.fs.protocol.requests.locks import (
+    MAX_DELEGATED_LOCKS,
+    CloseLocks,
+    DelegateLocks,
+    GetLock,
+    RecallLocks,
+    ReturnLocks,
+    SetLock,
+)
+from curve_storage.telemetry import logs
+
+DELEGATION_SECONDS = 0.1
+"""How long a mount keeps a delegation, and so how long another mount may have to wait for it."""
+MIN_REQUESTS_PER_SECOND = 16
+"""The number of lock requests on one file within a second from which a delegation is worthwhile."""
+CONTENDED_SECONDS = 30.0
+"""Seconds without a delegation after another mount has needed the file's locks."""
+_RETRY_SECONDS: Final = 1.0
+_DELEGATED: Final = (errno.EBUSY, errno.EALREADY)
+_HEADER: Final = Struct("<II")
+_WHOLE_FILE: Final = FileLock(0, 0, 0, MAX_INT64, exclusive=True)
+
+_decode: Final = msgspec.msgpack.Decoder(list[FileLock]).decode
+_log = logs.get("files")
+
+
+class _Delegation:
+    """A delegation, from the request for it until it has been returned.
+
+    Attributes:
+        held: The file's locks. They may be used and changed only before the monotonic time `valid_until`.
+        changed: Wakes up the requests that wait for the grant or the return.
+        ending: Set to return the delegation early.
+    """
+
+    def __init__(self) -> None:
+        self.held: list[FileLock] = []
+        self.valid_until = float("-inf")
+        self.descriptor = -1
+        self.changed = asyncio.Event()
+        self.ending = asyncio.Event()
+
+    def end(self) -> None:
+        self.valid_until = float("-inf")
+        self.ending.set()
+
+    def store(self, held: list[FileLock]) -> bool:
+        """Replace the locks, and return whether that worked. It does not if they are too many or the disk fails."""
+        if len(held) > MAX_DELEGATED_LOCKS:
+            return False
+        table = encode(held)
+        record = _HEADER.pack(len(table), crc32c(table)) + table
+        with suppress(OSError):
+            if os.pwrite(self.descriptor, record, 0) == len(record):
+                self.held = held
+                return True
+        return False
+
+
+class _Activity:
+    """The monotonic times of the last lock requests on an open file, and the time before which it is not delegated."""
+
+    def __init__(self) -> None:
+        self.requests: deque[float] = deque(maxlen=MIN_REQUESTS_PER_SECOND)
+        self.paused_until = float("-inf")
+
+
+class LockDelegations:
+    """Runs a mount's lock requests under a delegation or at the metaserver. Methods raise OSError or CurveError."""
+
+    def __init__(self, filesystem: Filesystem) -> None:
+        """Start to return the delegations of earlier data processes."""
+        self._filesystem = filesystem
+        self._metadata = filesystem.metadata
+        self._now = filesystem.clock.monotonic
+        self._directory = filesystem.directory / "locks"
+        self._by_ino: dict[int, _Delegation] = {}
+        self._activities: dict[int, _Activity] = {}
+        self._recalls: dict[int, asyncio.Task[None]] = {}
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        for ino in sorted(map(int, os.listdir(self._directory))):
+            self._start_return(_read_inherited(self._directory / str(ino), ino))
+
+    async def execute(self, command: SetLock | CloseLocks, *, wait: bool = True) -> Inode | None:
+        """Change a file's locks, and return its inode if a metaserver has sent it.
+
+        Raises EAGAIN if another owner has a conflicting lock or, without `wait`, if another mount has the delegation.
+        """
+        ino = command.ino
+        while True:
+            if (delegation := await self._find(ino)) is not None:
+                if self._apply(delegation, command):
+                    self._filesystem.delegated_lock_requests += 1
+                    self._count_request(command)
+                    return None
+                self._pause(ino)
+                delegation.end()
+                continue
+            reply = await self._metadata.execute(ino, cast("BaseCommand[Reply]", command), expected=_DELEGATED)
+            if not reply.errno:
+                self._count_request(command)
+                return reply.inode if isinstance(reply, InodeReply) else None
+            if not await self._resolve(ino, reply.errno, wait):
+                raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+
+    async def find_conflict(self, ino: int, requested: FileLock, *, wait: bool) -> FileLock | None:
+        """Return a lock that conflicts with the requested one, or None.
+
+        Without `wait`, another mount's delegation counts as a lock on the whole file.
+        """
+        requested = replace(requested, session=self._metadata.session)
+        while (delegation := await self._find(ino)) is None:
+            reply = await self._metadata.query(ino, GetLock(ino, requested), expected=_DELEGATED)
+            if not reply.errno:
+                return reply.lock
+            if not await self._resolve(ino, reply.errno, wait):
+                return _WHOLE_FILE
+        return locks.first_conflict(delegation.held, requested)
+
+    def on_closed(self, ino: int) -> None:
+        """Record that the mount no longer has a file open."""
+        self._activities.pop(ino, None)
+
+    async def _find(self, ino: int) -> _Delegation | None:
+        """Return a file's delegation if it is valid, or None. Waits while it is being requested or returned."""
+        while self._metadata.calls.fatal_error is None:
+            delegation = self._by_ino.get(ino)
+            if delegation is None or self._now() < delegation.valid_until:
+                return delegation
+            await delegation.changed.wait()
+        raise self._metadata.calls.fatal_error
+
+    def _apply(self, delegation: _Delegation, command: SetLock | CloseLocks) -> bool:
+        """Run a command under a delegation, and return whether that is possible."""
+        if isinstance(command, CloseLocks):
+            # The last close ends the delegation, so that other mounts need not wait for a file that is no longer used.
+            owners = command.owners
+            return not command.last and delegation.store([each for each in delegation.held if each.owner not in owners])
+        lock = replace(command.lock, session=self._metadata.session)
+        if command.release:
+            return delegation.store(locks.remove_range(delegation.held, lock))
+        if locks.first_conflict(delegation.held, lock) is not None:
+            raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+        return delegation.store(locks.add_lock(delegation.held, lock))
+
+    def _count_request(self, command: SetLock | CloseLocks) -> None:
+        """Record a successful request, and ask for a delegation if the file has become busy enough."""
+        ino, now = command.ino, self._now()
+        activity = self._activity_of(ino)
+        if activity is None or isinstance(command, CloseLocks):
+            return
+        activity.requests.append(now)
+        is_busy = len(activity.requests) == MIN_REQUESTS_PER_SECOND and now - activity.requests[0] <= 1.0
+        if is_busy and now >= activity.paused_until and ino not in self._by_ino:
+            delegation = self._by_ino[ino] = _Delegation()
+            self._filesystem.start(self._hold(ino, delegation))
+
+    def _activity_of(self, ino: int) -> _Activity | None:
+        """Return a file's record, or None if the file has been closed, because nothing would remove it then."""
+        if ino not in self._activities and ino in self._filesystem.handles.ever_locked:
+            self._activities[ino] = _Activity()
+        return self._activities.get(ino)
+
+    def _pause(self, ino: int) -> None:
+        if (activity := self._activity_of(ino)) is not None:
+            activity.paused_until = self._now() + CONTENDED_SECONDS
+
+    async def _resolve(self, ino: int, refusal: int, wait: bool) -> bool:
+        """Deal with the delegation that has made the metaserver refuse a request, and return whether to try again."""
+        if refusal == errno.EALREADY:
+            # Usually the delegation has overtaken the request. If it has ended since, returning it again does nothing.
+            if ino not in self._by_ino:
+                self._start_return(ReturnLocks(ino, lost=True))
+            return True
+        self._pause(ino)
+        recall = self._recalls.get(ino)
+        if recall is None:
+            recall = self._recalls[ino] = self._filesystem.start(self._recall(ino))
+            recall.add_done_callback(ignore_exception)
+        if wait:
+            await asyncio.wait([recall])
+            if self._metadata.calls.fatal_error is None:
+                recall.result()
+        return wait
+
+    async def _recall(self, ino: int) -> None:
+        backoff = Backoff(0.01, 0.25)
+        try:
+            while (await self._metadata.execute(ino, RecallLocks(ino))).still_held:
+                await asyncio.sleep(backoff.next())
+        finally:
+            del self._recalls[ino]
+
+    async def _hold(self, ino: int, delegation: _Delegation) -> None:
+        """Request a delegation, keep it for its time, and return it."""
+        held: list[FileLock] | None = None
+        try:
+            # After an error the delegation is returned too, because the request may have taken effect.
+            with suppress(OSError, CurveError):
+                flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+                delegation.descriptor = os.open(self._directory / str(ino), flags, 0o600)
+                requested_at = self._now()
+                held = (await self._metadata.execute(ino, DelegateLocks(ino))).held
+                if held is None:
+                    self._pause(ino)
+                    self._remove_file(ino)
+                    return
+            if held is None:
+                self._pause(ino)
+            else:
+                delegation.held, delegation.valid_until = held, requested_at + LEASE_VALID_SECONDS
+                delegation.changed.set()
+                delegation.changed.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(DELEGATION_SECONDS):
+                        await delegation.ending.wait()
+                delegation.end()
+                held = delegation.held
+            await self._send_return(ReturnLocks(ino, held))
+        finally:
+            self._forget(ino)
+
+    def _start_return(self, command: ReturnLocks) -> None:
+        async def send() -> None:
+            try:
+                await self._send_return(command)
+            finally:
+                self._forget(command.ino)
+
+        self._by_ino[command.ino] = _Delegation()
+        self._filesystem.start(send())
+
+    async def _send_return(self, command: ReturnLocks) -> None:
+        while self._metadata.calls.fatal_error is None:
+            with suppress(OSError, CurveError):
+                if (await self._metadata.execute(command.ino, command)).recalled:
+                    self._pause(command.ino)
+                self._remove_file(command.ino)
+                return
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    def _remove_file(self, ino: int) -> None:
+        # If the mount has stopped, the file belongs to the next data process.
+        if self._metadata.calls.fatal_error is None:
+            with suppress(OSError):
+                (self._directory / str(ino)).unlink()
+
+    def _forget(self, ino: int) -> None:
+        delegation = self._by_ino.pop(ino)
+        delegation.changed.set()
+        if delegation.descriptor >= 0:
+            os.close(delegation.descriptor)
+
+
+def _read_inherited(path: Path, ino: int) -> ReturnLocks:
+    """Return the command that gives back the delegation in an earlier data process's file."""
+    with suppress(OSError):
+        record = path.read_bytes()
+        if not record:
+            return ReturnLocks(ino)
+        length, checksum = _HEADER.unpack_from(record.ljust(_HEADER.size))
+        table = record[_HEADER.size : _HEADER.size + length]
+        if table and crc32c(table) == checksum:
+            return ReturnLocks(ino, _decode(table))
+    _log.error(
+        "cannot read the saved locks of a file; they are released, and writes to it fail until it is closed",
+        ino=ino,
+        path=str(path),
+    )
+    return ReturnLocks(ino, lost=True)
