@@ -291,6 +291,21 @@ def sqlite(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
         _verify(database.execute("SELECT count(*) FROM events").fetchone() == (count,), second)
 
 
+def sqlite_wal(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
+    """Commit single rows in SQLite's WAL mode, which works within one mount."""
+    count = scaled(300, scale)
+    with closing(sqlite3.connect(first / "database", isolation_level=None)) as database:
+        database.execute("PRAGMA journal_mode=WAL")
+        database.execute("PRAGMA synchronous=FULL")
+        database.execute("CREATE TABLE events (payload BLOB)")
+
+        def commit() -> None:
+            for _ in range(count):
+                database.execute("INSERT INTO events VALUES (?)", (_BLOCK[:200],))
+
+        yield Step("SQLite commits in WAL mode (1/s)", count, commit, goals.SMALL_REQUESTS)
+
+
 def data_loader(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     """Read samples of 128 KiB in random order with parallel readers, as the training of a model does."""
     count, rng = scaled(400, scale), random.Random(4)
@@ -319,4 +334,4 @@ _DEFAULT = (
     database_pages, git, sqlite, data_loader,
 )  # fmt: skip
 DEFAULT_JOBS = {job.__name__: job for job in _DEFAULT}
-JOBS = DEFAULT_JOBS | {job.__name__: job for job in (many_random_reads, small_directories)}
+JOBS = DEFAULT_JOBS | {job.__name__: job for job in (many_random_reads, small_directories, sqlite_wal)}
