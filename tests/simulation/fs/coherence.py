@@ -160,7 +160,22 @@ class Rotated(Subject):
         return (await kernel.cached_stat(await kernel.resolve(self.directory, _NAME, _INNER))).tag
 
 
-SUBJECTS = (Owner, DirectoryOwner, Size, Links, Replaced, Recreated, Xattr, Rotated)
+class Listed(Subject):
+    """The name of a directory's only entry is its version, which programs find by listing the directory."""
+
+    async def prepare(self, kernel: CachingKernel) -> None:
+        await self._create(kernel, b"0", 0)
+
+    async def change(self, kernel: CachingKernel, number: int) -> int:
+        await kernel.symlink(self.directory, b"%d" % number, 0)
+        await kernel.remove(self.directory, b"%d" % (self.returned.result if self.returned else 0), False)
+        return number
+
+    async def look(self, kernel: CachingKernel) -> int:
+        return max(map(int, await kernel.listing(self.directory)))
+
+
+SUBJECTS = (Owner, DirectoryOwner, Size, Links, Replaced, Recreated, Xattr, Rotated, Listed)
 
 
 def kernel_of(node: FileNode) -> CachingKernel:

@@ -26,7 +26,7 @@ from curve_storage.fs.metadata.partition import BYPASS_NO_LEASES, LeaseConflictE
 from curve_storage.fs.metaserver.kv_store import FrozenView
 from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
-from curve_storage.fs.mount.recent_listings import RecentListings
+from curve_storage.fs.mount.recent_listings import REUSE_SECONDS, RecentListings
 from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import Slice, SliceObjects
 from curve_storage.fs.protocol.requests.base import REQUEST_HEADER, RequestHeader
@@ -95,10 +95,15 @@ def delegated_locks_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lock_delegations, "_read_inherited", lambda path, ino: ReturnLocks(ino))
 
 
-@mutation("A mount repeats a listing after it has changed the directory", FILES)
+@mutation("A mount repeats a listing after it has changed the directory", FILES, "coherence")
 def own_changes_keep_listings(patch: pytest.MonkeyPatch) -> None:
     forget = RecentListings.forget
     patch.setattr(RecentListings, "forget", lambda self, ino: None if self._find_complete(ino) else forget(self, ino))
+
+
+@mutation("A mount repeats a listing after another mount has changed the directory", FILES, "coherence")
+def invalidations_keep_listings(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RecentListings, "_is_usable", lambda self, listing: self._now() < listing.since + REUSE_SECONDS)
 
 
 @mutation("An object counts as stored before the object store has replied", FILES, "maintenance races")

@@ -28,7 +28,7 @@ KINDS = (
     "crash", "crash in the middle", "power", "partition", "reset", "duplicates", "disks lost", "MDS away", "store away",
     "requests repeated", "hand-over", "node lost", "node cut off", "objects deleted", "reads of pages",
     "dumps installed", "changes behind", "lost mounts released", "worker", "compactions", "compactions refused",
-    "orphans deleted", "trash purged", "cached replies", "delegated lock requests", "repeated entries",
+    "orphans deleted", "trash purged", "cached replies", "delegated lock requests",
 )  # fmt: skip
 TOP = 1
 

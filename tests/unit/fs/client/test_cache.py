@@ -396,7 +396,7 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
 ) -> None:
     monkeypatch.setattr(open_file, "FLUSH_THRESHOLD", PIECE_SIZE)
     monkeypatch.setattr(open_file, "MAX_SLICES_PER_COMMAND", 2)
-    monkeypatch.setattr(object_io, "_THREAD_STEP_BYTES", PIECE_SIZE)
+    monkeypatch.setattr(object_io, "_MAX_UNBUFFERED_BYTES", PIECE_SIZE)
     monkeypatch.setattr(admission, "_FULL_COOLDOWN_SECONDS", 0)
     rng, versions, full = random.Random(seed), [b""], False
 
