@@ -1,32 +1,45 @@
-"""Compare the request rate and CPU cost of the data-plane protocol with a plain echo server.
+"""Measure the request rate and CPU cost of the data-plane protocol, with and without TLS.
 
-    python -m bench.micro.wire [--seconds 2] [--json FILE]
+    python -m bench.micro.wire [--seconds 0.5] [--rounds 3] [--requests MiB] [--json FILE]
 
-The client and the server are two processes that communicate over loopback TCP. The echo server moves the same bytes on
-the same event loop without framing, checks or a future per request, so the difference is the protocol's own cost.
+The client and the server are two processes that communicate over loopback TCP. An echo server moves the same bytes on
+the same event loop without framing, checks or a future per request, so its difference to `plain` is the protocol's own
+cost. `loop TLS` is the protocol on the event loop's own TLS layer, which shows what `wire.tls_transport` saves.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import multiprocessing
 import os
 import resource
+import socket
+import statistics
+import tempfile
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import uvloop
 
+from bench.harness import output
+from bench.harness.cluster import issue_certificate
+from curve_storage.config import TlsFiles
 from curve_storage.units import KiB, MiB
+from curve_storage.wire import tls_transport
+from curve_storage.wire.buffers import BufferPool
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
+from curve_storage.wire.tls import SERVER_NAME, TlsContexts
 
 META = bytes(64)
+VARIANTS = ("echo", "plain", "TLS", "loop TLS")
 # Each job is (name, message type, request payload bytes, reply payload bytes, requests in flight).
 JOBS = (
     ("ping 64 B", MessageType.CHUNK_INFO, 0, 0, 1),
@@ -34,6 +47,8 @@ JOBS = (
     ("write 4 KiB", MessageType.CHUNK_WRITE, 4 * KiB, 0, 1),
     ("write 4 KiB", MessageType.CHUNK_WRITE, 4 * KiB, 0, 64),
     ("read 4 KiB", MessageType.CHUNK_READ, 0, 4 * KiB, 64),
+    ("read 128 KiB", MessageType.CHUNK_READ, 0, 128 * KiB, 1),
+    ("write 1 MiB", MessageType.CHUNK_WRITE, MiB, 0, 1),
     ("write 1 MiB", MessageType.CHUNK_WRITE, MiB, 0, 8),
     ("read 1 MiB", MessageType.CHUNK_READ, 0, MiB, 8),
 )
@@ -87,13 +102,30 @@ class EchoClient(Echo):
             self._transport.writelines([self._reply] * whole)
 
 
-async def serve_wire(pipe: Connection) -> None:
-    server = Server(verifier=None)
-    data = os.urandom(MiB)
-    replies = {KiB * 4: memoryview(data)[: 4 * KiB], MiB: memoryview(data)}
+def payload(size: int) -> memoryview:
+    """Return random data in a pooled buffer, as the daemons send it. Transports treat `bytes` more favorably."""
+    data = BufferPool().take(size)
+    data[:] = os.urandom(size)
+    return data
+
+
+async def connect_on_loop(protocol: asyncio.BaseProtocol, host: str, port: int, contexts: TlsContexts) -> None:
+    loop = asyncio.get_running_loop()
+    await loop.create_connection(lambda: protocol, host, port, ssl=contexts.current(), server_hostname=SERVER_NAME)
+
+
+async def accept_on_loop(
+    factory: Callable[[], asyncio.BaseProtocol], contexts: TlsContexts, accepted: socket.socket, _address: str
+) -> None:
+    await asyncio.get_running_loop().connect_accepted_socket(factory, accepted, ssl=contexts.current())
+
+
+async def serve_wire(pipe: Connection, tls: TlsFiles | None) -> None:
+    server = Server(verifier=None, tls=tls)
+    data = payload(MiB)
 
     def read(request: Request) -> None:
-        request.reply(b"", replies[int.from_bytes(request.meta[:4], "little")])
+        request.reply(b"", data[: int.from_bytes(request.meta[:4], "little")])
 
     server.handle(MessageType.CHUNK_WRITE, lambda request: request.reply(), scope="any")
     server.handle(MessageType.CHUNK_INFO, lambda request: request.reply(request.meta), scope="any")
@@ -131,12 +163,14 @@ def query_cpu_seconds(pipe: Connection) -> float:
     return seconds
 
 
-async def measure_wire(pipe: Connection, port: int, job: tuple[Any, ...], seconds: float) -> dict[str, float]:
+async def measure_wire(
+    pipe: Connection, port: int, job: tuple[Any, ...], seconds: float, tls: TlsFiles | None
+) -> dict[str, float]:
     _name, kind, size, reply, depth = job
-    pool = ChannelPool(token=None, client="bench")
+    pool = ChannelPool(token=None, client="bench", tls=tls)
     channel = pool.channel(f"127.0.0.1:{port}")
     meta = reply.to_bytes(4, "little") + META[4:]
-    data = os.urandom(size)
+    data = payload(size)
     await channel.call(MessageType.PING, b"", timeout=10)
     count = 0
     end = time.perf_counter() + seconds
@@ -177,33 +211,51 @@ def figures(count: int, elapsed: float, client: float, server: float) -> dict[st
     return {"per_second": count / elapsed, "client_us": client / count * 1e6, "server_us": server / count * 1e6}
 
 
+def measure(variant: str, job: tuple[Any, ...], seconds: float, certificate: TlsFiles) -> dict[str, float]:
+    _name, _kind, size, reply, _depth = job
+    tls = certificate if "TLS" in variant else None
+    on_loop = patch.multiple(tls_transport, connect=connect_on_loop, accept=accept_on_loop)
+    with on_loop if variant == "loop TLS" else nullcontext():
+        if variant == "echo":
+            process, pipe, port = in_process(serve_echo, *sizes(size, reply))
+            found = uvloop.run(measure_echo(pipe, port, job, seconds))
+        else:
+            process, pipe, port = in_process(serve_wire, tls)
+            found = uvloop.run(measure_wire(pipe, port, job, seconds, tls))
+    pipe.send("stop")
+    process.join()
+    return found
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=2.0, help="per measurement")
-    parser.add_argument("--json", help="write the figures to this file as well")
-    arguments = parser.parse_args()
+    parser.add_argument("--seconds", type=float, default=0.5, help="per measurement")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--requests", default="", help="run only the requests whose name contains this text")
+    parser.add_argument("--json", type=Path, help="write the figures to this file as well")
+    options = parser.parse_args()
     multiprocessing.set_start_method("fork")
     results = []
-    print(f"{'request':12} {'depth':>5} {'req/s':>9} {'client µs':>9} {'server µs':>9}   bare echo: req/s, µs   ratio")
-    for job in JOBS:
-        name, _kind, size, reply, depth = job
-        process, pipe, port = in_process(serve_wire)
-        ours = uvloop.run(measure_wire(pipe, port, job, arguments.seconds))
-        pipe.send("stop")
-        process.join()
-        process, pipe, port = in_process(serve_echo, *sizes(size, reply))
-        bare = uvloop.run(measure_echo(pipe, port, job, arguments.seconds))
-        pipe.send("stop")
-        process.join()
-        ratio = ours["per_second"] / bare["per_second"]
-        print(
-            f"{name:12} {depth:5} {ours['per_second']:9,.0f} {ours['client_us']:9.1f} {ours['server_us']:9.1f}   "
-            f"{bare['per_second']:10,.0f}, {bare['client_us']:.1f} + {bare['server_us']:.1f}   {ratio:.2f}"
-        )
-        results.append({"request": name, "depth": depth, "wire": ours, "bare_echo": bare, "ratio": ratio})
-    if arguments.json:
-        with open(arguments.json, "w") as file:
-            json.dump(results, file, indent=2)
+    titles = [f"{variant}: {unit}" for unit in ("1/s", "CPU µs") for variant in VARIANTS]
+    table = output.columns(["REQUEST", "DEPTH", *titles], left=("REQUEST",))
+    with tempfile.TemporaryDirectory() as directory:
+        certificate = issue_certificate(Path(directory))
+        for job in (job for job in JOBS if options.requests in job[0]):
+            rounds = [
+                [measure(variant, job, options.seconds, certificate) for variant in VARIANTS]
+                for _ in range(options.rounds)
+            ]
+            medians = [
+                {key: statistics.median(each[key] for each in found) for key in found[0]}
+                for found in zip(*rounds, strict=True)
+            ]
+            rates = (f"{each['per_second']:,.0f}" for each in medians)
+            costs = (f"{each['client_us'] + each['server_us']:,.1f}" for each in medians)
+            table.add_row(job[0], str(job[-1]), *rates, *costs)
+            results.append({"request": job[0], "depth": job[-1], **dict(zip(VARIANTS, medians, strict=True))})
+    output.console(160).print(table, "The CPU time is that of the client and the server together, for one request.")
+    if options.json:
+        output.write(options.json, results)
 
 
 if __name__ == "__main__":

@@ -157,28 +157,13 @@ def _bind(host: str, port: int) -> socket.socket:
     return listening
 
 
-async def _connect(
-    accepted: socket.socket, factory: Callable[[], asyncio.BaseProtocol], tls: ssl.SSLContext | None = None
-) -> asyncio.Transport:
-    """Complete the TLS handshake, if there is one, and pass the connection to a new protocol. Raises OSError."""
-    options: dict[str, Any] = {"ssl": tls, "ssl_handshake_timeout": HANDSHAKE_TIMEOUT} if tls is not None else {}
-    transport, _ = await asyncio.get_running_loop().connect_accepted_socket(factory, accepted, **options)
-    return transport
-
-
-async def hand_over(
-    factory: Callable[[], asyncio.BaseProtocol], tls: ssl.SSLContext, accepted: socket.socket, _address: str
-) -> None:
-    """Complete the TLS handshake, and leave the connection to a new protocol, which then has to limit it."""
-    await _connect(accepted, factory, tls)
-
-
 @asynccontextmanager
 async def _connected(
     accepted: socket.socket, guard: _Guard, tls: ssl.SSLContext | None
 ) -> AsyncIterator[asyncio.Transport]:
     """Provide the transport of a connection, and abort it afterwards unless it has ended."""
-    transport = await _connect(accepted, lambda: guard, tls)
+    options: dict[str, Any] = {"ssl": tls, "ssl_handshake_timeout": HANDSHAKE_TIMEOUT} if tls is not None else {}
+    transport, _ = await asyncio.get_running_loop().connect_accepted_socket(lambda: guard, accepted, **options)
     try:
         yield transport
     finally:

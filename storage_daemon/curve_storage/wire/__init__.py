@@ -9,6 +9,7 @@ parameters, and a payload.
 - `channel`: the client side. It reconnects, but leaves retries to its caller.
 - `server` and `metrics`: the server side, with authorization and admission control.
 - `token`, `tickets` and `tls`: capability tokens, tickets for single ranges, and TLS contexts.
+- `tls_transport`: TLS connections.
 
 Message type numbers, status numbers and field layouts are part of the protocol between versions and must not change.
 """

@@ -17,11 +17,12 @@ from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
+from curve_storage.wire import tls_transport
 from curve_storage.wire.connection import FrameConnection
 from curve_storage.wire.frame import ONEWAY, Buffer
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.status import decode_error
-from curve_storage.wire.tls import SERVER_NAME, TlsContexts
+from curve_storage.wire.tls import TlsContexts
 
 _HELLO: Final = int(MessageType.HELLO)
 _CONNECT_TIMEOUT: Final = 3.0
@@ -249,11 +250,11 @@ class _Connector:
         link = _Link(self, self._loop)
         try:
             host, port = split_address(self.address)
-            context = self._tls.current() if self._tls is not None else None
             async with asyncio.timeout(_CONNECT_TIMEOUT):
-                await self._loop.create_connection(
-                    lambda: link, host, port, ssl=context, server_hostname=SERVER_NAME if context else None
-                )
+                if self._tls is None:
+                    await self._loop.create_connection(lambda: link, host, port)
+                else:
+                    await tls_transport.connect(link, host, port, self._tls)
             token = self._token() if self._token is not None else b""
         except asyncio.CancelledError:
             self._connecting = None

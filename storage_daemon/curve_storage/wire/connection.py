@@ -127,7 +127,8 @@ class FrameConnection(asyncio.BufferedProtocol):
         rest = self._rest
         if rest is not None:
             return rest
-        if self._start == self._end:
+        # A TLS transport may go on reading after a violation, which can have left the buffer full.
+        if self._start == self._end or self.broken:
             self._start = self._end = 0
             return self._view
         if RECEIVE_BUFFER - self._end < _MIN_FREE_BYTES:

@@ -30,11 +30,11 @@ from curve_storage.errors import (
     Unavailable,
     Unimplemented,
 )
-from curve_storage.system.listener import Listener, hand_over
+from curve_storage.system.listener import Listener
 from curve_storage.system.network import join_address, listen_arguments
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
-from curve_storage.wire import metrics
+from curve_storage.wire import metrics, tls_transport
 from curve_storage.wire.connection import FrameConnection, _printable
 from curve_storage.wire.frame import KNOWN_LIMITS, ONEWAY, REPLY, Buffer, limits
 from curve_storage.wire.handshake import Hello
@@ -175,7 +175,7 @@ class ServerConnection(FrameConnection):
         if (sock := transport.get_extra_info("socket")) is not None:
             # The connection may already be closed.
             with suppress(OSError):
-                # Let the kernel drop a peer that stops reading replies. With TLS, only the kernel can see that.
+                # Let the kernel drop a peer that stops reading replies.
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self.server.stall_timeout * 1000))
         self.server.connected(self)
 
@@ -453,11 +453,11 @@ class Server:
     async def start(self, host: str, port: int) -> int:
         """Start listening and return the bound port. Raises Unavailable if the address cannot be used."""
         loop = asyncio.get_running_loop()
-        context = TlsContexts(self._tls, "server").listening() if self._tls else None
+        contexts = TlsContexts(self._tls, "server") if self._tls else None
         factory = partial(ServerConnection, self, loop)
         try:
-            if context is not None:
-                self._handshakes = Listener(partial(hand_over, factory, context), _MAX_HANDSHAKES)
+            if contexts is not None:
+                self._handshakes = Listener(partial(tls_transport.accept, factory, contexts), _MAX_HANDSHAKES)
                 bound = self._handshakes.start(host, port)
             else:
                 # This is typed as Any because uvloop's `sockets` is not the tuple that the standard library declares.
