@@ -47,7 +47,7 @@ async def _measure(playground: Playground, directory: Path, size: int, say: LogF
     )
     layout = await playground.up(options, timeout=UP_TIMEOUT)
     cluster = Cluster(ClientConfig(mds=layout.mds_addresses, tls=layout.tls))
-    client, rng = BackupClient(cluster.mds, None), random.Random(1)
+    client, rng = BackupClient(cluster.mds, layout.tls), random.Random(1)
 
     def stored_mib() -> float:
         return sum(path.stat().st_size for path in (store / PREFIX).rglob("*") if path.is_file()) / MiB

@@ -194,7 +194,7 @@ class SnapshotBench:
         """Change the first chunk between two backups. The data is random, so compression does not help."""
 
         async def back_up(name: str) -> int:
-            client = BackupClient(self._client.mds, None)
+            client = BackupClient(self._client.mds, self._layout.tls)
             request = backups_pb2.CreateBackupRequest(volume=mds_pb2.VolumeRef(path=_VOLUME), name=name)
             await client.wait((await client.rpc.Create(request)).id)
             files = Path(self._layout.state.backup_store).glob("volume-backups/*/*")
