@@ -38,10 +38,8 @@ class KeyRotation:
         """Advance the rotation of some volumes."""
         context, keys = self._context, self._context.master_keys
         due = [entry.id for entry, key in encrypted_volumes(context.tables) if key.previous or keys.is_outdated(key)]
-        # A random choice keeps the volumes of an unavailable poolset from holding up the others.
-        if len(due) > _VOLUMES_PER_RUN:
-            due = context.rng.sample(due, _VOLUMES_PER_RUN)
-        async for volumes in batches(due, _CONCURRENT_VOLUMES):
+        # A random order keeps the volumes that fail from holding up the others.
+        async for volumes in batches(context.rng.sample(due, min(len(due), _VOLUMES_PER_RUN)), _CONCURRENT_VOLUMES):
             await gather_all([self._rotate_volume(volume) for volume in volumes])
 
     async def _rotate_volume(self, volume: int) -> None:

@@ -3128,9 +3128,9 @@ class KeyUses(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KEYS_FIELD_NUMBER: _builtins.int
-    INCOMPLETE_FIELD_NUMBER: _builtins.int
-    incomplete: _builtins.bool
-    """A restore has skipped copysets, whose volumes may need any key."""
+    DOUBT_FIELD_NUMBER: _builtins.int
+    doubt: _builtins.str
+    """Why the counts may be too low, if they may."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyUse]:
         """The keys of the keyring, and those that are needed."""
@@ -3139,11 +3139,11 @@ class KeyUses(_message.Message):
         self,
         *,
         keys: _abc.Iterable[Global___KeyUse] | None = ...,
-        incomplete: _builtins.bool = ...,
+        doubt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["incomplete", b"incomplete", "keys", b"keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "keys", b"keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

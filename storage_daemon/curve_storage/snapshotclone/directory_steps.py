@@ -269,7 +269,9 @@ async def check_target(context: TermContext, task: Task) -> None:
     target = task.target
     if target != TargetVolume(path=target.path, size=target.size, max_files=target.max_files):
         raise InvalidArgument(
-            "a quota directory has no poolset, owner, labels or rate limits", where=target.path, todo="Leave them out"
+            "a quota directory has no poolset, owner, labels, rate limits or encryption of its own",
+            where=target.path,
+            todo="Leave them out",
         )
     tree = declared_tree(await context.repository.read_index(task.source.id))
     async with _open_session(context, target.path) as session:

@@ -284,10 +284,6 @@ class Manager:
 
     async def _create_directory(self, task: Task) -> Task:
         """Start a task that restores a quota directory, unless it does not fit."""
-        if task.target.encrypted is not None:
-            raise InvalidArgument(
-                "cannot choose the encryption of a directory", where=task.target.path, todo="Leave it out"
-            )
         async with self.context.lock(task.target.path):
             if earlier := await self._find_earlier(task, partial(directory_steps.find_ino, self.context)):
                 return earlier

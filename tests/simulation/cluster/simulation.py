@@ -127,7 +127,7 @@ class ClusterRun:
                 key.master != "k1" for _, key in encrypted_volumes(term.context.tables)
             )
         world.rotate_key()
-        world.scheduler.later(5.0, self._rotate_keys)
+        world.scheduler.later(1.5, self._rotate_keys)
 
     def _watch_logs(self) -> None:
         for machine in self.world.chunkservers:

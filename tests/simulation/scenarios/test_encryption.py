@@ -86,6 +86,7 @@ async def test_unaligned_and_batched_io_matches_a_model_across_a_chunk_boundary(
         model[block : block + BLOCK_SIZE] = data = b"s" * BLOCK_SIZE
         assert await batched(volume.start_write, base + block, data) == b""
         assert await volume.read(base + 1, len(model) - 1) == model[1:]
+    assert not volume.issue_tickets(base, BLOCK_SIZE, 0.0), "their holder would read ciphertext"
     await admin.snapshot("/v@s")
     assert await (await admin.reader("/v@s")).read(base, len(model)) == model
     await admin.call(admin.mds.namespace.ExtendVolume, mds_pb2.ExtendVolumeRequest(volume={"path": "/v"}, size=3 * GiB))

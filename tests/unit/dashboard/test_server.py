@@ -142,6 +142,16 @@ async def test_foreign_claim_looks_like_a_missing_one(dashboard: Dashboard) -> N
         assert status == 404
 
 
+async def test_encrypted_claim_is_marked(dashboard: Dashboard) -> None:
+    for is_encrypted in (False, True):
+        next(each for each in dashboard.state.volumes if each.name == "shop/data").encrypted = is_encrypted
+        await dashboard.refresh()
+        assert (", encrypted" in (await dashboard.get("tenant", "/claims"))[1]) == is_encrypted
+        assert (
+            "Encrypted</dt><dd>Yes" in (await dashboard.get("tenant", "/claim", name="shop/data"))[1]
+        ) == is_encrypted
+
+
 async def test_claim_with_the_name_of_a_foreign_directory_does_not_reveal_it(dashboard: Dashboard) -> None:
     dashboard.state.volumes.append(Volume(path="shop/data", kind="file"))
     await dashboard.refresh()

@@ -140,3 +140,9 @@ async def test_changed_record_yields_no_key(pooled: MiniCluster) -> None:
     await pooled.term.context.state.commit(replace(entry, data_key=replace(entry.data_key, ciphertext=bytes(72))))
     with pytest.raises(Corruption, match="fails authentication"):
         await open_key(pooled)
+
+
+async def test_empty_etcd_does_not_make_keys_look_unused(cluster: MiniCluster) -> None:
+    assert "etcd has lost" in convert.key_uses(cluster.term.context).doubt
+    await cluster.with_pool()
+    assert not convert.key_uses(cluster.term.context).doubt

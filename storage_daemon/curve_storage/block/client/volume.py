@@ -187,11 +187,11 @@ class BlockVolume:
     def issue_tickets(self, offset: int, length: int, expires: float) -> list[tuple[str, Ticket]]:
         """Return a ticket (see `wire.tickets`) and the leader's address for each chunk of a range.
 
-        `offset` must be a multiple of 4 KiB. The result is empty if the volume has I/O limits, which tickets would
-        bypass, or if a leader is not known. A read of the range finds it.
+        `offset` must be a multiple of 4 KiB. The result is empty if the volume has I/O limits or encryption, which
+        tickets would bypass, or if a leader is not known. A read of the range finds it.
         """
         self._check(offset, length)
-        if self._throttle.active:
+        if self._throttle.active or self._cipher is not None:
             return []
         issued: list[tuple[str, Ticket]] = []
         for start, size in split_range(offset, length, CHUNK_SIZE):

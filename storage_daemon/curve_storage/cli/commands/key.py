@@ -74,8 +74,8 @@ async def _collect(config: Path | None) -> tuple[list[dict[str, Any]], list[str]
             doubts.append(f"cannot count the backups, which may need any key: {error}")
     if backups and backups.unreadable:
         doubts.append(f"{backups.unreadable} backup(s) cannot be read, and may need any key")
-    if live.incomplete:
-        doubts.append("a restore has skipped copysets, whose volumes may need any key. See `curve metadata status`")
+    if live.doubt:
+        doubts.append(live.doubt)
     in_cluster = {each.key: each for each in live.keys}
     in_store = {each.key: each for each in backups.keys} if backups else {}
     rows = []

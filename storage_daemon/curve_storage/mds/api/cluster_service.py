@@ -241,8 +241,7 @@ class AdminService(Service, rpc.AdminServicer):
         )
 
     async def ListKeys(self, request: pb.Empty, context: Context[Any, Any]) -> pb.KeyUses:
-        # An etcd that has lost its data must not make all keys look unused.
-        return convert.key_uses((await self._term_for_client(context)).context)
+        return convert.key_uses((await self._confirmed_term(context)).context)
 
     async def ListNodes(self, request: pb.ListNodesRequest, context: Context[Any, Any]) -> pb.ListNodesReply:
         term = await self._term_for_client(context)

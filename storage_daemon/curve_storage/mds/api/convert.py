@@ -115,7 +115,12 @@ def key_uses(context: MdsContext) -> pb.KeyUses:
             use.snapshots += tables.count_snapshots(entry.id)
         if not keys.wrapper.find_master(wrapped):
             uses[wrapped.master].missing = True
-    return pb.KeyUses(keys=[uses[name] for name in sorted(uses)], incomplete=restore_findings.has_skipped(tables))
+    reply = pb.KeyUses(keys=[uses[name] for name in sorted(uses)])
+    if not tables.pools:
+        reply.doubt = "the MDS has no pool: either the cluster is new, or etcd has lost the volumes that need keys"
+    elif restore_findings.has_skipped(tables):
+        reply.doubt = "a restore has skipped copysets, whose volumes may need any key. See `curve metadata status`"
+    return reply
 
 
 async def listing(context: MdsContext, sessions: Sessions, entries: list[EntryRecord]) -> pb.ListDirectoryReply:

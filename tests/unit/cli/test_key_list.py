@@ -1,0 +1,41 @@
+"""Test that `curve key list` calls a key unused only if everything that could need it was counted."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from curve_storage.cli.commands import key
+from curve_storage.errors import NoBackupStore, Unavailable
+from curve_storage.proto.backups_pb2 import ListKeysReply
+from curve_storage.proto.mds_pb2 import KeyUses
+
+
+@pytest.mark.parametrize(
+    ("use", "doubt", "backups", "state"),
+    [
+        ({}, "", ListKeysReply(), "unused"),
+        ({}, "", NoBackupStore("there is no store"), "unused"),
+        ({}, "", Unavailable("the service is not running"), "unknown"),
+        ({}, "", ListKeysReply(unreadable=1), "unknown"),
+        ({}, "copysets were skipped", ListKeysReply(), "unknown"),
+        ({}, "", ListKeysReply(keys=[{"key": "k1", "metadata_backups": 1}]), "needed"),
+        ({"deleted_volumes": 1}, "", ListKeysReply(), "needed"),
+        ({"volumes": 1, "missing": True, "active": True}, "", ListKeysReply(), "missing"),
+    ],
+)
+async def test_state_of_a_key(
+    monkeypatch: pytest.MonkeyPatch, use: dict[str, Any], doubt: str, backups: object, state: str
+) -> None:
+    admin = SimpleNamespace(ListKeys=AsyncMock(return_value=KeyUses(keys=[{"key": "k1", **use}], doubt=doubt)))
+    service = SimpleNamespace(ListKeys=AsyncMock(side_effect=[backups]))
+    monkeypatch.setattr(key, "connect_mds", lambda _: nullcontext(SimpleNamespace(admin=admin)))
+    monkeypatch.setattr(key, "load_client_config", lambda _: SimpleNamespace(tls=None))
+    monkeypatch.setattr(key, "BackupClient", lambda *_: SimpleNamespace(rpc=service))
+    (row,), doubts = await key._collect(None)
+    assert (row["state"], bool(doubts)) == (state, state == "unknown")
+    assert all(isinstance(column.cell(row), str) for column in key.COLUMNS)
