@@ -107,6 +107,8 @@ BOARDS = [
             Chart("Copysets", "short", gauge("curve_disk_copysets", DISK)),
             *traffic("Chunkservers", "curve_chunkserver_io_seconds", "curve_chunkserver_io_bytes_total", "pod"),
             Chart("Disk sync: p99 latency", "s", top(p99("curve_raft_log_sync_seconds", "pod"))),
+            Chart("Written to the log", "Bps", rate("curve_raft_log_written_bytes_total", "pod")),
+            Chart("Written straight to chunk files", "Bps", rate("curve_raft_external_written_bytes_total", "pod")),
             Chart("Raft leaders", "short", gauge("curve_raft_leaders", "pod")),
             Chart("Repaired blocks", "cps", rate("curve_chunkserver_blocks_repaired_total", "pod")),
         ],

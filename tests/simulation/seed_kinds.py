@@ -41,10 +41,12 @@ def _log(seed: int) -> None:
 
 
 def _copyset(seed: int) -> None:
-    from tests.simulation.crash import crash_sweep, snapshots
+    from tests.simulation.crash import crash_sweep, external_payloads, snapshots
 
     if _has_snapshots(seed):
         snapshots.sweep(seed)
+    elif seed % 5 in (1, 4):
+        external_payloads.sweep(seed, 40, 7)
     else:
         crash_sweep.sweep(seed, 40, 7)
 

@@ -169,7 +169,7 @@ class StateMachine(Protocol):
         Commands are applied synchronously and in log order. Applying must be idempotent under replay from any earlier
         checkpoint. To fail the proposal, return a `CurveError` instead of raising it. `payload` is valid until
         `flush_applied` returns. An empty header marks an internal Raft entry (a no-op or a membership), which only
-        advances the index.
+        advances the index. A payload that the state machine has stored itself may be empty (see `payloads`).
 
         Raises:
             NewerVersion: This version does not know the command. Nothing was changed, and no later entry is applied.

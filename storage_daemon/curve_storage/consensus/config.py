@@ -118,7 +118,8 @@ class ConsensusConfig:
     max_queued_requests: int = 8192
     """Limit for unfinished proposals of all groups together. Further proposals fail with Overloaded."""
     max_queued_bytes: int = 128 * MiB
-    max_frame_bytes: int = 8 * MiB
+    max_frame_bytes: int = 4 * MiB
+    """The limit for the payload of a frame of Raft messages. Larger ones would bypass the receiver's `BufferPool`."""
     checkpoint_bytes: int = 256 * MiB
     """A Raft group's state machine is checkpointed after it has applied this many bytes of commands."""
     checkpoint_interval: float = 60.0

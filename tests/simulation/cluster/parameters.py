@@ -69,6 +69,8 @@ class RunParameters:
             self.servers, self.mixed_builds, self.grows = 3, False, True
         self.encrypted = not self.mixed_builds and (focus == "key rotations" or (seed > _FIXED_SEEDS and seed % 4 == 0))
         """Whether the volumes are encrypted, and the master key is rotated every few seconds."""
+        self.min_external_bytes = rng.choice((4 * KiB, 4 * KiB, 32 * KiB, 256 * KiB))
+        """The size from which writes to unwritten blocks bypass the WAL. No write reaches the last choice."""
 
     def apply(self, world: Any) -> None:
         world.pool_files, world.spare_files = self.pool_files, self.spare_files
@@ -76,6 +78,7 @@ class RunParameters:
         world.bulk, world.pool_grows = self.bulk, self.grows
         if self.encrypted:
             world.rotate_key()
+        world.min_external_bytes = self.min_external_bytes
         if self.lasting:
             world.storm, world.paces = False, (0.3, 1.0)
 

@@ -66,6 +66,8 @@ class World:
         """Whether random faults are being injected."""
         self.bulk = 0.0
         """The share of client operations that are large writes."""
+        self.min_external_bytes = 256 * KiB
+        """The size from which writes to unwritten blocks bypass the WAL."""
         self.paces: tuple[float, ...] = (0.01, 0.05, 0.2)
         """The choices for a client's mean interval between operations, in seconds."""
         self.pool_files = 40
@@ -268,7 +270,7 @@ class StorageMachine:
         self._more_files = 0
         name = process.name
         self._log_size = SEGMENT * world.rng.choice(world.log_segments)
-        self._scrub = world.rng.choice((4.0, 20.0))
+        self.scrub_interval = world.rng.choice((4.0, 20.0))
         self._settings = {
             "name": name,
             "listen": f"{name}:8200",
@@ -292,7 +294,7 @@ class StorageMachine:
         config = model.ChunkServerConfig(
             data=Path("/unused"),
             pool=model.PoolConfig(size=files * FILE_SIZE, first_batch=2, ready=4, reserve=2),
-            scrub=model.ScrubConfig(interval=self._scrub, bandwidth=1 << 30),
+            scrub=model.ScrubConfig(interval=self.scrub_interval, bandwidth=1 << 30),
             **self._settings,
         )
         log = type(config.log).model_construct(segment_size=SEGMENT, max_size=self._log_size)

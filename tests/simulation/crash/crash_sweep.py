@@ -12,6 +12,7 @@ import asyncio
 import copy
 import itertools
 import random
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -19,12 +20,13 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import state_machine
+from curve_storage.block.chunkserver.copyset import external_payloads, state_machine
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.consensus.payloads import EXTERNAL
 from curve_storage.consensus.raft.messages import APPEND, Message
 from curve_storage.errors import Fenced, NoSpace
 from curve_storage.units import BLOCK_SIZE
@@ -34,6 +36,10 @@ from tests.simulation.runtime.disk import MOUNTS, Disk, File
 from tests.simulation.runtime.loop import RUNNING
 
 CRASH_VARIANTS = 3
+MIN_EXTERNAL_BYTES = 3 * BLOCK_SIZE
+"""Writes of this size bypass the WAL where they can, as large ones do in the product."""
+external_payloads_written: Counter[str] = Counter()
+"""How many writes have bypassed the WAL in the sweeps of this process, by the name of the workload."""
 
 
 @dataclass
@@ -259,11 +265,24 @@ async def recover(point: Point, workload: Workload, rng: random.Random, all_kept
         workload.before_replay(member, rng)
         first = copyset_.applied + 1
         if first <= log.last_index:
-            for entry in log.read(first, log.last_index, 1 << 40):
-                result = copyset_.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
+            entries = log.read(first, log.last_index, 1 << 40)
+            await check_resending(copyset_, entries)
+            for entry in entries:
+                payload = b"" if entry.kind == EXTERNAL else entry.payload
+                result = copyset_.apply(entry.index, entry.term, entry.header, memoryview(payload))
                 copyset_.flush_applied()
                 expect(workload.verdicts[entry.index, entry.term], result, entry.index)
         await workload.verify(member, disk, workload.states[log.last_index, log.last_term], rng)
+
+
+async def check_resending(copyset_: Copyset, entries: list[LogEntry]) -> None:
+    """Require that a leader would find each external payload intact, unless a later entry explains the difference."""
+    store = copyset_.payloads
+    for position, entry in enumerate(entries):
+        if entry.kind == EXTERNAL and not any(store.may_destroy(later, entry) for later in entries[position + 1 :]):
+            header, _ = await store.load(entry)
+            if header != entry.header:
+                raise Loss(f"the external payload of entry {entry.index} is incomplete")
 
 
 def compare(copyset_: Copyset, state: State) -> None:
@@ -329,6 +348,7 @@ def on_simulated_disks(os: SweepOs) -> Iterator[None]:
         os.replace_real(patch.setattr)
         # Simulated file descriptors must not be passed to the real kernel.
         patch.setattr(state_machine, "write_back", lambda _: None)
+        patch.setattr(external_payloads, "MIN_BYTES", MIN_EXTERNAL_BYTES)
         try:
             yield
         finally:
@@ -351,6 +371,7 @@ def sweep(seed: int, steps: int = 60, every: int = 1, kind: type[Workload] = Wor
         nonlocal done
         workload = kind(rng, os)
         await workload.run(steps)
+        external_payloads_written[kind.__name__] += workload.member.placed
         for number, point in itertools.islice(enumerate(workload.points), seed % every, None, every):
             for fate in range(CRASH_VARIANTS):
                 try:

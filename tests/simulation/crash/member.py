@@ -106,6 +106,8 @@ class Member:
         self.judge: Callable[[int, int, Any], None] = lambda index, term, result: None
         """Called with the index, term and result of each applied command."""
         self.answers: dict[int, Any] = {}
+        self.placed = 0
+        """The number of external payloads that were written."""
         self.now = 1.0
         self.io = Inline()
         data = SimPath(f"/{name}/data")
@@ -181,6 +183,7 @@ class Member:
             if batch is None:
                 return
             batch.write()
+            self.placed += len(batch.payloads)
             self.engine.batch_done(batch)
 
     def reported(self, index: int) -> None:

@@ -140,7 +140,7 @@ class Clients:
 
         if kind < 0.8:
             count = min(rng.choice((1, 1, 3, 6)), SPAN - first)
-            made = self._write(meta(first * BLOCK_SIZE, count * BLOCK_SIZE))
+            made = self.write(meta(first * BLOCK_SIZE, count * BLOCK_SIZE))
             if rng.random() < 0.4:
                 made = self._vector(made)
         elif kind < 0.92:
@@ -153,7 +153,7 @@ class Clients:
         self.past += [made, *made.parts]
         return made
 
-    def _write(self, meta: ChunkMeta) -> Command:
+    def write(self, meta: ChunkMeta) -> Command:
         count = meta.length // BLOCK_SIZE
         numbers = [self.number + each for each in range(1, count + 1)]
         self.number += count
@@ -169,7 +169,7 @@ class Clients:
                 chunk=self.rng.choice(self.chunks[meta.volume]), offset=self.rng.randrange(SPAN) * BLOCK_SIZE,
                 length=BLOCK_SIZE, seq=self.seq[meta.volume],
             )  # fmt: skip
-            parts.append(self._write(more))
+            parts.append(self.write(more))
         head = VECTOR.pack(meta.group, meta.volume, meta.epoch, meta.generation, meta.sn, meta.low)
         extents = [EXTENT.pack(each.chunk, each.seq, each.offset, each.length) for part in parts if (each := part.meta)]
         header = commands.WRITEV_PREFIX + head + b"".join(extents)

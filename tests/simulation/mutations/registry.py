@@ -20,6 +20,8 @@ LOG = "crash sweep of the log"
 COPYSET = "crash sweep of a chunkserver"
 CLUSTERS = "simulated clusters"
 LAYERS = "crash sweep with snapshots"
+PAYLOADS = "crash sweep with external payloads"
+PAYLOAD_SCENARIOS = "external payloads"
 SNAPSHOTS = "simulated clusters with snapshots"
 LASTING = "steady writes beside a lasting fault"
 FULL = "loss of power on a full file system"
@@ -81,6 +83,7 @@ def all_mutations() -> list[Mutation]:
         clusters,
         coherence,
         consensus,
+        external_payloads,
         instant_restore,
         layers,
         maintenance,
@@ -92,5 +95,5 @@ def all_mutations() -> list[Mutation]:
     from tests.simulation.mutations import files as mutations_of_files
 
     assert clusters and coherence and consensus and mutations_of_files and storage and instant_restore
-    assert layers and maintenance and object_servers and shared_volumes and snapshot_operations
+    assert layers and maintenance and object_servers and shared_volumes and snapshot_operations and external_payloads
     return MUTATIONS

@@ -110,6 +110,7 @@ def retained_chunks_are_not_synced(patch: pytest.MonkeyPatch) -> None:
 @mutation("The log is written but not synced before the acknowledgement", COPYSET)
 def the_log_is_not_synced(patch: pytest.MonkeyPatch) -> None:
     def write(self: WalBatch) -> None:
+        self.write_payloads()
         for file, offset, buffers in self.parts:
             file.write(offset, buffers)
 

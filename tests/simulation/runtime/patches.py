@@ -25,6 +25,7 @@ from typing import Any
 import structlog
 from grpc import aio
 
+from curve_storage.block.chunkserver.copyset import external_payloads
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.errors import CurveError, DiskFailed
 from curve_storage.replica_server.disk.errors import disk_failed
@@ -58,6 +59,7 @@ class SimSync:
             process.threaded = True
             try:
                 batch.write()
+                process.world.counts["external payloads"] += len(getattr(batch, "payloads", ()))
             except DiskFailed as failed:
                 error = failed
             finally:
@@ -175,6 +177,7 @@ def simulated(world: Any) -> Iterator[None]:
         _patch(disk, put, previous=False)
         if world.mixed_builds:
             _patch(disk, put, previous=True)
+        put(external_payloads, "MIN_BYTES", world.min_external_bytes)
         _machine(world.rng, disk, put)
         structlog.configure(
             processors=[structlog.processors.format_exc_info, trace],

@@ -32,7 +32,7 @@ def test_random_simulation_runs_satisfy_all_invariants(seed: int) -> None:
 KINDS = (
     "crash", "crash in the middle", "power", "pause", "partition", "one-way", "reset", "slow disk", "wall clock",
     "duplicates", "attached", "extended", "deleted", "rot", "disks lost", "floods", "writes without space", "hang",
-    "ended by disk errors", "full file system",
+    "ended by disk errors", "full file system", "external payloads",
 )  # fmt: skip
 RARE = (
     *(kind for kind in LASTING if drawn(kind)),

@@ -7,6 +7,7 @@ import pytest
 from tests.simulation.cluster import simulation
 from tests.simulation.cluster import snapshots as snapshot_simulation
 from tests.simulation.crash import crash_sweep
+from tests.simulation.crash import external_payloads as payload_sweep
 from tests.simulation.crash import snapshots as snapshot_sweep
 from tests.simulation.fs import simulation as files_simulation
 from tests.simulation.mutations.registry import (
@@ -21,6 +22,8 @@ from tests.simulation.mutations.registry import (
     LAYERS,
     LOG,
     OBJECTS,
+    PAYLOAD_SCENARIOS,
+    PAYLOADS,
     SHARED_VOLUMES,
     SNAPSHOT_OPERATIONS,
     SNAPSHOTS,
@@ -29,6 +32,7 @@ from tests.simulation.mutations.registry import (
 )
 from tests.simulation.raft import cluster
 from tests.simulation.scenarios import (
+    test_external_payloads,
     test_full_file_system,
     test_hostile_client,
     test_instant_restore,
@@ -71,6 +75,11 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
     elif kind == LAYERS:
         for seed in range(1, 1 + (lives or SNAPSHOT_RUNS)):
             snapshot_sweep.sweep(seed)
+    elif kind == PAYLOADS:
+        for seed in range(1, 1 + (lives or COPYSET_RUNS)):
+            payload_sweep.sweep(seed)
+    elif kind == PAYLOAD_SCENARIOS:
+        test_external_payloads.CHECKS[focus]()
     elif kind == SNAPSHOTS:
         for seed in range(1, 1 + (lives or SNAPSHOT_RUNS)):
             snapshot_simulation.run(seed)
@@ -115,7 +124,7 @@ def test_mutation_is_detected(planted: Mutation, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, LAYERS, CLUSTERS, SNAPSHOTS, FILES])
+@pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, LAYERS, PAYLOADS, CLUSTERS, SNAPSHOTS, FILES])
 def test_checks_pass_without_a_mutation(kind: str) -> None:
     check(kind)
 

@@ -16,6 +16,10 @@ class HostMetrics:
     def __init__(self) -> None:
         self.syncs = _syncs
         self.log_bytes = metrics.counter("curve_raft_log_written_bytes", "Bytes written to the Raft write-ahead log")
+        self.external_bytes = metrics.counter(
+            "curve_raft_external_written_bytes",
+            "Bytes of large writes that went straight to chunk files, and not through the write-ahead log",
+        )
         self.segments = metrics.gauge("curve_raft_log_segments", "Write-ahead log segments in use")
         self.ready_segments = metrics.gauge(
             "curve_raft_log_ready_segments", "Preallocated write-ahead log segments that are ready for use"
@@ -62,6 +66,7 @@ class HostMetrics:
         self.counted_sent = 0
         self.counted_unsent = 0
         self.counted_log_bytes = 0
+        self.counted_external_bytes = 0
 
     def publish(self, engine: MultiRaftEngine) -> None:
         """Update the gauges from the engine's state, and move the locally accumulated counts to the registry."""
@@ -80,3 +85,5 @@ class HostMetrics:
         self.frames.labels("unsent").inc(self.counted_unsent)
         self.log_bytes.inc(self.counted_log_bytes)
         self.counted_proposals = self.counted_sent = self.counted_unsent = self.counted_log_bytes = 0
+        self.external_bytes.inc(self.counted_external_bytes)
+        self.counted_external_bytes = 0

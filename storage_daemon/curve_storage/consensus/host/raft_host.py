@@ -36,6 +36,7 @@ from curve_storage.consensus.host.context import PendingRequest, future_callback
 from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
 from curve_storage.consensus.host.incarnation import next_incarnation
 from curve_storage.consensus.host.metrics import HostMetrics
+from curve_storage.consensus.host.payload_loader import PayloadLoader
 from curve_storage.consensus.host.peers import NOTICE_RETENTION_SECONDS, Peers
 from curve_storage.consensus.host.segment_preallocator import SegmentPreallocator
 from curve_storage.consensus.host.snapshot_receiver import SnapshotReceiver
@@ -43,6 +44,7 @@ from curve_storage.consensus.host.snapshot_sender import SnapshotSender
 from curve_storage.consensus.host.ticker import Ticker
 from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.multiraft.group import Group
+from curve_storage.consensus.raft.messages import Message
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
@@ -134,6 +136,7 @@ class RaftHost:
         self._segments = SegmentPreallocator(self)
         self.disk_watchdog = DiskWatchdog(self.clock.monotonic, lambda: self.engine.log.stalled)
         self._checkpointer = Checkpointer(self, self._segments)
+        self._loader = PayloadLoader(self)
         self._sender = SnapshotSender(self)
         self._receiver = SnapshotReceiver(self)
         self._server = server
@@ -299,6 +302,7 @@ class RaftHost:
             return
         self.metrics.syncs.observe(seconds)
         self.metrics.counted_log_bytes += batch.size
+        self.metrics.counted_external_bytes += batch.payload_size
         self.engine.batch_done(batch)
         self._flush()
         if self._running and self.engine.log.pool.needs_more_files():
@@ -425,6 +429,9 @@ class RaftHost:
 
     def members_changed(self, group: Group) -> None:
         self._peers_changed = True
+
+    def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
+        return self._loader.hold_back(group, messages)
 
     # --- ConsensusHost -----------------------------------------------------------------------------------------------
 

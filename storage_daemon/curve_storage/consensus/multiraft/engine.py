@@ -20,8 +20,9 @@ from curve_storage.consensus.entry import COMMAND, LogEntry, check_known
 from curve_storage.consensus.multiraft.disk_stall import DiskStall
 from curve_storage.consensus.multiraft.group import EngineListener, Group
 from curve_storage.consensus.multiraft.version_halt import UnreadableStateMachine, VersionHalt
+from curve_storage.consensus.payloads import EXTERNAL, PayloadStore, PayloadWrite
 from curve_storage.consensus.raft.core import Raft
-from curve_storage.consensus.raft.messages import APPEND, HIBERNATE, Message, RestoredState, RoleChange
+from curve_storage.consensus.raft.messages import APPEND, HIBERNATE, Message, Ready, RestoredState, RoleChange
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import DiskFile
 from curve_storage.consensus.wal.group_index import GroupLog
@@ -33,6 +34,14 @@ _NEVER_TICKED: Final = float("-inf")
 _MAX_TICK_INTERVAL_SECONDS: Final = 3600.0
 """Seconds until the next scan of all groups if none of them has an earlier deadline."""
 _LOG_CHANGING_KINDS: Final = (APPEND, HIBERNATE)
+_MAX_UNAPPLIED_ENTRIES: Final = 256
+"""With more unapplied entries before it, a payload stays in the WAL, because each would have to be checked."""
+MAX_RETAINED_EXTERNAL_ENTRIES = 256
+"""How many checkpointed external entries a group keeps for lagging members.
+
+They take almost no space, so the WAL's size would allow hundreds of GiB of them. A Raft snapshot is the better way to
+send that much: it omits what was overwritten, and its rate is limited.
+"""
 
 
 class MultiRaftEngine:
@@ -98,6 +107,12 @@ class MultiRaftEngine:
                 elif durable > restored.last_index:
                     log.corrupt = f"entries {restored.last_index + 1}…{durable} were applied but are not in the log"
             log.released = durable
+        store: PayloadStore | None = getattr(machine, "payloads", None)
+        if store is not None and not log.corrupt:
+            try:
+                store.recover(log.external_entries(durable) if restored.last_index > durable else [])
+            except Corruption as error:
+                log.corrupt = error.what
         raft = None
         if not log.corrupt:
             raft = Raft(self.member_id, group, self._config, self._rng, log, restored, now)
@@ -108,6 +123,7 @@ class MultiRaftEngine:
         replica.halt = halt
         if raft is not None:
             raft.output.hold_apply = halt is not None
+            self._limit_external_entries(replica)
         self.mark_dirty(replica)
         return replica
 
@@ -358,6 +374,8 @@ class MultiRaftEngine:
         if group.queue:
             self._propose_queued(group, raft, now)
         while (ready := raft.ready()) is not None:
+            if group.log.has_read_external:
+                ready.messages = self._listener.hold_for_payloads(group, ready.messages)
             for message in ready.messages:
                 peer = self.outgoing.get(message.dst)
                 if peer is None:
@@ -365,7 +383,7 @@ class MultiRaftEngine:
                 else:
                     peer.append(message)
             if ready.entries or ready.hard_state is not None:
-                self.log.save(group.log, ready.hard_state, ready.entries, (group, ready.number))
+                self._save(group, raft, ready)
             if ready.role is not None:
                 self._on_role_change(group, ready.role)
             if ready.membership is not None:
@@ -384,6 +402,25 @@ class MultiRaftEngine:
             if ready.committed:
                 return ready.committed
         return []
+
+    def _save(self, group: Group, raft: Raft, ready: Ready) -> None:
+        """Append a Raft core's new state and entries to the WAL, leaving out the payloads that its machine stores."""
+        hard, entries, start = ready.hard_state, ready.entries, 0
+        for position, entry in enumerate(entries):
+            if entry.size >= group.min_external_bytes and (write := self._place(group, raft, entry)) is not None:
+                self.log.save(group.log, hard, entries[start:position], None)
+                self.log.save_external(group.log, entry, write)
+                hard, start = None, position + 1
+        self.log.save(group.log, hard, entries[start:] if start else entries, (group, ready.number))
+
+    def _place(self, group: Group, raft: Raft, entry: LogEntry) -> PayloadWrite | None:
+        log, store = raft.log, group.payloads
+        first = log.applied + 1
+        if store is None or entry.kind != COMMAND or group.installing:
+            return None
+        if first < log.offset or entry.index - first > _MAX_UNAPPLIED_ENTRIES:
+            return None
+        return store.place(entry, log.entries[first - log.offset : entry.index - log.offset])
 
     def _propose_queued(self, group: Group, raft: Raft, now: float) -> None:
         """Pass the group's queued proposals to its Raft core, or fail them if it no longer accepts proposals."""
@@ -412,6 +449,9 @@ class MultiRaftEngine:
             try:
                 if entry.kind == COMMAND:
                     result = apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
+                    group.applied_bytes += entry.size
+                elif entry.kind == EXTERNAL:
+                    result = apply(entry.index, entry.term, entry.header, _EMPTY_PAYLOAD)
                     group.applied_bytes += entry.size
                 else:
                     check_known(entry.kind, entry.header)
@@ -544,6 +584,16 @@ class MultiRaftEngine:
     def checkpointed(self, group: Group, index: int) -> None:
         """Record that a checkpoint covers the entries up to `index`, so that the WAL may discard them."""
         group.log.released = max(group.log.released, index)
+        self._limit_external_entries(group)
+
+    def _limit_external_entries(self, group: Group) -> None:
+        log, raft = group.log, group.raft
+        if log.external and raft is not None:
+            releasable = log.releasable()
+            covered = [index for index in log.external_indexes() if index <= releasable]
+            if len(covered) > MAX_RETAINED_EXTERNAL_ENTRIES:
+                self.log.compact(log, covered[-MAX_RETAINED_EXTERNAL_ENTRIES - 1])
+                raft.compact(log.base_index)
 
     def reclaim_segments(self) -> list[DiskFile]:
         """Drop old WAL segments that no local group needs, and return their files for recycling."""

@@ -7,7 +7,9 @@ from typing import Any, Protocol
 
 from curve_storage.consensus.api import Buffer, Membership, StateMachine
 from curve_storage.consensus.multiraft.version_halt import VersionHalt
+from curve_storage.consensus.payloads import PayloadStore
 from curve_storage.consensus.raft.core import Raft
+from curve_storage.consensus.raft.messages import Message
 from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.errors import CurveError
 
@@ -30,6 +32,8 @@ class Group:
         "log",
         "machine",
         "membership",
+        "min_external_bytes",
+        "payloads",
         "pending",
         "queue",
         "raft",
@@ -42,6 +46,8 @@ class Group:
     ) -> None:
         self.id = group
         self.machine = machine
+        self.payloads: PayloadStore | None = getattr(machine, "payloads", None)
+        self.min_external_bytes: int = self.payloads.min_bytes if self.payloads is not None else 1 << 40
         self.log = log
         self.raft = raft
         self.membership = membership
@@ -74,3 +80,10 @@ class EngineListener(Protocol):
     def snapshot_needed(self, group: Group, member_id: int) -> None: ...
 
     def members_changed(self, group: Group) -> None: ...
+
+    def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
+        """Take over the messages that must wait for external payloads, and return the others.
+
+        This is called only while `GroupLog.has_read_external` is set, which the listener clears.
+        """
+        ...

@@ -10,6 +10,7 @@ from crc32c import crc32c
 from curve_storage.consensus.api import Buffer
 from curve_storage.consensus.config import LogConfig
 from curve_storage.consensus.entry import LogEntry
+from curve_storage.consensus.payloads import PayloadWrite
 from curve_storage.consensus.wal.disk import Disk, DiskFile
 from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.consensus.wal.group_state import pack_state
@@ -63,8 +64,10 @@ class WalBatch:
 
     Attributes:
         parts: The (file, offset, buffers) to write, in order. Each is synced before the next.
+        payloads: The external payloads of the entries in `parts`, which must be durable first.
+        payload_size: Their size in bytes.
         tokens: Opaque values of the callers that appended the records.
-        size: The number of bytes to write.
+        size: The number of bytes to write to the WAL itself.
         sequence: The sequence number of the last segment written.
         lowered: The (segment, group, new last index in that segment) for each truncation.
         dropped: The groups that this batch removes.
@@ -72,10 +75,14 @@ class WalBatch:
         copied: The multi-batch copies that this batch completes.
     """
 
-    __slots__ = ("copied", "dropped", "lowered", "moved", "parts", "sequence", "size", "tokens")
+    __slots__ = (
+        "copied", "dropped", "lowered", "moved", "parts", "payload_size", "payloads", "sequence", "size", "tokens",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.parts: list[tuple[DiskFile, int, list[Buffer]]] = []
+        self.payloads: list[PayloadWrite] = []
+        self.payload_size = 0
         self.tokens: list[Any] = []
         self.size = 0
         self.sequence = 0
@@ -86,8 +93,17 @@ class WalBatch:
 
     def write(self) -> None:
         """Write and sync the batch. After DiskFailed, none of it can be trusted and the process must exit."""
+        if self.payloads:
+            self.write_payloads()
         for file, offset, buffers in self.parts:
             file.write_synced(offset, buffers)
+
+    def write_payloads(self) -> None:
+        # Sync after all writes, so that one commit of the file system's journal covers them all.
+        for payload in self.payloads:
+            payload.write()
+        for payload in {each.file: each for each in reversed(self.payloads)}.values():
+            payload.sync()
 
 
 class LogAppender:
@@ -182,7 +198,7 @@ class LogAppender:
             )
             + header
         )  # fmt: skip
-        pad = _PAD[length - HEADER_SIZE - entry.size]
+        pad = _PAD[length - HEADER_SIZE - len(header) - len(payload)]
         if len(payload) < _JOIN_BELOW:
             self._buffers.append(head + bytes(payload) + pad)
         else:

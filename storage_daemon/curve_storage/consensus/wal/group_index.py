@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.entry import CONFIG, HardState, LogEntry, pack_membership, unpack_membership
+from curve_storage.consensus.payloads import EXTERNAL, payload_length
 from curve_storage.consensus.raft.messages import RestoredState
 from curve_storage.consensus.wal.disk import DiskFile
 from curve_storage.consensus.wal.group_state import GroupState
@@ -49,6 +50,10 @@ class GroupLog:
         self.corrupt = ""
         self.pending: tuple[int, int, Membership] | None = None
         """The (index, term, membership) of a snapshot whose installation has begun."""
+        self.external: list[int] = []
+        """The indexes at which external entries were appended. Some may have been replaced or discarded since."""
+        self.has_read_external = False
+        """Set when `read` returns an external entry, which cannot be sent to another member as it is."""
         self._positions = array("Q")
         self._lengths = array("I")
 
@@ -205,6 +210,16 @@ class GroupLog:
         """Return the WAL bytes occupied by the entries that may not be discarded yet."""
         return sum(self._lengths[self.releasable() - self.base_index :])
 
+    def external_indexes(self) -> list[int]:
+        """Return, in ascending order, the indexes in the log that have or had an external entry."""
+        self.external = sorted({index for index in self.external if self.base_index < index <= self.last_index})
+        return list(self.external)
+
+    def external_entries(self, after: int) -> list[LogEntry]:
+        """Read the external entries after the index `after`. May raise Corruption."""
+        entries = [self.read(index, index, 0)[0] for index in self.external_indexes() if index > after]
+        return [entry for entry in entries if entry.kind == EXTERNAL]
+
     def position_of(self, index: int) -> int:
         return self._positions[index - self.base_index - 1]
 
@@ -264,7 +279,15 @@ class GroupLog:
             total += self._lengths[at]
             if entries and total > max_bytes:
                 break
-            entries.append(self._read_one(index, self._positions[at], self._lengths[at]))
+            entry = self._read_one(index, self._positions[at], self._lengths[at])
+            if entry.kind == EXTERNAL:
+                # The limits on messages and checkpoints apply to the real payload.
+                entry.size = len(entry.header) + payload_length(entry)
+                total += entry.size
+                if entries and total > max_bytes:
+                    break
+                self.has_read_external = True
+            entries.append(entry)
         return entries
 
     def reader(self, low: int, high: int, max_bytes: int = 1 << 62) -> Callable[[], list[LogEntry]]:

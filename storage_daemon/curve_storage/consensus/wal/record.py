@@ -13,7 +13,7 @@ The record types use the fields as follows:
   that follow.
 - BATCH starts a write. It proves that everything before it was durable.
 - STATE holds a msgpack `GroupState`. One is written for every group at the start of each segment.
-- ENTRY holds a Raft log entry.
+- ENTRY holds a Raft log entry. If its kind is EXTERNAL, the payload is stored elsewhere (see `consensus.payloads`).
 - HARD holds the hard state. `index` is the vote.
 - TRUNCATE removes the entries from `index` onwards. `term` is that of the preceding entry.
 - CREATE and REMOVE add and delete a group. The header of CREATE is the initial membership.

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from crc32c import crc32c
 
 from curve_storage.consensus.entry import CONFIG, HardState, unpack_membership
+from curve_storage.consensus.payloads import EXTERNAL
 from curve_storage.consensus.wal.disk import DiskFile
 from curve_storage.consensus.wal.group_index import GroupLog, SegmentFile
 from curve_storage.consensus.wal.group_state import unpack_state
@@ -421,6 +422,8 @@ class _Replay:
 
     def _change(self, segment: WalSegment, offset: int, record: RecordHeader, header: bytes, log: GroupLog) -> None:
         kind = record.type
+        if record.kind == EXTERNAL:
+            log.external.append(record.position)
         if kind == ENTRY:
             log.append_position(record.position, record.term, segment.sequence, offset, record.length)
             if record.kind == CONFIG:

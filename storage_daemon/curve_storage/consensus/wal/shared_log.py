@@ -17,6 +17,7 @@ from typing import Any
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
 from curve_storage.consensus.entry import HardState, LogEntry, pack_membership
+from curve_storage.consensus.payloads import PayloadWrite, external_entry
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import Disk, DiskFile
 from curve_storage.consensus.wal.group_index import GroupLog
@@ -147,6 +148,19 @@ class SharedLog(RelocatingAppender):
             if waiting or not self._put_entry(log, entry):
                 waiting.append(lambda entry=entry: self._put_entry(log, entry))  # type: ignore[misc]
         self._token(token)
+
+    def save_external(self, log: GroupLog, entry: LogEntry, write: PayloadWrite) -> None:
+        """Append an entry without its payload, which `write` makes durable earlier in the same batch."""
+
+        def put() -> bool:
+            if not self._put_entry(log, external_entry(entry, write.reference)):
+                return False
+            log.external.append(entry.index)
+            self._batch.payloads.append(write)
+            self._batch.payload_size += len(entry.payload)
+            return True
+
+        self._run_or_queue(put)
 
     def begin_restore(self, log: GroupLog, index: int, term: int, membership: Membership, token: Any) -> None:
         """Record that a snapshot is about to be installed.
@@ -357,12 +371,16 @@ class SharedLog(RelocatingAppender):
             for group, last in oldest.last.items():
                 log = self.groups.get(group)
                 if log is not None:
-                    log.compact(last)
-                    copying = self._copyings.get(group)
-                    if copying is not None and copying.next <= log.base_index:
-                        # A checkpoint has overtaken the copy, and the entries to be copied next have been discarded.
-                        self._drop_copying(group)
+                    self.compact(log, last)
                     bases[group] = log.base_index
             del self._files[oldest.sequence]
             files.append(oldest.file)
         return files, bases
+
+    def compact(self, log: GroupLog, index: int) -> None:
+        """Drop a group's entries up to `index`, which it no longer needs, from the WAL's index."""
+        log.compact(index)
+        copying = self._copyings.get(log.group)
+        if copying is not None and copying.next <= log.base_index:
+            # A checkpoint has overtaken the copy, and the entries to be copied next have been discarded.
+            self._drop_copying(log.group)

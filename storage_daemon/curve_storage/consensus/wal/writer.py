@@ -83,7 +83,7 @@ class AdaptiveLogWriter:
 
         An inline write is deferred with `call_soon`, so that pending messages to peers are sent first.
         """
-        if self._latency.is_fast and batch.size <= _MAX_INLINE_BYTES:
+        if self._latency.is_fast and batch.size <= _MAX_INLINE_BYTES and not batch.payloads:
             self._inline_batch = batch
             self._loop.call_soon(self.write_pending)
         else:

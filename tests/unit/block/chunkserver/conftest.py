@@ -75,6 +75,8 @@ class FakeHost:
         self.machines[group] = machine
         self.memberships.setdefault(group, membership or Membership(voters=(self.member_id,)))
         log = self.logs.setdefault(group, [])
+        if hasattr(machine, "payloads"):
+            machine.payloads.recover([])
         for index in range(machine.durable_index() + 1, len(log) + 1):
             machine.apply(index, 1, log[index - 1][0], memoryview(log[index - 1][1]))
             machine.flush_applied()
@@ -192,7 +194,9 @@ class Disk:
         return Copyset(self.path(group), group, self.around)
 
     def load(self, group: int = GROUP) -> Copyset:
-        return Copyset(self.path(group), group, self.around)
+        copyset = Copyset(self.path(group), group, self.around)
+        copyset.payloads.recover([])
+        return copyset
 
 
 def chunk_meta(

@@ -7,6 +7,7 @@ conditions, such as a full disk or a corrupt block, affect only where this repli
 - `writer_table`, `allocations`: fencing, duplicate detection and the ownership of chunks.
 - `layer_table`, `layer_stack`, `layer_commands`, `volume_cuts`, `holds`: snapshots and clones of volumes.
 - `chunk_directory`, `deferred_writes`: the replica's chunk files, and writes for which there is no space yet.
+- `external_payloads`: large writes that go straight to their chunk file, and not through the write-ahead log.
 - `checkpoint`, `change_index`: the files that a checkpoint writes next to the chunks.
 - `raft_snapshot`, `raft_snapshot_delta`, `raft_snapshot_merge`: full and incremental transfers to another replica.
 - `registry`: all replicas on one disk.

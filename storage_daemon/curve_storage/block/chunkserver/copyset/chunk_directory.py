@@ -7,6 +7,9 @@ another replica as soon as a file is available.
 A chunk that has a file can also lack individual blocks. Which blocks those are, and the log index after which they have
 not changed, is kept when the file is closed and is saved in checkpoints.
 
+A *spare* file has the name of a chunk that does not exist, or not yet. It holds payloads of unapplied log entries (see
+`external_payloads`), and becomes the chunk's file when the chunk is created.
+
 A layer file (see `layer_table`) is treated like any other chunk here, under an ID of its own.
 """
 
@@ -35,6 +38,8 @@ PREFIX: Final = CHUNK_PREFIX
 PREFIXES: Final = (CHUNK_PREFIX, LAYER_PREFIX)
 _MAX_TRIM_SCAN: Final = 32
 """How many open chunk files one call to `OpenFiles.trim` considers for closing."""
+_MIN_FREE_FILES: Final = 4
+"""How many free files the pool must have to give one to a log entry that may never be committed."""
 
 log: Final = logs.get("chunks")
 
@@ -137,17 +142,23 @@ class ChunkDirectory:
         self._owners: dict[int, int] = {}
         """The ID of the volume that first wrote each chunk, if the chunk has no local file or its header has been read.
         """
+        self.held: set[int] = set()
+        """The chunks whose file must not be recycled or replaced, because it has payloads of log entries."""
+        self._spare: set[int] = set()
+        self.has_unsynced_names = True
+        """Whether a file may have been renamed into the directory since it was last synced for a payload."""
 
     def load(self, meta: CopysetMeta) -> None:
         """Reconcile a copyset's chunk files with the list in its last checkpoint. Raise OSError on failure.
 
-        Files that were created after the checkpoint are recycled, because replaying the log recreates them. Listed
-        chunks without a file are marked as missing, although the replay may delete them. Files created by a newer
-        version are left alone.
+        Chunk files that were created after the checkpoint become spare files until `release_spare_files`, and layer
+        files are recycled. Listed chunks without a file are marked as missing, although the replay may delete them.
+        Files created by a newer version are left alone.
         """
         self.removed = False
         self.replacements += 1
         self._snapshot_indexes = {}
+        self.held, self._spare, self.has_unsynced_names = set(), set(), True
         listed = set(meta.chunks)
         missing_chunks = set(meta.missing_chunks)
         present, newer = set(), []
@@ -159,6 +170,8 @@ class ChunkDirectory:
                 newer.append(name)
             elif chunk in listed and chunk not in missing_chunks:
                 present.add(chunk)
+            elif chunk >= 0 and not is_layer(chunk):
+                self._spare.add(chunk)
             else:
                 self._pool.recycle(self.path / name)
         if newer:
@@ -290,10 +303,14 @@ class ChunkDirectory:
         self.check_not_removed()
         path = self.path / chunk_file_name(chunk)
         try:
-            if chunk in self.missing_chunks:
+            if chunk in self._spare:
+                self._spare.remove(chunk)
+            elif chunk in self.missing_chunks:
+                self.has_unsynced_names = True
                 # Other replicas hold this chunk's data, so it does not justify exceeding the pool's size.
                 self._pool.take(path)
             else:
+                self.has_unsynced_names = True
                 self._pool.take_or_allocate(path)
         except NoSpace:
             return None
@@ -308,6 +325,35 @@ class ChunkDirectory:
         self._chunks[chunk] = chunk_file
         self._files.add(self, chunk_file)
         return chunk_file
+
+    def hold_file(self, chunk: int) -> bool:
+        """Ensure that a file has the chunk's name until `release_file`, without creating the chunk.
+
+        Return False if the pool has no file to spare. May raise NoSpace, Unavailable or OSError.
+        """
+        self.check_not_removed()
+        if chunk not in self._chunks and chunk not in self._spare:
+            # The leader's admission counts this chunk until its write is applied, so stay clear of the last files.
+            if not self._pool.accepts_new_chunk(_MIN_FREE_FILES):
+                return False
+            self._pool.take(self.path / chunk_file_name(chunk))
+            self._spare.add(chunk)
+            self.has_unsynced_names = True
+        self.held.add(chunk)
+        return True
+
+    def release_file(self, chunk: int) -> None:
+        """Undo `hold_file`. If the chunk does not exist, its file is returned to the pool in the background."""
+        self.held.discard(chunk)
+        if chunk in self._spare:
+            self._spare.remove(chunk)
+            self._pool.released.release(self.path, [chunk_file_name(chunk)])
+
+    def release_spare_files(self) -> None:
+        """Return the files that `load` has found and no log entry needs to the pool. May raise OSError."""
+        for chunk in sorted(self._spare - self.held):
+            self._pool.recycle(self.path / chunk_file_name(chunk))
+            self._spare.remove(chunk)
 
     def has_space(self, chunk: ChunkFile, offset: int, length: int) -> bool:
         """Return whether a range of a file may be written. Only new blocks of a layer need space."""
@@ -393,7 +439,10 @@ class ChunkDirectory:
                 chunk_file = self._chunks.pop(chunk)
                 if chunk_file is not None:
                     chunk_file.stale = True
-                names.append(chunk_file_name(chunk))
+                if chunk in self.held:
+                    self._spare.add(chunk)
+                else:
+                    names.append(chunk_file_name(chunk))
         if names:
             self._pool.released.release(self.path, names)
 
@@ -420,6 +469,7 @@ class ChunkDirectory:
         if chunk_file is not None:
             chunk_file.stale = True
         self._chunks[chunk] = None
+        self.has_unsynced_names = True
         self._unchanged_since.pop(chunk, None)
         self.missing_blocks.pop(chunk, None)
         self._owners.pop(chunk, None)

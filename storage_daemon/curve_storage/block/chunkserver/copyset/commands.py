@@ -5,6 +5,8 @@ integers are little-endian, and IDs are u64. The header starts with the operatio
 followed by:
 
 - WRITE, DISCARD, DELETE: the request's `ChunkMeta`, unchanged.
+- INCOMPLETE_WRITE: a WRITE's `ChunkMeta`, then a bitmap of the blocks that the payload omits. A leader sends this in
+  place of a WRITE if it no longer has these blocks (see `external_payloads`).
 - WRITEV: the batch's `VectorMeta` and extents, unchanged.
 - FENCE: the volume and the epoch.
 - DELETE_VOLUME: the volume, and the deleted volumes whose tombstones expire. The payload lists the chunk IDs.
@@ -21,6 +23,7 @@ from collections.abc import Iterable, Sequence
 from struct import Struct
 from typing import Final
 
+from curve_storage.block.chunkserver.disk.block_bitmap import to_bitmap, to_mask
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import NewerVersion
 from curve_storage.wire.messages import CHUNK, ChunkMeta, Extent, VectorMeta, unpack_vector
@@ -44,6 +47,7 @@ MOVE: Final = 14
 FACTS: Final = 15
 ALLOCATE_UNRESTORED: Final = 16
 FILL: Final = 17
+INCOMPLETE_WRITE: Final = 18
 
 PREFIX: Final = Struct("<BB")
 _FENCE: Final = Struct("<QQ")
@@ -66,6 +70,16 @@ def chunk_command(prefix: bytes, meta: Buffer) -> bytes:
 def parse_chunk_meta(header: bytes) -> ChunkMeta:
     """Decode the header of a WRITE, DISCARD or DELETE command."""
     return ChunkMeta._make(CHUNK.unpack_from(header, PREFIX.size))
+
+
+def incomplete_write(meta: ChunkMeta, missing: int) -> bytes:
+    """Build the header of an INCOMPLETE_WRITE command. `missing` is a mask of the chunk's blocks."""
+    return PREFIX.pack(INCOMPLETE_WRITE, VERSION) + meta.pack() + to_bitmap(missing)
+
+
+def parse_missing_blocks(header: bytes) -> int:
+    """Return the mask of the blocks that an INCOMPLETE_WRITE command omits."""
+    return to_mask(header[PREFIX.size + CHUNK.size :])
 
 
 def parse_vector(header: bytes) -> tuple[VectorMeta, list[Extent]]:

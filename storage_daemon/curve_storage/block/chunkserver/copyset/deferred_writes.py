@@ -18,7 +18,10 @@ from curve_storage.units import BLOCK_SIZE
 
 
 class ChunkChange(NamedTuple):
-    """A write to whole blocks of a chunk, or a discard if `data` is None."""
+    """A write to whole blocks of a chunk, or a discard if `data` is None.
+
+    If `data` is empty, this replica never received the new contents, and must fetch them from another one.
+    """
 
     volume: int
     sn: int
@@ -31,9 +34,13 @@ class ChunkChange(NamedTuple):
         return range(self.offset // BLOCK_SIZE, (self.offset + self.length) // BLOCK_SIZE)
 
     @property
+    def is_unknown(self) -> bool:
+        return self.data is not None and not self.data
+
+    @property
     def cost(self) -> int:
         """The approximate memory that the change occupies, in bytes."""
-        return len(self.data) if self.data is not None else _DISCARD_COST
+        return len(self.data) if self.data else _DISCARD_COST
 
 
 _DISCARD_COST: Final = 256
@@ -101,6 +108,9 @@ class DeferredWrites:
         first, end = offset // BLOCK_SIZE, (offset + len(data)) // BLOCK_SIZE
         for change in (*earlier, *self._changes.get(chunk, ())):
             for block in range(max(first, change.blocks.start), min(end, change.blocks.stop)):
+                if change.is_unknown:
+                    unknown.add(block)
+                    continue
                 start = block * BLOCK_SIZE - change.offset
                 piece = change.data[start : start + BLOCK_SIZE] if change.data is not None else bytes(BLOCK_SIZE)
                 data[(block - first) * BLOCK_SIZE : (block - first + 1) * BLOCK_SIZE] = piece
@@ -123,6 +133,8 @@ class DeferredWrites:
             opened.volume = opened.volume or change.volume
             if change.data is None:
                 opened.discard(change.offset, change.length)
+            elif change.is_unknown:
+                opened.mark_corrupted(change.blocks)
             elif not opened.write(change.offset, change.data):
                 return False
         opened.flush()

@@ -521,9 +521,10 @@ class CopysetSink:
         """Return whether a received chunk may replace its old local file before the whole snapshot is committed.
 
         It may not if the chunk has local deferred writes, which are older than the received data and would overwrite
-        it.
+        it, or if the old file has payloads of log entries.
         """
-        return chunk_id not in self._copyset.deferred and not self._copyset.chunks.lacks_file(chunk_id)
+        chunks = self._copyset.chunks
+        return not (chunk_id in self._copyset.deferred or chunk_id in chunks.held or chunks.lacks_file(chunk_id))
 
     def _overwritten(self) -> set[int]:
         """Return the chunks installed ahead of the snapshot's commit that older log entries then overwrote."""

@@ -23,6 +23,7 @@ from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory, OpenFiles
 from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange, DeferredWrites
+from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
 from curve_storage.block.chunkserver.copyset.holds import HeldResult, WriteHolds
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
@@ -46,11 +47,15 @@ from curve_storage.errors import (
 from curve_storage.replica_server.disk.errors import NO_SPACE, data_lost, disk_failed
 from curve_storage.system.atomic_file import fsync_directory, write_atomic
 from curve_storage.telemetry import logs
-from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 from curve_storage.wire.messages import ChunkMeta, Extent, VectorMeta
 
 _FLUSHES_PER_YIELD: Final = 16
 """How many chunk headers a checkpoint writes before it yields to the event loop."""
+_AFTER_DISCARD: Final = CheckpointPolicy(256 * MiB, 10.0)
+"""The policy while discarded blocks wait for a checkpoint before they can be written without the write-ahead log."""
+_REPAIR_TIMEOUT: Final = 2.0
+"""Seconds for which a lagging follower waits while the leader repairs blocks that it must send."""
 log: Final = logs.get("copyset")
 
 
@@ -137,6 +142,7 @@ class Copyset:
         """How often blocks were fetched from a peer, which may have applied more of the log than this replica."""
         self.confirmed_fetches = 0
         """How many of those fetches a read barrier has followed. See `layered_read.read_view`."""
+        self.payloads = ExternalPayloads(self, context.io, context.pool.is_sparse)
         self._checkpointing = asyncio.Lock()
         self.load()
 
@@ -154,6 +160,8 @@ class Copyset:
         self._emptied.clear()
         self._unwritten.clear()
         self.deferred.restore(meta.deferred)
+        self.payloads.reset()
+        self._reserve_deferred(meta)
         self._update_deferred_state()
         self.writers.restore(meta.writers)
         self.allocations.restore(meta.allocations)
@@ -171,7 +179,7 @@ class Copyset:
         return self._durable
 
     def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> Any:
-        result = self._execute(header, payload) if header else None
+        result = self._execute(index, term, header, payload) if header else None
         self.applied = index
         self.applied_term = term
         return result
@@ -259,6 +267,9 @@ class Copyset:
         chunk = self.chunks.for_write(chunk_id, change.volume, change.sn)
         if chunk is None:
             return False
+        if change.is_unknown:
+            chunk.mark_corrupted(change.blocks)
+            return True
         if change.data is not None:
             return self.chunks.has_space(chunk, change.offset, change.length) and chunk.write(
                 change.offset, change.data
@@ -316,6 +327,9 @@ class Copyset:
 
     def delete_files(self, files: Sequence[int]) -> None:
         """Delete the chunk or layer files with these IDs, and any writes to them that are still waiting."""
+        for chunk_id in files:
+            if self.chunks.exists(chunk_id) or chunk_id in self.deferred:
+                self.payloads.on_discard(chunk_id, self.applied + 1)
         # A write can empty a layer that an earlier write of the same batch has yet to create.
         self._unwritten[:] = [write for write in self._unwritten if write[0] not in files]
         if self.has_deferred_writes:
@@ -324,6 +338,11 @@ class Copyset:
             self._update_deferred_state()
         self.chunks.delete(files)
         self.changes.remove(files)
+
+    def _reserve_deferred(self, meta: CopysetMeta) -> None:
+        """Keep external payloads out of the chunks for which a checkpoint has changes that a restart would repeat."""
+        for chunk_id in sorted({chunk_id for chunk_id, _ in meta.deferred}):
+            self.payloads.on_discard(chunk_id, meta.index + 1)
 
     def _update_deferred_state(self) -> None:
         self.has_deferred_writes = len(self.deferred) > 0
@@ -334,15 +353,15 @@ class Copyset:
 
     # ---- Commands
 
-    def _execute(self, header: bytes, payload: memoryview) -> HeldResult | CurveError | None:
+    def _execute(self, index: int, term: int, header: bytes, payload: memoryview) -> HeldResult | CurveError | None:
         op = commands.operation(header)
         if op == commands.WRITEV:
             vector, extents = commands.parse_vector(header)
             refusal = self._write_vector(vector, extents, payload)
             return self.holds.wrap(vector.volume, refusal) if self.holds.active else refusal
-        if op == commands.WRITE or op == commands.DISCARD or op == commands.DELETE:
+        if op == commands.WRITE or op == commands.DISCARD or op == commands.DELETE or op == commands.INCOMPLETE_WRITE:
             meta = commands.parse_chunk_meta(header)
-            refusal = self._mutate(op, meta, payload)
+            refusal = self._mutate(index, term, header, meta, payload)
             return self.holds.wrap(meta.volume, refusal) if self.holds.active else refusal
         self.flush_applied()
         if op in layer_commands.OPERATIONS:
@@ -407,8 +426,9 @@ class Copyset:
             cuts.advance(meta.sn)
         return None
 
-    def _mutate(self, op: int, meta: ChunkMeta, payload: memoryview) -> CurveError | None:
-        """Apply a WRITE, DISCARD or DELETE command."""
+    def _mutate(self, index: int, term: int, header: bytes, meta: ChunkMeta, payload: memoryview) -> CurveError | None:
+        """Apply a WRITE, INCOMPLETE_WRITE, DISCARD or DELETE command."""
+        op = header[0]
         if not self.allocations.permits(meta.chunk, meta.volume):
             return self._not_allocated(meta.chunk, meta.volume, meta.epoch, meta.generation)
         layered = meta.sn != 0 or meta.volume in self.layers.volumes
@@ -421,18 +441,48 @@ class Copyset:
             # The service has set the range of a DELETE to the whole chunk.
             self.allocations.mark_restored(meta.chunk, meta.offset, meta.length)
         if op == commands.WRITE:
-            if layered:
+            if self.payloads.placed and (checksums := self.payloads.checksums(meta.chunk, index, term)):
+                self._apply_external(meta, checksums)
+                self.payloads.on_applied(meta.chunk, index, term)
+            elif not payload:
+                raise Corruption(f"the external payload of entry {index} is unknown", where=str(self.path))
+            elif layered:
                 self.layers.write(self, meta.chunk, meta.volume, meta.offset, payload)
             else:
                 self._unwritten.append((meta.chunk, meta.volume, meta.sn, meta.offset, payload))
             return None
         self.flush_applied()
+        if op == commands.INCOMPLETE_WRITE:
+            self._apply_incomplete(meta, commands.parse_missing_blocks(header), payload)
+            return None
         offset, length = (0, CHUNK_SIZE) if op == commands.DELETE else (meta.offset, meta.length)
         if layered:
             self.layers.discard(self, meta.chunk, meta.volume, mask_of(offset, length))
         else:
             self.discard_in_file(meta.chunk, meta.volume, meta.sn, offset, length)
         return None
+
+    def _apply_external(self, meta: ChunkMeta, checksums: bytes) -> None:
+        """Make the blocks of a write visible whose payload is already in the chunk's file."""
+        self.flush_applied()
+        chunk = self.chunks.for_write(meta.chunk, meta.volume, meta.sn)
+        if chunk is None:
+            # This is a replay on a full disk, and a later entry had already deleted the file.
+            self._write_or_defer(meta.chunk, ChunkChange(meta.volume, meta.sn, meta.offset, meta.length, b""))
+            return
+        self.changes.record(meta.chunk, self.applied + 1, meta.offset, meta.length)
+        chunk.set_checksums(meta.offset, checksums)
+
+    def _apply_incomplete(self, meta: ChunkMeta, missing: int, payload: memoryview) -> None:
+        """Write the blocks that the leader still had, and mark the `missing` ones as bad.
+
+        Either a later entry overwrites those, or they are repaired from a third replica.
+        """
+        for offset, length in extents_of(mask_of(meta.offset, meta.length) ^ missing):
+            self._write_or_defer(meta.chunk, ChunkChange(meta.volume, meta.sn, offset, length, payload[:length]))
+            payload = payload[length:]
+        for offset, length in extents_of(missing):
+            self._write_or_defer(meta.chunk, ChunkChange(meta.volume, meta.sn, offset, length, b""))
 
     def _write_vector(self, meta: VectorMeta, extents: list[Extent], payload: memoryview) -> CurveError | None:
         """Apply a batch of writes, each as if it had arrived alone.
@@ -490,6 +540,7 @@ class Copyset:
         if length == CHUNK_SIZE:
             self.delete_files((file,))
         elif self.chunks.exists(file) or file in self.deferred:
+            self.payloads.on_discard(file, self.applied + 1, offset, length)
             self._write_or_defer(file, ChunkChange(volume, sn, offset, length, None))
 
     def _still_empty(self) -> set[int]:
@@ -529,6 +580,27 @@ class Copyset:
         """
         offset = block * BLOCK_SIZE
         return block in chunk.bad or bool(chunk.verify(offset, chunk.read_blocking(offset, BLOCK_SIZE)))
+
+    async def try_repair(self, index: int, chunk_id: int, blocks: Sequence[int]) -> bool:
+        """Try briefly to repair blocks that the entry at `index` wrote, and return whether any were bad.
+
+        Blocks that later entries have changed are not bad. May raise DiskFailed.
+        """
+        peers, io = self.context.peers, self.context.io
+        # During a replay, blocks that later entries have overwritten only seem to be bad.
+        if peers is None or index > self.applied or self.applied_term != self.term:
+            return False
+        bad: list[int] = []
+        try:
+            await self.chunks.prefetch(chunk_id, io)
+            chunk = self.chunks.get(chunk_id)
+            bad = [block for block in blocks if chunk is not None and self.is_bad(chunk, block)]
+            await asyncio.wait_for(peers.repair(self, chunk_id, bad, wait_for_peers=False), _REPAIR_TIMEOUT)
+        except DiskFailed:
+            raise
+        except (CurveError, TimeoutError):
+            pass
+        return bool(bad)
 
     def install(self, chunk_id: int, first: int, entries: Sequence[int], data: Buffer) -> int:
         """Replace bad blocks with another replica's copies, and return how many were replaced.
@@ -586,7 +658,7 @@ class Copyset:
         )
 
     def checkpoint_policy(self) -> CheckpointPolicy | None:
-        return None
+        return _AFTER_DISCARD if self.payloads.awaits_checkpoint else None
 
     async def checkpoint(self) -> int:
         """Sync the copyset's chunk files and metadata to disk, and return the last Raft log index that they include.
@@ -604,6 +676,7 @@ class Copyset:
             meta = self.describe()
             if meta.index == self._durable and not self.chunks.has_dirty and not self._meta_corrupt:
                 return self._durable
+            self._reserve_deferred(meta)
             dirty = self.chunks.take_dirty()
             changes = self.changes.encode(self.group, meta.index, meta.term)
             try:
@@ -623,6 +696,7 @@ class Copyset:
             self._durable = max(self._durable, meta.index)
             self._meta_corrupt = False
             self.chunks.on_checkpoint()
+            self.payloads.on_checkpoint(meta.index)
             emptied = self._still_empty() - set(meta.chunks)
             self.chunks.delete(emptied)
             self.changes.remove(emptied)

@@ -3,6 +3,7 @@
 - `chunk_file`, `crc_combine`, `block_bitmap`: the file format and its checksums.
 - `file_pool`, `released_files`: preallocation and recycling of chunk files.
 - `pool_size`: how many chunk files to preallocate for a percentage of the free space.
+- `payload_write`: the synced write of a large payload that bypasses the write-ahead log.
 - `writeback`: gradual flushing, so that checkpoints do not delay the write-ahead log.
 - `monitor`: whether the disk is preallocating, full or failed.
 """

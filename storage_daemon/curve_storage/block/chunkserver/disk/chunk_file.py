@@ -13,7 +13,8 @@ corrupt sector in the header, the table or the data can therefore never turn dat
 have to be fetched simply has every bit set and every entry 0.
 
 Data is written to the page cache immediately, but the header and the table only at checkpoints. A crash can leave any
-mixture of old and new pages, which the replay of the log repairs before any request is served.
+mixture of old and new pages, which the replay of the log repairs before any request is served. A large write
+to unwritten blocks is synced before its log entry instead (see `payload_write`), and the replay sets its checksums.
 """
 
 from __future__ import annotations
@@ -78,8 +79,8 @@ class FileHandle:
 
     __slots__ = ("fd",)
 
-    def __init__(self, path: Path) -> None:
-        self.fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    def __init__(self, path: Path, flags: int = 0) -> None:
+        self.fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | flags)
 
     def __del__(self) -> None:
         fd = getattr(self, "fd", -1)
@@ -96,6 +97,20 @@ def write_all(handle: FileHandle, data: Buffer, offset: int) -> None:
     # Start writeback now, because flushing a whole Raft snapshot at once would delay the WAL's syncs. The final sync
     # still reports any errors.
     os.posix_fadvise(handle.fd, start, offset - start, os.POSIX_FADV_DONTNEED)
+
+
+def write_buffered(fd: int, data: Buffer, position: int) -> None:
+    """Write all of `data` to the page cache, in pieces of at most MAX_WRITE_PIECE. Raise OSError on failure."""
+    length = len(data)
+    done = os.pwrite(fd, data, position) if length <= MAX_WRITE_PIECE else 0
+    while done < length:
+        done += os.pwrite(fd, memoryview(data)[done : done + MAX_WRITE_PIECE], position + done)
+
+
+def block_checksums(data: Buffer) -> bytes:
+    """Return the checksum table of whole blocks, with 4 bytes for each."""
+    view = memoryview(data)
+    return array("I", [crc32c(view[at : at + BLOCK_SIZE]) or 1 for at in range(0, len(view), BLOCK_SIZE)]).tobytes()
 
 
 class ChunkFile:
@@ -220,11 +235,7 @@ class ChunkFile:
         length = len(payload)
         block = offset >> _SHIFT
         try:
-            done = os.pwrite(self.fd, payload, DATA_START + offset) if length <= MAX_WRITE_PIECE else 0
-            while done < length:
-                done += os.pwrite(
-                    self.fd, memoryview(payload)[done : done + MAX_WRITE_PIECE], DATA_START + offset + done
-                )
+            write_buffered(self.fd, payload, DATA_START + offset)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise disk_failed(error, self.path) from error
@@ -233,15 +244,18 @@ class ChunkFile:
         if length == BLOCK_SIZE:
             self.table[block] = crc32c(payload) or 1
             self._bitmap[block >> 3] |= 1 << (block & 7)
+            self.bad.discard(block)
         else:
-            view = memoryview(payload)
-            table = self.table
-            for number, position in enumerate(range(0, length, BLOCK_SIZE), block):
-                table[number] = crc32c(view[position : position + BLOCK_SIZE]) or 1
-            self._fill_bits(block, length >> _SHIFT, True)
-        if self.bad:
-            self.bad.difference_update(range(block, block + (length >> _SHIFT)))
+            self.set_checksums(offset, block_checksums(payload))
         return True
+
+    def set_checksums(self, offset: int, checksums: bytes) -> None:
+        """Mark the blocks from `offset` on as written. Their data is in the file, and has these `block_checksums`."""
+        block, count = offset >> _SHIFT, len(checksums) >> 2
+        self._raw_table[4 * block : 4 * (block + count)] = checksums
+        self._fill_bits(block, count, True)
+        if self.bad:
+            self.bad.difference_update(range(block, block + count))
 
     def discard(self, offset: int, length: int) -> None:
         """Make whole blocks read as zeros. Their disk space stays allocated, so that later writes cannot run out."""
@@ -276,6 +290,11 @@ class ChunkFile:
         self.corrupted.difference_update(blocks)
         for block in blocks:
             self._set_bad(block)
+
+    def mark_corrupted(self, blocks: Sequence[int]) -> None:
+        """Mark blocks as bad, such that only a replica that has applied as much as this one may supply them."""
+        self.mark_bad(blocks)
+        self.corrupted.update(blocks)
 
     def mark_all_bad(self) -> None:
         self.bad.update(range(BLOCKS))

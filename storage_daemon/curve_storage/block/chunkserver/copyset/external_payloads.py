@@ -1,0 +1,243 @@
+"""Write large payloads for unwritten blocks straight to their chunk file, so that they reach the disk only once.
+
+The write-ahead log then holds only the command and the checksums of its blocks (see `consensus.payloads`), and applying
+the entry only puts those into the chunk's table. Until then the blocks read as zeros, so an entry that is fenced,
+repeated or truncated damages nothing.
+
+The chunk file is this replica's only copy of the payload. These rules protect it:
+
+- The blocks are unwritten, and have not been discarded since the last checkpoint. Otherwise the replay of the write
+  before that discard would overwrite the payload, on all replicas at once after a power failure.
+- No unapplied entry can change the blocks.
+- The blocks and the file stay reserved until the entry has taken effect, or else until a checkpoint has passed it. An
+  entry that was truncated or refused may be in the log again after a crash.
+- The file and its name are durable before the log record is written.
+
+Later entries may overwrite or delete a payload. A replay then sets checksums that do not match, until it reaches those
+entries. No request is served in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from concurrent.futures import Executor
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
+from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory, chunk_file_name
+from curve_storage.block.chunkserver.copyset.deferred_writes import DeferredWrites
+from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
+from curve_storage.block.chunkserver.disk.block_bitmap import extents, mask_of
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FileHandle, block_checksums, read_blocking
+from curve_storage.block.chunkserver.disk.payload_write import ChunkPayloadWrite
+from curve_storage.consensus.api import Buffer
+from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.consensus.payloads import EXTERNAL, reference_of
+from curve_storage.errors import CurveError
+from curve_storage.replica_server.disk.errors import disk_failed
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
+from curve_storage.wire.messages import ChunkMeta
+
+MIN_BYTES = 256 * KiB
+"""The smallest external payload. For smaller ones, the additional sync costs more than the second write."""
+_HARMLESS: Final = frozenset({commands.FENCE, commands.ALLOCATE, commands.ALLOCATE_UNRESTORED, commands.FACTS})
+"""The commands that never change a file or the way in which a write is applied."""
+
+
+class Replica(Protocol):
+    """The parts of a copyset that decide where a payload goes."""
+
+    chunks: ChunkDirectory
+    allocations: AllocationTable
+    layers: LayerTable
+    deferred: DeferredWrites
+    leader: bool
+
+    async def try_repair(self, index: int, chunk_id: int, blocks: Sequence[int]) -> bool: ...
+
+
+class _Reservation(NamedTuple):
+    """A range of a chunk that takes no external payload until a checkpoint covers the log index `at`.
+
+    `term` and `checksums` are those of the entry whose payload is there, or 0 and empty if the range was discarded.
+    """
+
+    at: int
+    offset: int
+    length: int
+    term: int = 0
+    checksums: bytes = b""
+
+
+class ExternalPayloads:
+    """The external payloads of one copyset replica. It implements `consensus.payloads.PayloadStore`.
+
+    Args:
+        io: Runs blocking reads.
+        sparse: Whether chunk files have no preallocated space.
+    """
+
+    def __init__(self, replica: Replica, io: Executor, sparse: bool) -> None:
+        self.min_bytes = MIN_BYTES
+        self._replica = replica
+        self._io = io
+        self._sparse = sparse
+        self.placed: dict[int, list[_Reservation]] = {}
+        """For each chunk, the payloads in its file whose entries have not taken effect."""
+        self._discarded: dict[int, list[_Reservation]] = {}
+        self.awaits_checkpoint = False
+        """Whether a large range has been discarded, and can take external payloads only after a checkpoint."""
+
+    # ---- Appending
+
+    def place(self, entry: LogEntry, unapplied: Sequence[LogEntry]) -> ChunkPayloadWrite | None:
+        if commands.operation(entry.header) != commands.WRITE:
+            return None
+        meta, replica = commands.parse_chunk_meta(entry.header), self._replica
+        chunks = replica.chunks
+        if not self._is_plain(meta) or self._is_reserved(meta):
+            return None
+        try:
+            if not self._is_unwritten(meta) or any(_may_change(other, meta) for other in unapplied):
+                return None
+            if not chunks.hold_file(meta.chunk):
+                return None
+            # Only the leader serves reads, so only its page cache is worth filling.
+            write = ChunkPayloadWrite(
+                chunks.path / chunk_file_name(meta.chunk), meta.offset, entry.payload,
+                direct=not replica.leader, allocate=self._sparse,
+            )  # fmt: skip
+        except (CurveError, OSError):
+            # Applying the entry deals with a full or failed disk.
+            self._release_if_unused(meta.chunk)
+            return None
+        write.sync_directory, chunks.has_unsynced_names = chunks.has_unsynced_names, False
+        self._add(entry, meta, write.reference)
+        return write
+
+    def _is_plain(self, meta: ChunkMeta) -> bool:
+        """Return whether a write, unless it is refused, goes to the chunk's own file without waiting for space."""
+        replica = self._replica
+        return (
+            meta.sn == 0
+            and meta.volume not in replica.layers.volumes
+            and replica.allocations.permits(meta.chunk, meta.volume)
+            and meta.chunk not in replica.deferred
+            and meta.chunk not in replica.chunks.missing_chunks
+        )
+
+    def _is_reserved(self, meta: ChunkMeta) -> bool:
+        reservations = (*self.placed.get(meta.chunk, ()), *self._discarded.get(meta.chunk, ()))
+        return any(_overlaps(each.offset, each.length, meta) for each in reservations)
+
+    def _is_unwritten(self, meta: ChunkMeta) -> bool:
+        chunk = self._replica.chunks.get(meta.chunk)
+        return chunk is None or not chunk.written_mask & mask_of(meta.offset, meta.length)
+
+    def may_destroy(self, other: LogEntry, entry: LogEntry) -> bool:
+        return _may_change(other, commands.parse_chunk_meta(entry.header))
+
+    def recover(self, entries: Sequence[LogEntry]) -> None:
+        chunks = self._replica.chunks
+        for entry in entries:
+            meta = commands.parse_chunk_meta(entry.header)
+            self._add(entry, meta, reference_of(entry))
+            chunks.held.add(meta.chunk)
+        chunks.release_spare_files()
+
+    def _add(self, entry: LogEntry, meta: ChunkMeta, checksums: bytes) -> None:
+        reservation = _Reservation(entry.index, meta.offset, meta.length, entry.term, checksums)
+        self.placed.setdefault(meta.chunk, []).append(reservation)
+
+    # ---- Applying
+
+    def checksums(self, chunk: int, index: int, term: int) -> bytes:
+        """Return the checksums of an entry's blocks if its payload is already in the chunk's file, or else no bytes."""
+        for each in self.placed.get(chunk, ()):
+            if each.at == index and each.term == term:
+                return each.checksums
+        return b""
+
+    def on_applied(self, chunk: int, index: int, term: int) -> None:
+        """End the reservation of an external payload, because its blocks are now written."""
+        self.placed[chunk] = [each for each in self.placed[chunk] if (each.at, each.term) != (index, term)]
+        self._release_if_unused(chunk)
+
+    def on_discard(self, chunk: int, index: int, offset: int = 0, length: int = CHUNK_SIZE) -> None:
+        """Keep external payloads out of a range of a chunk until a checkpoint covers the log index `index`."""
+        self._discarded.setdefault(chunk, []).append(_Reservation(index, offset, length))
+        self.awaits_checkpoint = self.awaits_checkpoint or length >= self.min_bytes
+
+    def on_checkpoint(self, index: int) -> None:
+        """End the reservations of the entries up to `index`, which will never be replayed."""
+        self._discarded = {
+            chunk: later for chunk, ranges in self._discarded.items() if (later := _after(ranges, index))
+        }
+        self.awaits_checkpoint = any(
+            each.length >= self.min_bytes for ranges in self._discarded.values() for each in ranges
+        )
+        for chunk, ranges in list(self.placed.items()):
+            self.placed[chunk] = _after(ranges, index)
+            self._release_if_unused(chunk)
+
+    def _release_if_unused(self, chunk: int) -> None:
+        if not self.placed.get(chunk):
+            self.placed.pop(chunk, None)
+            self._replica.chunks.release_file(chunk)
+
+    def reset(self) -> None:
+        """Forget all reservations, because the replica starts from a checkpoint or a Raft snapshot."""
+        self.placed, self._discarded, self.awaits_checkpoint = {}, {}, False
+
+    # ---- Sending
+
+    async def load(self, entry: LogEntry) -> tuple[bytes, Buffer]:
+        meta, expected = commands.parse_chunk_meta(entry.header), reference_of(entry)
+        path, loop = self._replica.chunks.path / chunk_file_name(meta.chunk), asyncio.get_running_loop()
+        data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
+        if wrong and await self._replica.try_repair(entry.index, meta.chunk, wrong):
+            data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
+        if not wrong:
+            return entry.header, data
+        missing, view = sum(1 << block for block in wrong), memoryview(data)
+        intact = extents((mask_of(meta.offset, meta.length) ^ missing) >> meta.offset // BLOCK_SIZE)
+        return commands.incomplete_write(meta, missing), b"".join([view[at : at + size] for at, size in intact])
+
+
+def _read(path: Path, meta: ChunkMeta, expected: bytes) -> tuple[Buffer, list[int]]:
+    """Read a write's range, and return the data and the blocks that do not have the `expected` checksums. Blocks."""
+    first, count = meta.offset // BLOCK_SIZE, meta.length // BLOCK_SIZE
+    try:
+        handle = FileHandle(path)
+    except FileNotFoundError:
+        return b"", list(range(first, first + count))
+    except OSError as error:
+        raise disk_failed(error, path) from error
+    data = read_blocking(handle, path, DATA_START + meta.offset, meta.length)
+    pairs = zip(memoryview(block_checksums(data)).cast("I"), memoryview(expected).cast("I"), strict=True)
+    return data, [block for block, (found, wanted) in enumerate(pairs, first) if found != wanted]
+
+
+def _after(reservations: list[_Reservation], index: int) -> list[_Reservation]:
+    return [each for each in reservations if each.at > index]
+
+
+def _overlaps(offset: int, length: int, write: ChunkMeta) -> bool:
+    return offset < write.offset + write.length and write.offset < offset + length
+
+
+def _may_change(entry: LogEntry, write: ChunkMeta) -> bool:
+    """Return whether an entry can change the blocks of a write, or the file to which the write goes."""
+    if entry.kind != COMMAND and entry.kind != EXTERNAL:
+        return False
+    op = commands.operation(entry.header)
+    if op == commands.WRITEV:
+        ranges = commands.parse_vector(entry.header)[1]
+        return any(chunk == write.chunk and _overlaps(offset, length, write) for chunk, _, offset, length in ranges)
+    if op in (commands.WRITE, commands.INCOMPLETE_WRITE, commands.DISCARD, commands.DELETE):
+        other = commands.parse_chunk_meta(entry.header)
+        return other.chunk == write.chunk and (op == commands.DELETE or _overlaps(other.offset, other.length, write))
+    return op not in _HARMLESS

@@ -1,0 +1,68 @@
+"""Write the payload of a log entry durably to its place in a chunk file, ahead of its record in the write-ahead log."""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FileHandle, block_checksums, write_buffered
+from curve_storage.consensus.api import Buffer
+from curve_storage.replica_server.disk.errors import data_lost
+from curve_storage.system.atomic_file import fsync_directory
+
+
+class ChunkPayloadWrite:
+    """The write of whole blocks at `offset` of the chunk file `file`. It implements `consensus.payloads.PayloadWrite`.
+
+    Args:
+        direct: Whether to bypass the page cache if the file system and the alignment of `data` allow it.
+        allocate: Whether the file is sparse. The space is then allocated now, because `write` must not run out of it.
+
+    Attributes:
+        reference: The checksum of each block, as in the file's table.
+        sync_directory: Whether the file's name may not be durable yet.
+
+    Raises:
+        OSError: The file cannot be opened, or there is no space.
+    """
+
+    def __init__(self, file: Path, offset: int, data: Buffer, *, direct: bool, allocate: bool) -> None:
+        self.file = file
+        self.sync_directory = False
+        self._position = DATA_START + offset
+        self._data = data
+        self._handle = FileHandle(file)
+        self._direct: FileHandle | None = None
+        if allocate:
+            os.posix_fallocate(self._handle.fd, self._position, len(data))
+        if direct:
+            with suppress(OSError):
+                self._direct = FileHandle(file, os.O_DIRECT)
+        self.reference = block_checksums(data)
+
+    def write(self) -> None:
+        try:
+            if not self._write_directly():
+                write_buffered(self._handle.fd, self._data, self._position)
+            if self.sync_directory:
+                fsync_directory(self.file.parent)
+        except OSError as error:
+            raise data_lost(error, self.file) from error
+
+    def _write_directly(self) -> bool:
+        if self._direct is None:
+            return False
+        try:
+            return os.pwrite(self._direct.fd, self._data, self._position) == len(self._data)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+            return False
+
+    def sync(self) -> None:
+        try:
+            os.fdatasync(self._handle.fd)
+        except OSError as error:
+            raise data_lost(error, self.file) from error

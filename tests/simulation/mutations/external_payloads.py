@@ -1,0 +1,133 @@
+"""Mutations of the rules that protect the payloads which go straight to chunk files."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset import external_payloads
+from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
+from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
+from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk import payload_write
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.consensus.host.payload_loader import PayloadLoader
+from curve_storage.consensus.wal.appender import WalBatch
+from tests.simulation.mutations.registry import LAYERS, PAYLOAD_SCENARIOS, PAYLOADS, mutation
+
+
+async def _nothing(*_: Any) -> None:
+    pass
+
+
+@mutation("An external payload is not synced", PAYLOADS)
+def payloads_are_not_synced(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(payload_write.ChunkPayloadWrite, "sync", lambda self: None)
+
+
+@mutation("The name of a new chunk file is not synced with its first external payload", PAYLOADS)
+def names_of_payload_files_are_not_synced(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(payload_write, "fsync_directory", lambda path: None)
+
+
+@mutation("A WAL record is written before its external payload", PAYLOADS)
+def records_precede_their_payloads(patch: pytest.MonkeyPatch) -> None:
+    def write(self: WalBatch) -> None:
+        for file, offset, buffers in self.parts:
+            file.write_synced(offset, buffers)
+        self.write_payloads()
+
+    patch.setattr(WalBatch, "write", write)
+
+
+@mutation("An external payload overwrites written blocks", PAYLOADS)
+def payloads_overwrite_data(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ExternalPayloads, "_is_unwritten", lambda self, meta: True)
+
+
+@mutation("Discarded blocks take an external payload before the next checkpoint", PAYLOADS)
+def discarded_blocks_are_reused_too_early(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ExternalPayloads, "on_discard", lambda *_: None)
+
+
+@mutation("An external payload goes to blocks that an unapplied entry changes", PAYLOADS)
+def unapplied_entries_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    original = ExternalPayloads.place
+    patch.setattr(ExternalPayloads, "place", lambda self, entry, unapplied: original(self, entry, ()))
+
+
+@mutation("The blocks of a truncated entry take another external payload before the truncation is durable", PAYLOADS)
+def blocks_of_truncated_entries_are_reused(patch: pytest.MonkeyPatch) -> None:
+    def is_reserved(self: ExternalPayloads, meta: Any) -> bool:
+        ranges = self._discarded.get(meta.chunk, ())
+        return any(external_payloads._overlaps(each.offset, each.length, meta) for each in ranges)
+
+    patch.setattr(ExternalPayloads, "_is_reserved", is_reserved)
+
+
+@mutation("The file of a refused write is recycled before a checkpoint has passed its entry", PAYLOADS)
+def files_of_refused_writes_are_recycled(patch: pytest.MonkeyPatch) -> None:
+    original = Copyset._mutate
+
+    def mutate(self: Copyset, index: int, term: int, header: bytes, meta: Any, payload: Any) -> Any:
+        result = original(self, index, term, header, meta, payload)
+        if self.payloads.checksums(meta.chunk, index, term):
+            self.payloads.on_applied(meta.chunk, index, term)
+        return result
+
+    patch.setattr(Copyset, "_mutate", mutate)
+
+
+@mutation("A restart recycles the files that are newer than the checkpoint, with their external payloads", PAYLOADS)
+def restarts_recycle_payload_files(patch: pytest.MonkeyPatch) -> None:
+    original = ExternalPayloads.recover
+
+    def recover(self: ExternalPayloads, entries: Any) -> None:
+        original(self, [])
+        original(self, entries)
+
+    patch.setattr(ExternalPayloads, "recover", recover)
+
+
+@mutation("Writes to volumes with snapshots get external payloads", LAYERS)
+def payloads_ignore_snapshots(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ExternalPayloads, "_is_plain", lambda self, meta: True)
+
+
+@mutation("The file of an emptied chunk is recycled with an unapplied external payload", PAYLOAD_SCENARIOS, "emptied")
+def emptied_chunks_lose_their_payloads(patch: pytest.MonkeyPatch) -> None:
+    original = ChunkDirectory.delete
+
+    def delete(self: ChunkDirectory, chunks: Any) -> None:
+        held, self.held = self.held, set()
+        original(self, chunks)
+        self.held = held
+
+    patch.setattr(ChunkDirectory, "delete", delete)
+
+
+@mutation("A Raft snapshot replaces a file with an unapplied external payload early", PAYLOAD_SCENARIOS, "replaced")
+def snapshots_replace_payload_files(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(CopysetSink, "_can_replace_early", lambda self, chunk: not self._copyset.chunks.lacks_file(chunk))
+
+
+@mutation("A chunk takes external payloads while a checkpoint has deferred writes to it", PAYLOAD_SCENARIOS, "deferred")
+def deferred_writes_are_replayed_over_payloads(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Copyset, "_reserve_deferred", lambda self, meta: None)
+
+
+@mutation("A leader sends a damaged external payload without repairing it first", PAYLOAD_SCENARIOS, "repair")
+def damaged_payloads_are_not_repaired(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Copyset, "try_repair", _nothing)
+
+
+@mutation("The blocks that an incomplete write omits count as unwritten", PAYLOAD_SCENARIOS, "missing")
+def omitted_blocks_read_as_zeros(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ChunkFile, "mark_corrupted", lambda self, blocks: None)
+
+
+@mutation("A leader commits a write whose only copy is damaged", PAYLOAD_SCENARIOS, "only copy")
+def unreadable_writes_are_committed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PayloadLoader, "_check_superseded", _nothing)

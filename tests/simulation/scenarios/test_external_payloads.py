@@ -1,0 +1,399 @@
+"""Test large writes that bypass the WAL, with power losses and with followers that need them later."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.consensus.api import SnapshotPiece
+from curve_storage.consensus.multiraft import engine
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
+from curve_storage.wire.messages import ChunkMeta
+from tests.simulation.cluster import simulation
+from tests.simulation.cluster.steady_load import retry_until_ready
+from tests.simulation.cluster.world import ClientMachine, StorageMachine, World
+from tests.simulation.crash import crash_sweep, external_payloads
+from tests.simulation.crash.member import GROUP, Member, SweepOs
+from tests.simulation.crash.model import Command, State
+from tests.simulation.runtime.disk import Disk
+from tests.simulation.runtime.patches import simulated
+
+SIZE = 96 * KiB
+COPYSET = (1 << 32) | 1
+
+
+class Writer(ClientMachine):
+    """A client of one copyset with three replicas, which remembers what it has written."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world, "program")
+        self.expected: dict[int, bytes] = {}
+        self._orders: list[Callable[[BlockVolume], Awaitable[object]]] = []
+        self._count = 0
+
+    async def work(self, cluster: Cluster) -> None:
+        mds, pool = cluster.mds, pb.CreatePoolRequest(name="pool", replicas=3, copysets=1)
+        await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
+        volume = pb.CreateVolumeRequest(path="/v", size=GiB)
+        await retry_until_ready(lambda: mds.namespace.CreateVolume(volume, timeout=5))
+        device = await BlockVolume.open(cluster, path="/v", timeout=None)
+        while True:
+            if self._orders:
+                await self._orders[0](device)
+                del self._orders[0]
+            await asyncio.sleep(0.01)
+
+    def until(self, condition: Callable[[], object], seconds: float = 30.0) -> None:
+        end = self.world.scheduler.time + seconds
+        while not condition():
+            assert self.world.scheduler.time < end, "\n".join(self.world.trace[-30:])
+            self.world.step()
+
+    def wait(self, seconds: float) -> None:
+        end = self.world.scheduler.time + seconds
+        self.until(lambda: self.world.scheduler.time >= end, seconds + 1)
+
+    def run(self, order: Callable[[BlockVolume], Awaitable[object]], *, wait: bool = True) -> None:
+        self._orders.append(order)
+        self.until(lambda: not (wait and self._orders))
+
+    def write(self, offset: int, length: int = SIZE, *, wait: bool = True) -> None:
+        self._count += 1
+        block = self._count.to_bytes(8) * (BLOCK_SIZE // 8)
+        self.expected.update(dict.fromkeys(range(offset, offset + length, BLOCK_SIZE), block))
+        self.run(lambda device: device.write(offset, block * (length // BLOCK_SIZE)), wait=wait)
+
+    def discard(self, offset: int, length: int = SIZE) -> None:
+        self.expected.update({at: bytes(BLOCK_SIZE) for at in self.expected if offset <= at < offset + length})
+        self.run(lambda device: device.discard(offset, length))
+
+    def verify(self) -> None:
+        async def read(device: BlockVolume) -> None:
+            for offset, block in self.expected.items():
+                if bytes(await device.read(offset, BLOCK_SIZE)) != block:
+                    self.world.fail(f"the block at {offset} lacks what was acknowledged")
+
+        self.run(read)
+
+    def roles(self) -> list[StorageMachine]:
+        """Return the leader and then the followers."""
+        return sorted(self.world.chunkservers, key=lambda machine: not replica(machine).leader)
+
+    def until_equal(self, *machines: StorageMachine) -> None:
+        """Wait until the replicas have the same contents, and no bad blocks."""
+
+        def are_equal() -> bool:
+            self.wait(0.2)
+            states = {simulation._replica(each, COPYSET) if each.serving else "starting" for each in machines}
+            return len(states) == 1 and not isinstance(states.pop(), str)
+
+        self.until(are_equal)
+
+    @property
+    def placed(self) -> int:
+        return self.world.counts["external payloads"]
+
+    @property
+    def snapshots(self) -> int:
+        return sum("sending a snapshot" in line for line in self.world.trace)
+
+
+def replica(machine: StorageMachine) -> Any:
+    return machine.server.copysets.by_group[COPYSET]
+
+
+def flip_bit(machine: StorageMachine, offset: int) -> None:
+    """Damage the data at an offset of the volume's first chunk."""
+    copyset = replica(machine)
+    file: Any = machine.disk.get(copyset.path / chunk_file_name(copyset.chunks.ids()[0]))
+    file.flip(DATA_START + offset, 0)
+
+
+@contextmanager
+def cluster() -> Iterator[Writer]:
+    world = World(5)
+    world.min_external_bytes = SIZE
+    world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
+    for machine in world.chunkservers:
+        machine.scrub_interval = 1e6
+    writer = Writer(world)
+    with simulated(world):
+        try:
+            for process in [*world.processes(), writer.process]:
+                process.start()
+            writer.write(CHUNK_SIZE - BLOCK_SIZE, BLOCK_SIZE)
+            writer.wait(1.0)
+            yield writer
+        finally:
+            world.dispose([writer.process])
+
+
+def fill(writer: Writer, count: int = 4) -> None:
+    """Write enough that the leader does not keep the entries in memory."""
+    for number in range(count + 12):
+        writer.write(number * SIZE)
+
+
+def test_new_and_discarded_blocks_are_written_once_and_others_through_the_log() -> None:
+    with cluster() as writer:
+        writer.write(0)
+        writer.write(CHUNK_SIZE + BLOCK_SIZE)
+        writer.wait(1.0)
+        assert writer.placed == 6
+        writer.write(0)
+        writer.discard(0)
+        writer.write(0)
+        writer.discard(0)
+        writer.discard(CHUNK_SIZE, CHUNK_SIZE)
+        assert writer.placed == 6
+        writer.wait(13.0)
+        writer.write(0)
+        writer.write(CHUNK_SIZE)
+        writer.wait(1.0)
+        assert writer.placed == 12
+        for machine in writer.roles():
+            writer.world.kill(machine.process, power=True)
+            machine.process.start()
+        writer.verify()
+        writer.until_equal(*writer.world.chunkservers)
+
+
+@pytest.mark.main_path
+def test_restarted_leader_brings_its_only_follower_up_to_date_although_payloads_were_overwritten() -> None:
+    """The leader cannot commit or apply anything until the follower has these entries, so a snapshot is no way out."""
+    with cluster() as writer:
+        (leader, other, lagging), world = writer.roles(), writer.world
+        world.kill(lagging.process, power=True)
+        fill(writer)
+        writer.write(CHUNK_SIZE)
+        writer.write(BLOCK_SIZE, BLOCK_SIZE)
+        writer.write(SIZE)
+        writer.discard(CHUNK_SIZE, CHUNK_SIZE)
+        writer.wait(0.5)
+        for machine in (other, leader):
+            world.kill(machine.process, power=False)
+        leader.process.start()
+        lagging.process.start()
+        writer.verify()
+        writer.until_equal(leader, lagging)
+        assert not writer.snapshots
+
+
+def test_leader_repairs_a_damaged_payload_before_it_sends_it() -> None:
+    with cluster() as writer:
+        (leader, other, lagging), world = writer.roles(), writer.world
+        world.kill(lagging.process, power=True)
+        fill(writer)
+        flip_bit(leader, BLOCK_SIZE)
+        lagging.process.start()
+        writer.until(lambda: lagging.serving and replica(lagging).applied == replica(leader).applied)
+        world.kill(other.process, power=True)
+        writer.until_equal(leader, lagging)
+        writer.verify()
+
+
+def test_block_that_the_leader_cannot_supply_is_bad_on_the_follower_until_it_is_repaired() -> None:
+    with cluster() as writer:
+        (leader, other, lagging), world = writer.roles(), writer.world
+        world.kill(lagging.process, power=True)
+        fill(writer)
+        flip_bit(leader, BLOCK_SIZE)
+        world.kill(other.process, power=True)
+        lagging.process.start()
+        writer.until(lambda: lagging.serving and replica(lagging).applied > 16)
+        copyset = replica(lagging)
+        assert copyset.chunks.get(copyset.chunks.ids()[0]).bad == {1}
+        other.process.start()
+        writer.verify()
+        writer.until(lambda: not copyset.chunks.with_bad_blocks(), 120.0)
+        writer.until_equal(leader, other, lagging)
+
+
+def test_write_whose_only_copy_is_damaged_is_not_committed() -> None:
+    with cluster() as writer:
+        (leader, *followers), world = writer.roles(), writer.world
+        for machine in followers:
+            world.kill(machine.process, power=True)
+        writer.write(0, wait=False)
+        writer.until(lambda: writer.placed == 1)
+        writer.wait(0.2)
+        flip_bit(leader, BLOCK_SIZE)
+        world.kill(leader.process, power=True)
+        leader.process.start()
+        followers[0].process.start()
+        writer.until(lambda: leader.serving and any(status.corrupt for status in leader.host.statuses()))
+        followers[1].process.start()
+        writer.verify()
+
+
+def test_follower_that_lacks_many_payloads_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(engine, "MAX_RETAINED_EXTERNAL_ENTRIES", 3)
+    with cluster() as writer:
+        leader, other, lagging = writer.roles()
+        writer.world.kill(lagging.process, power=True)
+        fill(writer)
+        writer.discard(0)
+        writer.until(lambda: replica(leader).durable_index() > 16)
+        lagging.process.start()
+        writer.until_equal(leader, other, lagging)
+        assert writer.snapshots
+
+
+def test_writes_go_on_when_the_leaders_disk_hangs() -> None:
+    with cluster() as writer:
+        leader = writer.roles()[0]
+        leader.process.hang(True)
+        started = writer.world.scheduler.time
+        fill(writer, 0)
+        assert writer.world.scheduler.time - started < 10.0 and writer.placed >= 20
+        leader.process.hang(False)
+        leader.process.resume()
+        writer.verify()
+        writer.until_equal(*writer.world.chunkservers)
+
+
+# ---- One replica
+
+
+class Replica(crash_sweep.Workload):
+    """A follower that receives given commands for chunk 80."""
+
+    next: Command
+
+    def command(self, before: State) -> Command:
+        return self.next
+
+    def receive(self, command: Command, *, commit: bool = True) -> None:
+        self.next = command
+        self.more(1)
+        self.commit = len(self.entries) if commit else self.commit
+        self.send(self.sent + 1, len(self.entries))
+
+    def meta(self, block: int, count: int) -> ChunkMeta:
+        return ChunkMeta(GROUP, 80, 5, 1, 1, block * BLOCK_SIZE, count * BLOCK_SIZE, 0, len(self.entries) + 1, 1)
+
+    def write(self, block: int, count: int, *, commit: bool = True) -> None:
+        self.receive(self.clients.write(self.meta(block, count)), commit=commit)
+
+    async def verify(self, member: Member, disk: Disk, state: State, rng: random.Random) -> None:
+        member.machine.retry_deferred()
+        await super().verify(member, disk, state, rng)
+
+    async def crash(self) -> None:
+        """Verify what the replica would recover after a power loss."""
+        self._copy()
+        await crash_sweep.recover(self.points[-1], self, random.Random(1), False)
+
+
+def on_one_replica(scenario: Callable[[Replica], Awaitable[None]]) -> None:
+    os = SweepOs(random.Random(1))
+
+    async def main() -> None:
+        follower = Replica(random.Random(1), os)
+        await follower.run(0)
+        with follower.at(follower.machine):
+            follower.receive(follower.clients.allocation())
+            await scenario(follower)
+
+    with crash_sweep.on_simulated_disks(os):
+        asyncio.run(main())
+
+
+def test_deferred_discard_in_a_checkpoint_does_not_erase_a_later_payload() -> None:
+    async def scenario(follower: Replica) -> None:
+        copyset = follower.member.machine
+        copyset._try_write = lambda *_: False  # type: ignore[method-assign]
+        follower.write(0, 1)
+        meta = follower.meta(0, 3)
+        follower.receive(Command(commands.DISCARD_PREFIX + meta.pack(), b"", meta))
+        await copyset.checkpoint()
+        del copyset._try_write
+        assert copyset.retry_deferred()
+        follower.write(0, 3)
+        await follower.crash()
+
+    on_one_replica(scenario)
+
+
+def test_snapshot_for_a_full_disk_does_not_replace_a_file_with_an_unapplied_payload() -> None:
+    async def scenario(follower: Replica) -> None:
+        follower.write(0, 1)
+        await follower.member.machine.checkpoint()
+        with follower.at(follower.peer):
+            source = await follower.committed_source().snapshot()
+            pieces = [SnapshotPiece(each.name, each.offset, bytes(each.data)) async for each in source.pieces()]
+        sink: Any = await follower.member.machine.restore()
+        for piece in pieces:
+            await sink.piece(piece)
+        follower.write(3, 3, commit=False)
+        assert follower.member.placed == 1
+        await sink._replace_early()
+        await follower.crash()
+
+    on_one_replica(scenario)
+
+
+def test_file_with_an_unapplied_payload_outlives_its_emptied_chunk() -> None:
+    async def scenario(follower: Replica) -> None:
+        follower.write(0, 1)
+        meta = follower.meta(0, 1)
+        follower.receive(Command(commands.DISCARD_PREFIX + meta.pack(), b"", meta))
+        follower.write(3, 3, commit=False)
+        assert follower.member.placed == 1
+        await follower.member.machine.checkpoint()
+        while follower.member.pool.step():
+            pass
+        await follower.crash()
+
+    on_one_replica(scenario)
+
+
+def test_files_of_truncated_writes_return_to_the_pool() -> None:
+    async def scenario(follower: Replica) -> None:
+        pool = follower.member.pool
+        follower.write(0, 3, commit=False)
+        assert pool.used == 1 and not follower.member.machine.chunks.exists(80)
+        follower.term += 1
+        del follower.entries[1:]
+        follower.sent = 1
+        follower.receive(Command(commands.fence(5, 1), volume=5, epoch=1))
+        await follower.member.machine.checkpoint()
+        while pool.step():
+            pass
+        assert pool.used == 0
+
+    on_one_replica(scenario)
+
+
+def test_power_loss_at_any_disk_operation_loses_no_payload() -> None:
+    written = crash_sweep.external_payloads_written
+    written.clear()
+    assert external_payloads.sweep(1, 30, 9) > 30
+    crash_sweep.sweep(1, 30, 100)
+    assert written["ExternalWorkload"] >= 5 and written["Workload"], written
+
+
+@pytest.mark.slow
+def test_random_cluster_runs_write_external_payloads() -> None:
+    assert any(simulation.run(seed, 100).world.counts["external payloads"] for seed in range(1, 5))
+
+
+CHECKS: dict[str, Callable[[], None]] = {
+    "repair": test_leader_repairs_a_damaged_payload_before_it_sends_it,
+    "missing": test_block_that_the_leader_cannot_supply_is_bad_on_the_follower_until_it_is_repaired,
+    "only copy": test_write_whose_only_copy_is_damaged_is_not_committed,
+    "deferred": test_deferred_discard_in_a_checkpoint_does_not_erase_a_later_payload,
+    "replaced": test_snapshot_for_a_full_disk_does_not_replace_a_file_with_an_unapplied_payload,
+    "emptied": test_file_with_an_unapplied_payload_outlives_its_emptied_chunk,
+}
