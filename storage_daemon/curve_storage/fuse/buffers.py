@@ -12,8 +12,9 @@ of memory or being killed, it would fail the request instead of keeping it for t
 from __future__ import annotations
 
 import mmap
+from typing import Final
 
-_PAGE = mmap.PAGESIZE
+_PAGE: Final = mmap.PAGESIZE
 
 
 class _Slab:

@@ -147,6 +147,8 @@ class FuseSession:
         self._run_eagerly = ops.run_eagerly
         self._pauses = 0
         self._polls_to_skip = 0
+        # Whether several requests were in progress when the last batch had been read.
+        self._is_concurrent = False
         self._interrupted: set[int] = set()
         self._pending_resent: set[int] = set()
         # Whether a request has arrived that was not resent.
@@ -287,6 +289,7 @@ class FuseSession:
 
     def _on_readable(self) -> None:
         self._read_requests()
+        self._is_concurrent = len(self._inflight) > 1
         self._ops.submit()
         if self._inherited and not self._paused:
             self._loop.call_soon(self._continue_inherited)
@@ -354,7 +357,8 @@ class FuseSession:
                 self._end(error)
                 return
             taken, tries = taken + 1, 0
-            length, opcode, fuse_request_id, ino = _in_header(header)
+            fields: tuple[int, int, int, int] = _in_header(header)
+            length, opcode, fuse_request_id, ino = fields
             if is_inherited or fuse_request_id & abi.RESEND_BIT:
                 self.statistics.resent += 1
             elif not self._seen_new_request and opcode not in _OUT_OF_ORDER:
@@ -370,6 +374,8 @@ class FuseSession:
                 fast_request = _FastRequest(self, fuse_request_id, size, None)
                 if ops.start_read(ino, handle, offset, size, fast_request.done):
                     inflight[fuse_request_id] = (started, opcode, fast_request)
+                    if self._is_alone():
+                        return
                 else:
                     request = self._io_request(fuse_request_id)
                     work = self._read(request, fuse_request_id, ino, handle, offset, size, started)
@@ -381,6 +387,8 @@ class FuseSession:
                 fast_request = _FastRequest(self, fuse_request_id, size, lease)
                 if ops.start_write(ino, handle, offset, lease.data, fast_request.done):
                     inflight[fuse_request_id] = (started, opcode, fast_request)
+                    if self._is_alone():
+                        return
                 else:
                     request = self._io_request(fuse_request_id)
                     work = self._write(request, fuse_request_id, ino, handle, offset, lease, started)
@@ -391,6 +399,13 @@ class FuseSession:
                 self._dispatch(opcode, fuse_request_id, ino, memoryview(body))
             if not self._reading:
                 return
+
+    def _is_alone(self) -> bool:
+        """Return whether requests arrive one at a time, so that another read would only delay the one just started.
+
+        If more are waiting after all, the event loop reports that in its next iteration.
+        """
+        return len(self._inflight) == 1 and not self._is_concurrent
 
     def _keep(self, fuse_request_id: int, length: int, opcode: int, space: memoryview) -> None:
         """Remember the request that was read last. A write's payload needs no copy, because its buffer is leased."""

@@ -11,7 +11,7 @@ import pytest
 
 from curve_storage.clock import ManualClock
 from curve_storage.fuse import abi
-from curve_storage.fuse.ops import Attributes, Operations
+from curve_storage.fuse.ops import Attributes, CompletionCallback, Operations
 from curve_storage.fuse.request import Request
 from curve_storage.fuse.session import FuseSession
 
@@ -27,6 +27,24 @@ class Noting(Operations):
 
     def forget(self, inode: int, lookups: int) -> None:
         self.forgotten.append((inode, lookups))
+
+
+class Batching(Operations):
+    """Takes writes on the fast path, and reports how many each call of `submit` sends."""
+
+    def __init__(self) -> None:
+        self.batches: asyncio.Queue[int] = asyncio.Queue()
+        self.pending: list[CompletionCallback] = []
+        self._queued = 0
+
+    def start_write(self, inode: int, handle: int, offset: int, data: memoryview, done: CompletionCallback) -> bool:
+        self.pending.append(done)
+        self._queued += 1
+        return True
+
+    def submit(self) -> None:
+        self.batches.put_nowait(self._queued)
+        self._queued = 0
 
 
 @pytest.fixture
@@ -74,3 +92,28 @@ async def test_forget_and_batch_forget_are_both_delivered(kernel: tuple[socket.s
     session.stop_reading()
     with pytest.raises(BlockingIOError):
         ours.recv(4096)
+
+
+async def test_write_is_submitted_at_once_unless_writes_arrive_together(
+    kernel: tuple[socket.socket, socket.socket],
+) -> None:
+    ours, theirs = kernel
+    ops = Batching()
+    session = FuseSession(theirs.fileno(), ops, clock=ManualClock())
+    session.start()
+
+    async def batches_for(writes: int) -> list[int]:
+        for number in range(1, writes + 1):
+            ours.send(frame(abi.Opcode.WRITE, 2 * number, 2, bytes(abi.IO_IN.size)))
+        batches: list[int] = []
+        while sum(batches) < writes:
+            batches.append(await asyncio.wait_for(ops.batches.get(), 30))
+        while ops.pending:
+            ops.pending.pop()(b"", None)
+        return batches
+
+    assert await batches_for(4) == [1, 3]
+    assert await batches_for(4) == [4]
+    assert await batches_for(1) == [1]
+    assert await batches_for(4) == [1, 3]
+    session.stop_reading()
