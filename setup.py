@@ -20,6 +20,7 @@ from setuptools import setup
 from setuptools.command.build_ext import build_ext
 
 HOT = {
+    "": "cluster_clock",
     "aio": "eager",
     "block.attach": "device nbd_protocol nbd_server volume_file",
     "block.chunkserver": "service statistics ticket_revocations ticket_service",
@@ -27,11 +28,12 @@ HOT = {
     " writer_table",
     "block.chunkserver.disk": "block_bitmap chunk_file crc_combine",
     "block.chunkserver.integrity": "layered_read verified_read",
+    "block.chunkserver.space": "peer_space",
     "block.client": "batching data_path range_lock segment_map split throttle volume",
     "client": "copyset_client peer_health sequence token_bucket",
-    "consensus": "api entry",
-    "consensus.host": "codec context disk_watchdog peers raft_host",
-    "consensus.multiraft": "engine group",
+    "consensus": "api config entry",
+    "consensus.host": "codec context disk_watchdog metrics peers raft_host ticker",
+    "consensus.multiraft": "disk_stall engine group",
     "consensus.raft": "clock core election follower hibernation leader leader_transfer log membership messages"
     " outbox output progress quorum reads replication slow_disk",
     "consensus.wal": "appender disk group_index record recovery relocation segment shared_log writer",
@@ -45,6 +47,8 @@ HOT = {
     "fs.mount": "directory_statistics fuse_ops kernel_cache pending_replies privileges recent_listings replies",
     "fuse": "abi buffers dispatch request session statistics",
     "objectstore": "direct_reader",
+    "replica_server": "cluster_token",
+    "replica_server.disk": "address_book",
     "telemetry": "latencies",
     "wire": "channel connection frame messages server tickets",
 }

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from curve_storage.clock import Clock
 from curve_storage.wire.token import CLUSTER_SCOPE, Keyring
 
-_VALIDITY_SECONDS = 86400.0
+_VALIDITY_SECONDS: Final = 86400.0
 """Seconds for which a server's token is valid. This is generous, because a peer's clock may differ from the MDS's."""
-_RENEW_AFTER_SECONDS = 600.0
+_RENEW_AFTER_SECONDS: Final = 600.0
 """The age in seconds at which a server signs itself a new token for authenticating to its peers."""
-_MAX_SKEW_SECONDS = 60.0
+_MAX_SKEW_SECONDS: Final = 60.0
 """Seconds by which the clock may be set back before a new token is signed."""
 
 
@@ -24,16 +26,16 @@ class ClusterToken:
         self._clock = clock
         self._token = b""
         self._key = ""
-        self._signed = 0.0
+        self._signed_at = 0.0
 
     def __call__(self) -> bytes:
         now = self._clock.wall()
         self._keyring.refresh()
         # Use the wall clock, as the expiry does, so that a token signed with a wrong clock is replaced as soon as the
         # clock is corrected.
-        fresh = self._signed - _MAX_SKEW_SECONDS <= now < self._signed + _RENEW_AFTER_SECONDS
+        fresh = self._signed_at - _MAX_SKEW_SECONDS <= now < self._signed_at + _RENEW_AFTER_SECONDS
         if not self._token or not fresh or self._keyring.active != self._key:
             self._key = self._keyring.active
             self._token = self._keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=now + _VALIDITY_SECONDS)
-            self._signed = now
+            self._signed_at = now
         return self._token

@@ -17,7 +17,8 @@ from typing import Any
 
 from prometheus_client.registry import Collector
 
-from curve_storage.clock import Clock, ClusterClock, SystemClock
+from curve_storage.clock import Clock, SystemClock
+from curve_storage.cluster_clock import ClusterClock
 from curve_storage.consensus.api import Role
 from curve_storage.consensus.config import MAX_APPLY_ENTRIES, ConsensusConfig, LogConfig, scaled_raft_config
 from curve_storage.consensus.host.raft_host import RaftHost

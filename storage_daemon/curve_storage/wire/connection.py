@@ -161,7 +161,8 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._discard -= dropped
             start += dropped
         while end - start >= HEADER_SIZE:
-            header = _unpack_header(buffer, start)
+            # The annotation lets compiled code do the arithmetic below without Python objects.
+            header: Header = _unpack_header(buffer, start)
             magic, version, flags, kind, status, request_id, meta_length, payload_length, crc = header
             allowed = limits.get(kind)
             if (

@@ -176,6 +176,8 @@ EXTENT: Final = Struct("<QQII")
 MAX_EXTENTS: Final = 256
 _VECTOR_SIZE: Final = VECTOR.size
 _unpack_vector_head: Final = VECTOR.unpack_from
+_EXTENT_SIZE: Final = EXTENT.size
+_unpack_extent: Final = EXTENT.unpack_from
 _unpack_extents: Final = EXTENT.iter_unpack
 
 
@@ -185,7 +187,11 @@ def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, lis
     Raises struct.error unless it has 1 to MAX_EXTENTS extents.
     """
     group, volume, epoch, generation, sn, low = _unpack_vector_head(meta)
-    extents: list[Extent] = list(_unpack_extents(meta[_VECTOR_SIZE:]))
+    extents: list[Extent]
+    if len(meta) == _VECTOR_SIZE + _EXTENT_SIZE:
+        extents = [_unpack_extent(meta, _VECTOR_SIZE)]
+    else:
+        extents = list(_unpack_extents(meta[_VECTOR_SIZE:]))
     if not 0 < len(extents) <= MAX_EXTENTS:
         raise StructError(f"a vectored request has an invalid number of extents: {len(extents)}")
     return VectorMeta(group, volume, epoch, generation, sn, low), extents

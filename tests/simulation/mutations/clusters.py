@@ -10,7 +10,7 @@ from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
 from curve_storage.client.reachability import ReachabilityReporter
-from curve_storage.clock import ClusterClock
+from curve_storage.cluster_clock import ClusterClock
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.consensus.host.relocator import Relocator
 from curve_storage.consensus.raft.core import Raft

@@ -179,6 +179,10 @@ def simulated(world: Any) -> Iterator[None]:
             _patch(disk, put, previous=True)
         put(external_payloads, "MIN_BYTES", world.min_external_bytes)
         _machine(world.rng, disk, put)
+        for previous in {False, world.mixed_builds}:
+            system_clock = build_module("clock", previous=previous).SystemClock
+            put(system_clock, "monotonic", staticmethod(time.monotonic))
+            put(system_clock, "wall", staticmethod(time.time))
         structlog.configure(
             processors=[structlog.processors.format_exc_info, trace],
             wrapper_class=structlog.make_filtering_bound_logger(20),

@@ -50,7 +50,8 @@ def messages(draw: st.DrawFn) -> Message:
 def test_raft_batch_round_trips_across_any_number_of_frames(sent: list[Message], limit: int) -> None:
     found = []
     for meta, payload in encode(HEAD, sent, limit):
-        assert decode_header(meta) == HEAD
+        head = decode_header(meta)
+        assert (head.source, head.destination, head.incarnation, head.notice) == (3, 9, 77, 0x8005)
         found += decode(meta, memoryview(b"".join(payload)))
     assert [fields(message) for message in found] == [fields(message) for message in sent]
 

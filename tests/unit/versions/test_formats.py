@@ -125,6 +125,7 @@ def test_raft_messages_are_compatible_with_the_previous_build() -> None:
     message = messages.Message(messages.APPEND, GROUP, 1, 2, 3, index=4, entries=[LogEntry(5, 3, 0, b"h", b"p")])
     head = codec.BatchHeader(1, 2, 9, 17)
     ((meta, payload),) = codec.encode(head, [message], 1 << 20)
-    assert tuple(old(codec).decode_header(meta)) == tuple(head)
+    sender = old(codec).decode_header(meta)
+    assert (sender.source, sender.destination, sender.incarnation, sender.notice) == (1, 2, 9, 17)
     (read,) = old(codec).decode(meta, memoryview(b"".join(payload)))
     assert (read.kind, read.group, read.index, read.entries[0].header) == (message.kind, GROUP, 4, b"h")

@@ -37,6 +37,8 @@ _READ: Final = int(MessageType.CHUNK_READ)
 _WRITE: Final = int(MessageType.CHUNK_WRITE)
 _READV: Final = int(MessageType.CHUNK_READV)
 _WRITEV: Final = int(MessageType.CHUNK_WRITEV)
+_pack_vector: Final = VECTOR.pack
+_pack_extent: Final = EXTENT.pack
 
 CompletionCallback = Callable[[Buffer, BaseException | None], None]
 """The completion callback of a batched request. It is called once, in a later iteration of the event loop.
@@ -147,12 +149,11 @@ class BatchingDataPath(DataPath):
         low = self.sequence(group).low if writes else 0
         batch.generation = session.generation
         parts = [
-            VECTOR.pack(group, session.volume_id, session.epoch, batch.generation, session.sn if writes else 0, low)
+            _pack_vector(group, session.volume_id, session.epoch, batch.generation, session.sn if writes else 0, low)
         ]
         payload: list[Buffer] = []
-        pack = EXTENT.pack
         for request in batch.requests:
-            parts.append(pack(request.chunk, request.seq, request.offset, request.length))
+            parts.append(_pack_extent(request.chunk, request.seq, request.offset, request.length))
             if writes:
                 payload.append(request.payload)
         if writes:
@@ -185,9 +186,9 @@ class BatchingDataPath(DataPath):
         self._retry_individually(batch, (pending, batch.generation, error))
 
     def _complete_writes(self, batch: Batch) -> None:
-        end = self.sequence(batch.group).end
+        sequence = self.sequence(batch.group)
         for request in batch.requests:
-            end(request.seq)
+            sequence.end(request.seq)
         for request in batch.requests:
             request.done(b"", None)
 

@@ -11,10 +11,9 @@ frame alive.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from struct import Struct
 from struct import error as StructError
-from typing import Final, NamedTuple
+from typing import Final
 
 from crc32c import crc32c
 
@@ -43,6 +42,10 @@ _unpack_message: Final = _MESSAGE.unpack_from
 _ENTRY_SIZE: Final = _ENTRY.size
 _pack_entry: Final = _ENTRY.pack
 _unpack_entry: Final = _ENTRY.unpack_from
+# With these types, compiled code does its arithmetic without Python objects.
+_BatchFields = tuple[int, int, int, int, int, int]
+_MessageFields = tuple[int, int, int, int, int, int, int, int, int, int, int]
+_EntryFields = tuple[int, int, int, int, int]
 
 
 log: Final = logs.get("consensus.codec")
@@ -67,21 +70,26 @@ def _is_known_entry(group: int, kind: int, header: bytes) -> bool:
     return True
 
 
-class BatchHeader(NamedTuple):
+class BatchHeader:
     """The header of a RAFT_BATCH frame, which identifies the sending process and the receiving member."""
 
-    source: int
-    destination: int
-    incarnation: int
-    notice: int = 0
+    # This is not a NamedTuple, because compiled code would have to call the interpreter to create one.
+    __slots__ = ("destination", "incarnation", "notice", "source")
+
+    def __init__(self, source: int, destination: int, incarnation: int, notice: int = 0) -> None:
+        self.source = source
+        self.destination = destination
+        self.incarnation = incarnation
+        self.notice = notice
 
 
-def encode(head: BatchHeader, messages: list[Message], max_payload: int) -> Iterator[tuple[bytes, list[Buffer]]]:
-    """Pack messages into frames and yield the metadata and payload buffers of each.
+def encode(head: BatchHeader, messages: list[Message], max_payload: int) -> list[tuple[bytes, list[Buffer]]]:
+    """Pack messages into frames and return the metadata and payload buffers of each.
 
-    A frame's payload exceeds `max_payload` bytes only if a single message does. Without messages, one empty frame is
-    yielded.
+    A frame's payload exceeds `max_payload` bytes only if a single message does. Without messages, there is one empty
+    frame.
     """
+    frames: list[tuple[bytes, list[Buffer]]] = []
     parts: list[bytes] = []
     payload: list[Buffer] = []
     meta_size = payload_size = count = 0
@@ -89,7 +97,7 @@ def encode(head: BatchHeader, messages: list[Message], max_payload: int) -> Iter
         entries = message.entries or []
         size = sum(entry.size for entry in entries)
         if count and (payload_size + size > max_payload or meta_size > _MAX_META):
-            yield _pack_header(head, count) + b"".join(parts), payload
+            frames.append((_pack_header(head, count) + b"".join(parts), payload))
             parts, payload = [], []
             meta_size = payload_size = count = 0
         parts.append(
@@ -108,7 +116,8 @@ def encode(head: BatchHeader, messages: list[Message], max_payload: int) -> Iter
                 payload_size += len(body)
         meta_size += _MESSAGE_SIZE
         count += 1
-    yield _pack_header(head, count) + b"".join(parts), payload
+    frames.append((_pack_header(head, count) + b"".join(parts), payload))
+    return frames
 
 
 def _pack_header(head: BatchHeader, count: int) -> bytes:
@@ -146,10 +155,12 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
     length = len(payload)
     copy_below = max(_SMALL_ENTRY, length >> 3) if length > _LARGE_FRAME else 0
     try:
-        _, _, count, source, destination, _ = _unpack_batch(meta)
+        batch: _BatchFields = _unpack_batch(meta)
+        _, _, count, source, destination, _ = batch
         offset, taken = _BATCH_SIZE, 0
         for _ in range(count):
-            kind, reject, _, entries, group, term, index, log_term, commit, stamp, hint = _unpack_message(meta, offset)
+            fields: _MessageFields = _unpack_message(meta, offset)
+            kind, reject, _, entries, group, term, index, log_term, commit, stamp, hint = fields
             offset += _MESSAGE_SIZE
             message = Message(
                 kind, group, source, destination, term, index, log_term, commit, stamp, bool(reject), hint
@@ -158,7 +169,8 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
                 decoded: list[LogEntry] = []
                 known = True
                 for entry_index in range(index + 1, index + entries + 1):
-                    entry_term, size, crc, header_size, entry_kind = _unpack_entry(meta, offset)
+                    entry: _EntryFields = _unpack_entry(meta, offset)
+                    entry_term, size, crc, header_size, entry_kind = entry
                     offset += _ENTRY_SIZE
                     header = bytes(meta[offset : offset + header_size])
                     offset += header_size

@@ -106,6 +106,7 @@ class RaftHost:
     ) -> None:
         self.member_id = member_id
         self.clock = clock
+        self._monotonic = clock.monotonic
         self.config = config or ConsensusConfig()
         self.metrics = HostMetrics()
         self.fatal_error: CurveError | None = None
@@ -134,7 +135,7 @@ class RaftHost:
         self._inflight_bytes = 0
         self._last_maintenance_at = 0.0
         self._segments = SegmentPreallocator(self)
-        self.disk_watchdog = DiskWatchdog(self.clock.monotonic, lambda: self.engine.log.stalled)
+        self.disk_watchdog = DiskWatchdog(self._monotonic, lambda: self.engine.log.stalled)
         self._checkpointer = Checkpointer(self, self._segments)
         self._loader = PayloadLoader(self)
         self._sender = SnapshotSender(self)
@@ -184,7 +185,7 @@ class RaftHost:
         if not self._running:
             self._maintenance.shutdown(wait=True)
             return
-        now = self.clock.monotonic()
+        now = self._monotonic()
         for group in self.engine.groups.values():
             if group.raft is not None and group.raft.role is Role.LEADER:
                 group.raft.resign(now)
@@ -254,16 +255,13 @@ class RaftHost:
         if not self._running:
             return
         engine = self.engine
-        now = self.clock.monotonic()
+        now = self._monotonic()
         try:
             if not engine.flush(now, self._dispatch, with_backlog):
                 self._queue_flush()
             self._dispatch()
-            ticker = self._ticker
-            if now + self.config.tick < ticker.next_tick_at and (
-                engine.due < ticker.next_tick_at or engine.log.stalled
-            ):
-                ticker.reschedule(now)
+            if self._ticker.is_late_for(now if engine.log.stalled else engine.due, now):
+                self._ticker.reschedule(now)
         except CurveError as error:
             self.fatal(error)
             return
@@ -275,7 +273,7 @@ class RaftHost:
         """Send the outgoing messages, then submit a WAL batch. In this order, all members write in parallel."""
         engine = self.engine
         if engine.outgoing:
-            now = self.clock.monotonic()
+            now = self._monotonic()
             outgoing, engine.outgoing = engine.outgoing, {}
             for member_id, messages in outgoing.items():
                 self._post(member_id, messages, now)
@@ -314,7 +312,7 @@ class RaftHost:
         address = self._addresses.address(member_id)
         return self._pool.channel(address) if address else None
 
-    def _post(self, member_id: int, messages: list[Any], now: float) -> None:
+    def _post(self, member_id: int, messages: list[Message], now: float) -> None:
         """Send messages to a peer on a best-effort basis. An empty list sends a keepalive frame."""
         peer = self._peers.known.get(member_id)
         channel = self.channel(member_id)
@@ -343,7 +341,7 @@ class RaftHost:
                 destination=head.destination,
             )
             return
-        now = self.clock.monotonic()
+        now = self._monotonic()
         if not self._peers.received(head.source, head.incarnation, now, head.notice):
             return
         try:
@@ -356,9 +354,8 @@ class RaftHost:
             # Send our own keepalives now, which saves this process a separate wakeup. Skip this while reconnecting to
             # the peer, because two ticks without a connection would mark it as suspected.
             self._ticker.tick_now()
-        step = self.engine.step
         for message in messages:
-            step(message, now)
+            self.engine.step(message, now)
         self.schedule()
 
     # --- time --------------------------------------------------------------------------------------------------------
@@ -439,7 +436,7 @@ class RaftHost:
         return sorted(self.engine.log.groups)
 
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:
-        replica = self.engine.add_group(group, machine, membership, self.clock.monotonic())
+        replica = self.engine.add_group(group, machine, membership, self._monotonic())
         if replica.raft is None:
             log.error(
                 "replica is damaged and will not take part in its Raft group", group=group, reason=replica.log.corrupt
@@ -451,7 +448,7 @@ class RaftHost:
     async def remove_group(self, group: int) -> None:
         replica = self.engine.groups.get(group)
         if replica is not None and replica.raft is not None and replica.raft.role is Role.LEADER:
-            replica.raft.resign(self.clock.monotonic())
+            replica.raft.resign(self._monotonic())
             self.engine.mark_dirty(replica)
             self._flush()
         self._receiver.drop(group)
@@ -514,7 +511,7 @@ class RaftHost:
 
     def lease_valid(self, group: int) -> bool:
         replica = self.engine.groups.get(group)
-        return replica is not None and replica.raft is not None and replica.raft.lease_valid(self.clock.monotonic())
+        return replica is not None and replica.raft is not None and replica.raft.lease_valid(self._monotonic())
 
     def read_barrier(self, group: int) -> asyncio.Future[None]:
         future: asyncio.Future[None] = self._loop.create_future()
@@ -522,7 +519,7 @@ class RaftHost:
             if not self._running:
                 raise self._unavailable_error()
             self.engine.read(
-                group, PendingRequest(future_callback(future), 0, self.engine.group(group)), self.clock.monotonic()
+                group, PendingRequest(future_callback(future), 0, self.engine.group(group)), self._monotonic()
             )
         except CurveError as error:
             future.set_exception(error)
@@ -542,7 +539,7 @@ class RaftHost:
         return [engine.status(group) for group_id in touched if (group := engine.groups.get(group_id)) is not None]
 
     def change_members(self, group: int, voters: tuple[int, ...]) -> None:
-        self.engine.raft_of(group).change_members(voters, self.clock.monotonic())
+        self.engine.raft_of(group).change_members(voters, self._monotonic())
         self.engine.mark_dirty(self.engine.group(group))
         self.schedule()
 
@@ -550,7 +547,7 @@ class RaftHost:
         raft = self.engine.raft_of(group)
         if raft.role is not Role.LEADER:
             raise NotLeader("only the leader can transfer leadership", leader=str(raft.leader or ""))
-        raft.transfer(to, self.clock.monotonic())
+        raft.transfer(to, self._monotonic())
         self.engine.mark_dirty(self.engine.group(group))
         self.schedule()
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Final
 
 from curve_storage.clock import Clock
 
-_NEVER = float("inf")
-_TIMER_ERROR = 0.002
+_NEVER: Final = float("inf")
+_TIMER_ERROR: Final = 0.002
 """Seconds by which an event loop timer may fire early."""
 
 
@@ -32,6 +33,7 @@ class Ticker:
         self._on_tick = on_tick
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = False
+        self._loop: asyncio.AbstractEventLoop
 
     def start(self) -> None:
         """Run the first tick immediately. Must be called on the running event loop."""
@@ -42,6 +44,10 @@ class Ticker:
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
+
+    def is_late_for(self, deadline: float, now: float) -> bool:
+        """Return whether `reschedule` would set the timer earlier for `deadline`. It is much cheaper to ask."""
+        return max(now + self._min_interval, deadline + _TIMER_ERROR) < self.next_tick_at
 
     def reschedule(self, now: float) -> None:
         """Set the timer earlier if the next deadline requires it. The timer is never postponed."""

@@ -528,7 +528,8 @@ class MultiRaftEngine:
         self.log.finish(batch)
         for token in batch.tokens:
             if isinstance(token, tuple):
-                group, number = token
+                saved: tuple[Group, int] = token
+                group, number = saved
                 if group.raft is not None:
                     group.raft.persisted(number)
                     if group.halt is not None:

@@ -108,7 +108,7 @@ class RaftLog:
             return
         self.entries.extend(entries)
         self.last = last.index
-        self.bytes += last.size if len(entries) == 1 else sum([entry.size for entry in entries])
+        self.bytes += last.size if len(entries) == 1 else sum(entry.size for entry in entries)
 
     def truncate(self, index: int) -> None:
         """Remove the entry `index` and all later ones. Raises Internal if it is committed."""

@@ -183,7 +183,7 @@ class LogAppender:
         if self._buffers:
             pad = -self._current.tail % PAGE
             if pad:
-                self._buffers.append(memoryview(ZERO_PAGE)[:pad])
+                self._buffers.append(ZERO_PAGE[:pad])
             self._buffers = []
 
     def _write_entry(self, log: GroupLog, entry: LogEntry, length: int, kind: int = ENTRY) -> None:

@@ -117,7 +117,7 @@ class RealFile:
     def write_synced(self, offset: int, buffers: Sequence[Buffer]) -> None:
         if _DSYNC and len(buffers) <= _IOV_MAX:
             try:
-                if os.pwritev(self._fd, buffers, offset, _DSYNC) == sum(map(len, buffers)):
+                if os.pwritev(self._fd, buffers, offset, _DSYNC) == sum(len(buffer) for buffer in buffers):
                     return
             except OSError as error:
                 if error.errno != errno.EOPNOTSUPP:

@@ -56,6 +56,9 @@ MAX_RECORD_TYPE: Final = COPY_END
 _HEAD: Final = Struct("<IBBHIIQQQIII")
 _CRC: Final = Struct("<I")
 HEADER_SIZE: Final = _HEAD.size + _CRC.size
+# Compiled code would otherwise look these methods up by name for every record.
+_pack_head: Final = _HEAD.pack
+_pack_crc: Final = _CRC.pack
 ALIGN: Final = 8
 MAX_HEADER: Final = 0xFFFF
 MAX_CHAIN: Final = 0xFFFF_FFFF
@@ -110,10 +113,10 @@ def pack_header(
     data_crc: int = 0,
 ) -> bytes:
     chain &= MAX_CHAIN
-    head = _HEAD.pack(
+    head = _pack_head(
         MAGIC, type_, kind, header_length, segment, chain, group, term, index, payload_length, data_crc, salt
     )
-    return head + _CRC.pack(crc32c(head))
+    return head + _pack_crc(crc32c(head))
 
 
 def unpack_header(data: Buffer, offset: int = 0) -> RecordHeader | None:

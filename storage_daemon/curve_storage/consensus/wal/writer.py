@@ -7,7 +7,6 @@ batch. Large batches, and all batches while the disk is slow, are written by a d
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
 import time
 from collections.abc import Callable
@@ -108,9 +107,11 @@ class AdaptiveLogWriter:
     def _run(self) -> None:
         while (batch := self._queue.get()) is not None:
             error, seconds = _write(batch)
-            # RuntimeError means that the event loop is closed.
-            with contextlib.suppress(RuntimeError):
+            try:
                 self._loop.call_soon_threadsafe(self._done, batch, error, seconds)
+            # The event loop is closed.
+            except RuntimeError:
+                return
             if error is not None:
                 return
 

@@ -11,7 +11,8 @@ from typing import Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.clock import ClusterClock, SystemClock
+from curve_storage.clock import SystemClock
+from curve_storage.cluster_clock import ClusterClock
 from curve_storage.fs.objectserver.config import ObjectServerConfig, VolumeConfig
 from curve_storage.fs.objectserver.directory_backend import DirectoryBackend
 from curve_storage.fs.objectserver.failover import FailoverBackend

@@ -24,7 +24,7 @@ from typing import Any, Final
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
-from curve_storage.clock import ClusterClock
+from curve_storage.cluster_clock import ClusterClock
 from curve_storage.errors import Corruption, CurveError, InUse, NotFound, NotLeader, Overloaded, Unavailable
 from curve_storage.fs.objectserver.growth import VolumeGrowth
 from curve_storage.fs.objectserver.reachability import WatchedVolume, can_reach

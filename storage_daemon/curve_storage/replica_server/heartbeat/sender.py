@@ -17,7 +17,8 @@ from typing import Any
 
 from curve_storage import __version__
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.clock import ClusterClock, seconds_to_next_tick
+from curve_storage.clock import seconds_to_next_tick
+from curve_storage.cluster_clock import ClusterClock
 from curve_storage.consensus.api import ConsensusHost, GroupStatus, Role
 from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
 from curve_storage.errors import CurveError, DiskFailed, NewerVersion, NotFound

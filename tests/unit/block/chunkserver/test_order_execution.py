@@ -13,7 +13,8 @@ import pytest
 
 from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.block.chunkserver.store import ChunkStore
-from curve_storage.clock import ClusterClock, ManualClock
+from curve_storage.clock import ManualClock
+from curve_storage.cluster_clock import ClusterClock
 from curve_storage.consensus.api import Membership
 from curve_storage.errors import DiskFailed, Unavailable
 from curve_storage.feature_level import LEVEL, FeatureLevel

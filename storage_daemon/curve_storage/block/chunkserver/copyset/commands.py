@@ -50,6 +50,7 @@ FILL: Final = 17
 INCOMPLETE_WRITE: Final = 18
 
 PREFIX: Final = Struct("<BB")
+_PREFIX_SIZE: Final = PREFIX.size
 _FENCE: Final = Struct("<QQ")
 _VOLUME: Final = Struct("<Q")
 _GENERATION: Final = Struct("<Q")
@@ -84,7 +85,7 @@ def parse_missing_blocks(header: bytes) -> int:
 
 def parse_vector(header: bytes) -> tuple[VectorMeta, list[Extent]]:
     """Decode the header of a WRITEV command."""
-    return unpack_vector(memoryview(header)[PREFIX.size :])
+    return unpack_vector(header[_PREFIX_SIZE:])
 
 
 def fence(volume: int, epoch: int) -> bytes:
@@ -144,7 +145,7 @@ def operation(header: bytes) -> int:
 
     Such a command must not be applied, because replicas could diverge.
     """
-    return header[0] if len(header) >= PREFIX.size and header[1] == VERSION else 0
+    return header[0] if len(header) >= _PREFIX_SIZE and header[1] == VERSION else 0
 
 
 def unknown_command_error(header: bytes) -> NewerVersion:

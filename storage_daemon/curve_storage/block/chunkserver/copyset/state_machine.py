@@ -491,7 +491,7 @@ class Copyset:
         individually.
         """
         volume, epoch, generation, sn, low = meta.volume, meta.epoch, meta.generation, meta.sn, meta.low
-        admit, unwritten = self.writers.admit, self._unwritten
+        writers, unwritten = self.writers, self._unwritten
         refusal: CurveError | None = None
         is_restoring = len(self.allocations.unrestored) > 0
         layered = sn != 0 or volume in self.layers.volumes
@@ -506,7 +506,7 @@ class Copyset:
             end = start + length
             if not self.allocations.permits(chunk_id, volume):
                 refusal = refusal or self._not_allocated(chunk_id, volume, epoch, generation)
-            elif (admission := admit(volume, epoch, generation, seq, low)) is not WriteAdmission.APPLY:
+            elif (admission := writers.admit(volume, epoch, generation, seq, low)) is not WriteAdmission.APPLY:
                 refusal = refusal or self._rejection_error(admission, volume)
             else:
                 if is_restoring:
