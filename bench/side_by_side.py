@@ -3,7 +3,8 @@
 All systems run in one sandbox and are measured alternately, so that changes in the machine's speed affect them equally.
 `curve` has the default configuration on Kubernetes: mutual TLS, tokens, loop devices, and file data on a replicated
 volume. `baseline` is an earlier commit in the same configuration. `curve-plain` has no TLS and runs only the jobs with
-large requests, and `curve-s3` keeps file data on an S3 server. The other systems run only the file jobs.
+large requests. `curve-encrypted` has an encrypted file system, and `curve-s3` keeps file data on an S3 server. These
+two and the other systems run only the file jobs.
 
 The report has the median rate of each job, the medians of the ratios within each round, and for Curve the CPU time
 that each kind of process has spent on the job. Curve's daemons run the packages on PYTHONPATH.
@@ -38,6 +39,7 @@ from bench.harness.history import ROOT
 from bench.harness.steps import CPU_KINDS, Meter, Step
 from bench.peers import ceph, files, gluster, sandbox, seaweed
 from bench.peers.installation import install
+from curve_storage import keyring
 from curve_storage.playground import state
 from curve_storage.units import GiB, MiB
 from e2e.testcluster.images import wheel
@@ -48,7 +50,7 @@ _PEERS: dict[str, type[ceph.Ceph | gluster.Gluster | seaweed.Seaweed]] = {
     "gluster": gluster.Gluster,
     "seaweedfs": seaweed.Seaweed,
 }
-SYSTEMS = ("baseline", "curve", "curve-plain", "curve-s3", *_PEERS)
+SYSTEMS = ("baseline", "curve", "curve-plain", "curve-encrypted", "curve-s3", *_PEERS)
 JOBS = (*two_mount_jobs.JOBS, *volume_jobs.JOBS)
 _GROUPS = {
     "files": tuple(two_mount_jobs.DEFAULT_JOBS),
@@ -138,6 +140,9 @@ def _start_curve(name: str, options: argparse.Namespace, stack: ExitStack) -> Sy
     store_size = max(1, round(3 * options.scale)) * GiB if has_files and name != "curve-s3" else 0
     log_size = LOG_SIZE if options.scale >= 1 else state.LOG_SIZE
     volumes = volume_jobs.Volumes(jobs, options.rounds, options.scale, directory / f"{name}.json")
+    keys = directory / "keys.json" if name == "curve-encrypted" else None
+    if keys:
+        keys.write_text(keyring.with_new_key(None, os.urandom(keyring.KEY_BYTES)).encode())
     cluster = stack.enter_context(
         benchmark_cluster(
             directory,
@@ -146,6 +151,7 @@ def _start_curve(name: str, options: argparse.Namespace, stack: ExitStack) -> Sy
             metaservers=3 if has_files else 0,
             log_size=log_size,
             tls=name != "curve-plain",
+            encryption_keys=keys,
             environment=environment,
             suffix=f"-{name}",
         )
@@ -157,7 +163,9 @@ def _start_curve(name: str, options: argparse.Namespace, stack: ExitStack) -> Sy
             store = [stack.enter_context(volume_store(layout, "store", store_size, variables=environment))]
         else:
             store = [f"s3://bucket/{name}", "--endpoint", f"http://{_S3_ADDRESS}"]
-        cluster.curve("fs", "create", name, "--keep", str(_KEEP_SECONDS), "--store", *store)
+        cluster.curve(
+            "fs", "create", name, "--keep", str(_KEEP_SECONDS), "--store", *store, *["--encrypted"] * bool(keys)
+        )
     for mount in mounts:
         cluster.curve("fs", "mount", name, str(mount))
         stack.callback(cluster.curve, "fs", "umount", "--force", str(mount))
@@ -256,6 +264,9 @@ def goals_table(rows: list[Row]) -> Table:
     for other, goal in ("curve-plain", goals.MIN_SHARE_WITH_TLS), ("cephfs", 1), ("gluster", 1):
         for row in (row for row in rows if row.step.is_large):
             add(f"Rate relative to {other}", row, row.ratios(other), goal)
+    for row in rows:
+        goal = goals.MIN_LARGE_SHARE_ENCRYPTED if row.step.is_large else goals.MIN_SMALL_SHARE_ENCRYPTED
+        add("Encrypted relative to plain", row, [1 / each for each in row.ratios("curve-encrypted")], goal)
     return table
 
 

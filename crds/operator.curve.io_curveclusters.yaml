@@ -433,7 +433,7 @@ spec:
                 - s3
                 type: object
               encryption:
-                description: Keys for encrypted volumes and for all backups. Without it, nothing is encrypted
+                description: Keys for volumes, file systems and all backups. Without it, nothing is encrypted
                 properties:
                   secretName:
                     description: Existing Secret whose key keys.json holds the output of `curve key generate`. Keep

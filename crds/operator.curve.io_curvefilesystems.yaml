@@ -75,6 +75,11 @@ spec:
                 maxLength: 30
                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                 type: string
+              encrypted:
+                default: false
+                description: Encrypt the contents of all files. It needs the cluster's spec.encryption, and cannot
+                  change
+                type: boolean
               s3:
                 description: Store the file data in this S3 bucket
                 properties:
@@ -332,6 +337,8 @@ spec:
             - message: objectServer.stores must be 1 if s3 is set, because further stores are volumes of the cluster
               rule: '!has(self.objectServer) || !has(self.objectServer.stores) || self.objectServer.stores == 1
                 || !has(self.s3)'
+            - message: encrypted cannot change. Revert the change, and clone the PVCs into another file system instead
+              rule: (has(self.encrypted) && self.encrypted) == (has(oldSelf.encrypted) && oldSelf.encrypted)
             - message: 'a file system cannot move between S3 and its own object store: the data would be left behind.
                 Revert the change to s3'
               rule: has(self.s3) == has(oldSelf.s3)

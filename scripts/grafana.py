@@ -95,6 +95,7 @@ BOARDS = [
             Chart("etcd: p99 latency", "s", p99("curve_etcd_seconds", "pod")),
             Chart("Snapshots", "short", gauge("curve_mds_snapshots", "state")),
             Chart("Encrypted volumes by key", "short", gauge("curve_mds_encrypted_volumes", "key")),
+            Chart("Encrypted file systems by key", "short", gauge("curve_mds_encrypted_filesystems", "key")),
             Chart("Backup age", "s", top("time() - " + gauge("curve_backup_last_success_timestamp_seconds", "path"))),
             Chart("Versions", "short", "count by (component, version) (curve_build_info)"),
         ],

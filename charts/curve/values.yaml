@@ -154,7 +154,8 @@ cluster:
     # The spec of the CurveFilesystem (see `kubectl explain curvefilesystem.spec`). Without s3, two object servers store
     # its data on a volume of this cluster, which starts at objectServer.size (10Gi) and grows automatically up to
     # objectServer.maxSize (100Gi). The worker that frees its space is configured in the cluster's
-    # spec.metaserver.worker.
+    # spec.metaserver.worker. `encrypted: true` encrypts the contents of its files. That needs the cluster's
+    # spec.encryption, and cannot be changed later.
     spec: {}
     storageClass:
       enabled: true

@@ -40,7 +40,11 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--dir", type=Path, default=Path("/var/tmp/curve-chaos"), help="working directory; its contents are deleted"
     )
-    parser.add_argument("--encrypted", action="store_true", help="encrypt the volumes, and keep rotating their key")
+    parser.add_argument(
+        "--encrypted",
+        action="store_true",
+        help="encrypt the volumes, add an encrypted file system, and rotate their key",
+    )
     parser.add_argument("--keep", action="store_true", help="keep logs and data even if the run passes")
     parser.add_argument("--clean", action="store_true", help="only clean up after an earlier run")
     return parser

@@ -35,6 +35,8 @@ from e2e.chaos.disks import SIZE, Disk
 CHUNKSERVERS = ("chunkserver1", "chunkserver2", "chunkserver3")
 METADATA = ("etcd", "mds1", "mds2", "mds3")
 NODE_PROCESSES = ("keeper", "volumehost")
+FILESYSTEM = "encrypted"
+"""The name of the file system that a run with encryption has."""
 POOL_SIZE = 16 * GiB
 # Seconds between the supervisor's checks for exited processes.
 _SUPERVISOR_INTERVAL = 0.5
@@ -48,7 +50,7 @@ class ChaosEnvironment:
     """The cluster of a chaos run, with a supervisor that restarts processes that exit.
 
     Attributes:
-        keys: The file with the keyring, if the volumes are encrypted.
+        keys: The file with the keyring, if the run has encrypted volumes and an encrypted file system.
         held: Names of the processes that a fault currently keeps from being restarted.
         unexpected: A message for each process that exited without being killed by a fault.
     """
@@ -80,12 +82,16 @@ class ChaosEnvironment:
         for disk in self.disks.values():
             await asyncio.to_thread(disk.create)
         places = {name: self._place(name) for name in (*METADATA, *CHUNKSERVERS, *NODE_PROCESSES)}
+        # Each metaserver shares the network faults of a chunkserver, as it does on a node.
+        for number, name in enumerate(CHUNKSERVERS if self.keys else (), 1):
+            places[f"metaserver{number}"] = Place(address=places[name].address, namespace=places[name].namespace)
         options = PlaygroundOptions(
             chunkservers=len(CHUNKSERVERS),
             pool_size=POOL_SIZE,
             volumehost=True,
             places=places,
             encryption_keys=self.keys,
+            files=self.keys is not None,
         )
         if self.keys:
             self.keys.write_text(keyring.with_new_key(None, os.urandom(keyring.KEY_BYTES)).encode())
@@ -226,6 +232,9 @@ class ChaosEnvironment:
                 return f"{one.path}: {one.message or 'no data process'}"
             if one.backend == volumehost_pb2.BACKEND_LOOP and f"volume-{one.volume_id}" not in kept:
                 return f"{one.path}: the keeper does not hold the volume's file descriptor"
+        for mount in await self.mounts():
+            if not mount.pid or f"mount-{mount.id:016x}" not in kept:
+                return f"{mount.filesystem}: {mount.message or 'no data process, or the keeper does not hold it'}"
         return None
 
     async def healthy(self) -> str | None:
@@ -242,12 +251,22 @@ class ChaosEnvironment:
             except AioRpcError as error:
                 raise from_rpc_error(error, where="volume host") from None
 
+    async def mounts(self) -> list[volumehost_pb2.Mount]:
+        async with unix_channel(self.layout.host_socket) as channel:
+            stub = volumehost_pb2_grpc.VolumeHostStub(channel)
+            try:
+                return list((await stub.ListMounts(volumehost_pb2.ListRequest(), timeout=_PROBE_TIMEOUT)).mounts)
+            except AioRpcError as error:
+                raise from_rpc_error(error, where="volume host") from None
+
     async def data_process(self, volume: str) -> ProcessIdentity:
-        for one in await self.attachments():
-            if one.path == volume and one.pid:
-                known = identity(one.pid)
-                if known is not None:
-                    return known
+        if volume == FILESYSTEM:
+            pids = [one.pid for one in await self.mounts()]
+        else:
+            pids = [one.pid for one in await self.attachments() if one.path == volume]
+        for pid in filter(None, pids):
+            if (known := identity(pid)) is not None:
+                return known
         raise Unavailable("has no data process", where=volume)
 
     async def rotate_key(self) -> None:
@@ -258,7 +277,11 @@ class ChaosEnvironment:
             uses = (await self.mds.admin.ListKeys(mds_pb2.Empty(), timeout=1.0)).keys
             # An MDS that has not read the latest keyring yet may still move volumes to an earlier key.
             if any(each.active and each.key == old.active for each in uses):
-                unused = {each.key for each in uses if not (each.active or each.volumes or each.deleted_volumes)}
+                unused = {
+                    each.key
+                    for each in uses
+                    if not (each.active or each.volumes or each.deleted_volumes or each.filesystems)
+                }
         kept = keyring.Keyring(old.active, {name: key for name, key in old.keys.items() if name not in unused})
         new = keyring.with_new_key(kept, os.urandom(keyring.KEY_BYTES))
         self.keys.with_suffix(".new").write_text(new.encode())

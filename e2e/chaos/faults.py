@@ -11,7 +11,7 @@ from curve_storage.errors import CurveError, Unavailable
 from curve_storage.playground.processes import ProcessIdentity, is_alive, send
 from curve_storage.units import parse_size
 from e2e.chaos import network
-from e2e.chaos.environment import CHUNKSERVERS, METADATA, ChaosEnvironment
+from e2e.chaos.environment import CHUNKSERVERS, FILESYSTEM, METADATA, ChaosEnvironment
 from e2e.chaos.plan import Action, Domain, Fault
 
 # Timeouts in seconds. They are far above what an idle machine needs, because the machine may be busy with other work.
@@ -142,7 +142,8 @@ class FaultInjector:
                 outcome.cured = time.monotonic()
                 await self._replaced(target, known)
             case Action.UPGRADE:
-                await self._run_with_retries(outcome, "volume", "upgrade", target)
+                command = ("fs", "upgrade") if target == FILESYSTEM else ("volume", "upgrade", target)
+                await self._run_with_retries(outcome, *command)
             case Action.EXTEND:
                 await self._extend(target, outcome)
 

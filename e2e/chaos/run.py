@@ -9,7 +9,7 @@ from pathlib import Path
 
 from curve_storage.errors import CurveError
 from e2e.chaos import plan, replica_check, workloads
-from e2e.chaos.environment import CHUNKSERVERS, ChaosEnvironment
+from e2e.chaos.environment import CHUNKSERVERS, FILESYSTEM, ChaosEnvironment
 from e2e.chaos.faults import FaultInjector, Outcome
 from e2e.chaos.load_generators import Load
 from e2e.chaos.report import Report, table
@@ -90,7 +90,8 @@ class Run:
 
     async def _work(self) -> None:
         say = self.report.log
-        faults = plan.create_schedule(self.options.seed, self.options.minutes * 60, self.options.interval, TARGETS)
+        targets = TARGETS | ({"volume": (*RESILIENT, FILESYSTEM)} if self.options.encrypted else {})
+        faults = plan.create_schedule(self.options.seed, self.options.minutes * 60, self.options.interval, targets)
         self.report.event(
             "plan", seed=self.options.seed, faults=[{"number": f.number, "at": f.at, "what": str(f)} for f in faults]
         )
@@ -184,6 +185,9 @@ class Run:
                 self._problem(problem.what)
         for problem_text in await asyncio.to_thread(work.finish):
             self._problem(problem_text)
+        if self.options.encrypted:
+            say("authenticating all objects of the encrypted file system")
+            await self.world.curve("fs", "fsck", FILESYSTEM, "--data")
         say("comparing replicas")
         found = await replica_check.compare(
             self.world.mds, self.world.layout.keyring, list(VOLUMES), timeout=_REPLICA_SYNC_TIMEOUT

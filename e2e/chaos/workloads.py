@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
-from e2e.chaos.environment import ChaosEnvironment
+from e2e.chaos.environment import FILESYSTEM, ChaosEnvironment
 from e2e.chaos.load_generators import FioJob, FioLoad, Load, ShadowLoad, direct_access, nbd_access
 from e2e.chaos.shadow import Shadow
 from e2e.testcluster.command import run
@@ -86,7 +86,27 @@ async def create(world: ChaosEnvironment, seed: int) -> Workloads:
             workers=_WORKERS, pace=_REQUEST_INTERVAL,
         ),
     ]  # fmt: skip
+    if world.keys:
+        access = direct_access(await _mount_encrypted_files(world))
+        written = shadow(FILESYSTEM, 4, [(0, _FILE_BLOCKS)])
+        loads.append(
+            ShadowLoad("shadow encrypted", FILESYSTEM, access, written, workers=_WORKERS, pace=_REQUEST_INTERVAL)
+        )
     return Workloads(loads, device, directory)
+
+
+async def _mount_encrypted_files(world: ChaosEnvironment) -> Path:
+    """Create and mount an encrypted file system, and return a file of zeros in it."""
+    directory = world.directory / FILESYSTEM
+
+    async def mounted() -> str | None:
+        await world.curve("fs", "create", FILESYSTEM, "--encrypted")
+        await world.curve("fs", "mount", FILESYSTEM, str(directory))
+        return None
+
+    await world.wait_until(f"{FILESYSTEM} to be mounted", _SETUP, mounted)
+    await asyncio.to_thread((directory / "shadow").write_bytes, bytes(_FILE_BLOCKS * BLOCK_SIZE))
+    return directory / "shadow"
 
 
 async def _attach(world: ChaosEnvironment, volume: str) -> dict[str, str]:

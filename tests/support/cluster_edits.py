@@ -196,6 +196,8 @@ EDITS = (
 _S3 = {"bucket": "b", "endpoint": "http://one", "secretRef": {"name": "a"}}
 FILESYSTEM_EDITS: dict[str, tuple[Any, Any, str]] = {
     "clusterName": ({}, {"clusterName": "other"}, "clusterName cannot change"),
+    "encrypted": ({}, {"encrypted": True}, "encrypted cannot change"),
+    "not-encrypted": ({"encrypted": True}, {}, "encrypted cannot change"),
     "to-s3": ({}, {"s3": _S3}, "cannot move between"),
     "from-s3": ({"s3": _S3}, {}, "cannot move between"),
     "s3.bucket": ({"s3": _S3}, {"s3": {**_S3, "bucket": "c"}}, "the data is stored there"),

@@ -267,7 +267,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: A key for encrypted volumes is missing.
+      summary: A key for encrypted volumes or file systems is missing.
       runbook_url: docs/troubleshooting/runbooks.md#curvekeymissing
   - alert: CurveClockSkew
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason="clock_wrong"})

@@ -23,7 +23,7 @@ class Backup(ApiModel):
 
 
 class Encryption(ApiModel):
-    """The keyring for encrypted volumes, which also encrypts and authenticates all backups."""
+    """The keyring for encrypted volumes and file systems, which also encrypts and authenticates all backups."""
 
     secret_name: str = Field(
         min_length=1,

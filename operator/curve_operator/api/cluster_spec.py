@@ -539,7 +539,7 @@ class ClusterSpec(ApiModel):
         description="Target for the backups of volumes and shared files. The metadata is backed up to it automatically",
     )
     encryption: Encryption | None = Field(
-        default=None, description="Keys for encrypted volumes and for all backups. Without it, nothing is encrypted"
+        default=None, description="Keys for volumes, file systems and all backups. Without it, nothing is encrypted"
     )
     snap_shot_clone: SnapShotClone | None = Field(
         default=None, description="The service that makes backups and copies volumes. It always runs"

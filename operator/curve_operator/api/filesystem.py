@@ -107,6 +107,10 @@ class FilesystemSpec(ApiModel):
                 "objectServer.stores must be 1 if s3 is set, because further stores are volumes of the cluster",
             ),
             rule(
+                "(has(self.encrypted) && self.encrypted) == (has(oldSelf.encrypted) && oldSelf.encrypted)",
+                "encrypted cannot change. Revert the change, and clone the PVCs into another file system instead",
+            ),
+            rule(
                 "has(self.s3) == has(oldSelf.s3)",
                 "a file system cannot move between S3 and its own object store: the data would be left behind. "
                 "Revert the change to s3",
@@ -118,6 +122,10 @@ class FilesystemSpec(ApiModel):
         max_length=30,
         pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$",
         description="Name of the CurveCluster in this namespace",
+    )
+    encrypted: bool = Field(
+        default=False,
+        description="Encrypt the contents of all files. It needs the cluster's spec.encryption, and cannot change",
     )
     s3: S3 | None = Field(default=None, description="Store the file data in this S3 bucket")
     object_server: ObjectServer = Field(

@@ -419,13 +419,13 @@ CurveKeyMissing:
   expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"key_missing|keyring_unreadable"})
   for: 5m
   severity: critical
-  summary: A key for encrypted volumes is missing.
-  meaning: The MDS cannot read its keyring, or the keyring lacks a key that volumes need.
+  summary: A key for encrypted volumes or file systems is missing.
+  meaning: The MDS cannot read its keyring, or the keyring lacks a key that volumes or file systems need.
   impact: >-
-    Those volumes cannot be mounted, copied or backed up. Mounted ones continue until their data process restarts, and
-    then wait for the key. No encrypted volume can be created. No data is lost as long as you have a copy of the key.
+    They cannot be mounted, copied or backed up. Mounted ones continue until their data process restarts, and
+    then wait for the key. Nothing encrypted can be created. No data is lost as long as you have a copy of the key.
   diagnosis: >-
-    `curve status` names the key and the volumes.
+    `curve status` names the key and what needs it.
 
 CurveClockSkew:
   expr: max by (curve_cluster) (curve_cluster_health_reason{reason="clock_wrong"})

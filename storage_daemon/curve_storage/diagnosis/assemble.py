@@ -74,7 +74,9 @@ def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
                 bits |= int.from_bytes(store.placement, "little")
         placement = bits.to_bytes((bits.bit_length() + 7) // 8, "little")
         nodes = sorted({mount.node for mount in each.mounts})
-        found[f"{each.name}/"] = Volume(path=f"{each.name}/", kind=FILE, shared=True, nodes=nodes, placement=placement)
+        found[f"{each.name}/"] = Volume(
+            path=f"{each.name}/", kind=FILE, shared=True, nodes=nodes, placement=placement, encrypted=each.encrypted
+        )
     for scrape, series, _ in state.select("curve_fs_inflight_requests"):
         path = f"{series.labels['filesystem']}/"
         root = found.setdefault(path, Volume(path=path, kind=FILE, shared=True))

@@ -166,7 +166,7 @@ key_missing:
   severity: critical
   effect: may_block
   link: volume
-  summary: The keyring lacks the key of an encrypted volume, so the volume cannot be mounted.
+  summary: The keyring lacks the key of an encrypted volume or file system, which therefore cannot be mounted.
   detail: Its data is intact, and pods that have it mounted continue.
   remedy: Add the key to the keyring again. `curve key list` shows which one is missing.
   runbook: CurveKeyMissing
@@ -361,7 +361,7 @@ drain_stuck:
   runbook: CurveRebuildStuck
 keyring_unreadable:
   summary: The MDS cannot read its keyring.
-  detail: No encrypted volume can be created, and none can be mounted after the next restart of the MDS.
+  detail: Nothing encrypted can be created, or mounted after the next restart of the MDS.
   remedy: Put the keyring back from your copy.
   runbook: CurveKeyMissing
 clock_wrong:

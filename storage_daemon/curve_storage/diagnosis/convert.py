@@ -124,6 +124,7 @@ def filesystem(item: filesystems_pb2.Filesystem, placement: pb.PlacementReply) -
         status=_short_name(filesystems_pb2.FilesystemStatus.Name(item.status)),
         stores=[stores.locations(item.store)[each] for each in stores.active],
         partitions=len(item.partitions),
+        encrypted=item.encrypted,
         mounts=[model.Mount(node=each.node, path=each.path, read_only=each.read_only) for each in item.mounts],
         placement=placement.filesystems.get(item.id, b""),
     )

@@ -181,6 +181,7 @@ class Filesystem(Struct, kw_only=True):
     status: str = "ready"
     stores: list[str] = []
     partitions: int = 1
+    encrypted: bool = False
     mounts: list[Mount] = []
     placement: bytes = b""
 

@@ -85,7 +85,7 @@ class MdsConfig(ConfigModel):
     )
     keyring: Path = Field(description="JSON file with the keys that sign access tokens, shared with the chunkservers")
     encryption_keys: Path | None = Field(
-        default=None, description="File with the keyring that encrypted volumes need, which may change at any time"
+        default=None, description="File with the keyring for encryption at rest, which may change at any time"
     )
     election_ttl: float = Field(default=3.0, ge=1)
     heartbeat: HeartbeatConfig = HeartbeatConfig()

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from curve_storage.diagnosis.catalog import remedy, threshold
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_survey import CopysetSurvey, take_at_once
-from curve_storage.mds.master_keys import encrypted_volumes
+from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
 from curve_storage.mds.schedulers import recover
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.state.tables import CopysetKey
@@ -338,13 +338,19 @@ def _check_keys(context: MdsContext) -> Iterable[HealthReason]:
     keys, tables = context.master_keys, context.tables
     if keys.error is not None:
         yield HealthReason("keyring_unreadable", str(keys.error))
-    if locked := [(entry, key) for entry, key in encrypted_volumes(tables) if not keys.wrapper.find_master(key)]:
-        paths = [entry.original_path or tables.path(entry) for entry, _ in locked]
+    volumes = [(entry, key) for entry, key in encrypted_volumes(tables) if not keys.wrapper.find_master(key)]
+    locked = [
+        (f"the file system {name}", key)
+        for name, key in encrypted_filesystems(tables)
+        if not keys.wrapper.find_master(key)
+    ]
+    locked += [(entry.original_path or tables.path(entry), key) for entry, key in volumes]
+    if paths := [path for path, _ in locked]:
         yield HealthReason(
             "key_missing",
             f"the keyring lacks the key {join_truncated(sorted({key.master for _, key in locked}))}, or has a "
             f"different key of that name, so {join_truncated(paths)} cannot be opened. {remedy('key_missing')}",
-            volume_ids=tuple(entry.id for entry, _ in locked),
+            volume_ids=tuple(entry.id for entry, _ in volumes),
         )
 
 

@@ -6,6 +6,9 @@ replaced too. Each step can be repeated by the next leader:
 1. Commit the new record, with the old master key as `WrappedKey.previous`.
 2. Record the facts.
 3. Commit the record without `previous`. Only then can another rotation begin.
+
+For a file system, partition 0 has the copy. The MDS never modifies a partition, so the maintenance worker carries out
+step 2 and reports it; see `fs.admin.lifecycle.store_key_record`.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from curve_storage.aio.pacing import batches
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Unavailable
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.master_keys import encrypted_volumes
 from curve_storage.mds.volumes.facts import FactRecorder
 
@@ -30,13 +34,17 @@ _VOLUMES_PER_RUN = 200
 class KeyRotation:
     """Moves the data keys to the active master key in the background."""
 
-    def __init__(self, context: MdsContext, facts: FactRecorder) -> None:
+    def __init__(self, context: MdsContext, facts: FactRecorder, filesystems: FilesystemRegistry) -> None:
         self._context = context
         self._facts = facts
+        self._filesystems = filesystems
 
     async def run_once(self) -> None:
-        """Advance the rotation of some volumes."""
+        """Advance the rotation of the file systems and of some volumes."""
         context, keys = self._context, self._context.master_keys
+        for record in list(context.tables.filesystems.values()):
+            if record.data_key is not None and keys.is_outdated(record.data_key):
+                await self._filesystems.rewrap_data_key(record.id)
         due = [entry.id for entry, key in encrypted_volumes(context.tables) if key.previous or keys.is_outdated(key)]
         # A random order keeps the volumes that fail from holding up the others.
         async for volumes in batches(context.rng.sample(due, min(len(due), _VOLUMES_PER_RUN)), _CONCURRENT_VOLUMES):

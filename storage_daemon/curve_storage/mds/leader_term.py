@@ -106,7 +106,6 @@ class LeaderTerm:
         self.broken_volumes = BrokenVolumes(self.context)
         self.allocations = ChunkAllocations(caller)
         self.facts = facts.FactRecorder(self.context, caller)
-        self.key_rotation = key_rotation.KeyRotation(self.context, self.facts)
         cuts = Cuts(self.context, caller, self.facts)
         self.segments = Segments(
             self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts, self.facts
@@ -136,6 +135,7 @@ class LeaderTerm:
         self.scheduler_loop = SchedulerLoop(self.context)
         self.garbage_collector = VolumeGarbageCollector(self.context, self.namespace, self.facts)
         self.filesystems = FilesystemRegistry(self.context)
+        self.key_rotation = key_rotation.KeyRotation(self.context, self.facts, self.filesystems)
         self.feature_levels = FeatureLevelManager(self.context, members)
         self.restore = RestoreProcedure(
             self.context,

@@ -1,7 +1,7 @@
 """The master keys of an MDS, and the records that need them.
 
-Each encrypted volume has a random data key, which is stored only in wrapped form. The MDS unwraps it for the clients
-that may open the volume. A missing master key affects nothing else, so the MDS also starts without its keyring.
+Each encrypted volume and file system has a random data key, which is stored only in wrapped form. The MDS unwraps it
+for the clients that may use it. A missing master key affects nothing else, so the MDS also starts without its keyring.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from curve_storage import keyring
 from curve_storage.encryption import KeyWrapper, WrappedKey
 from curve_storage.errors import ConfigError, FailedPrecondition
 from curve_storage.keyring import Keyring
+from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.telemetry import logs
@@ -49,7 +50,7 @@ class MasterKeys:
             self.update(await asyncio.to_thread(keyring.load, path))
         except ConfigError as error:
             if str(error) != str(self.error):
-                log.error("cannot load the keyring; no encrypted volume can be created", error=str(error))
+                log.error("cannot load the keyring; nothing encrypted can be created", error=str(error))
             self.error = error
 
     async def follow(self, path: Path) -> None:
@@ -59,7 +60,11 @@ class MasterKeys:
             await self.reload(path)
 
     def create_data_key(self, tables: Tables, rng: random.Random, size: int, where: str) -> WrappedKey:
-        """Return a new data key of `size` bytes for the object `where`.
+        """Return a new data key of `size` bytes for the object `where`. Raises as `wrap`."""
+        return self.wrap(tables, rng.randbytes(size), where)
+
+    def wrap(self, tables: Tables, data_key: bytes, where: str) -> WrappedKey:
+        """Encrypt the data key of the new object `where` with the active master key.
 
         Raises:
             FailedPrecondition: There is no keyring, or it lacks a key that is needed. It is then outdated or wrong, and
@@ -74,13 +79,14 @@ class MasterKeys:
                 todo="Create one with `curve key generate`. Name its Secret in spec.encryption.secretName of the "
                 "CurveCluster, or its file as `encryption_keys` in the configuration of the MDS",
             )
-        if missing := {key.master for _, key in encrypted_volumes(tables) if not self.wrapper.find_master(key)}:
+        needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
+        if missing := {key.master for key in needed if not self.wrapper.find_master(key)}:
             raise FailedPrecondition(
                 f"cannot encrypt it: the keyring lacks the key {min(missing)!r}, so it may be outdated or wrong",
                 where=where,
-                todo="Add that key. If it is lost, delete the volumes that `curve status` names, and purge the trash",
+                todo="Add that key. If it is lost, delete what `curve status` names, and purge the trash",
             )
-        return self.wrapper.wrap(rng.randbytes(size))
+        return self.wrapper.wrap(data_key)
 
     def is_outdated(self, wrapped: WrappedKey) -> bool:
         """Return whether a data key can be wrapped again with a newer master key."""
@@ -101,3 +107,13 @@ def encrypted_volumes(tables: Tables) -> Iterator[tuple[EntryRecord, WrappedKey]
     for entry in tables.entries.values():
         if entry.data_key is not None and not tables.is_removable(entry):
             yield entry, entry.data_key
+
+
+def encrypted_filesystems(tables: Tables) -> Iterator[tuple[str, WrappedKey]]:
+    """Yield the names and keys of the encrypted file systems, including those that wait to be adopted."""
+    for record in tables.filesystems.values():
+        if record.data_key is not None:
+            yield record.name, record.data_key
+    for finding in tables.findings.values():
+        if finding.key_record:
+            yield str(finding.id), key_records.decode(finding.key_record)

@@ -11,7 +11,7 @@ from curve_storage.mds import copyset_survey, health
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_survey import CopysetSurvey
 from curve_storage.mds.leader_term import LeaderTerm
-from curve_storage.mds.master_keys import encrypted_volumes
+from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
 from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.state.records import BLOCK, META
 from curve_storage.mds.state.tables import CopysetKey
@@ -96,6 +96,9 @@ _VOLUME_BANDWIDTH = scraped.gauge(
 )
 _KEY_VOLUMES = scraped.gauge(
     "curve_mds_encrypted_volumes", "Encrypted volumes that need each master key, including deleted ones", ("key",)
+)
+_KEY_FILESYSTEMS = scraped.gauge(
+    "curve_mds_encrypted_filesystems", "Encrypted file systems that need each master key", ("key",)
 )
 _VOLUME_ENCRYPTED = scraped.gauge("curve_volume_encrypted", "1 for each volume that is encrypted", _VOLUME)
 
@@ -243,8 +246,10 @@ def _sample_volumes(context: MdsContext, healthy_replicas: dict[CopysetKey, int]
     yield _UNRECORDED.sample(len(tables.changed_facts))
     yield _SHARED.sample(sum(1 for entry in volumes if entry.shared))
     needed = Counter(name for _, key in encrypted_volumes(tables) for name in context.master_keys.needed_by(key))
-    for name in sorted({*needed, *context.master_keys.wrapper.names}):
+    shared = Counter(name for _, key in encrypted_filesystems(tables) for name in context.master_keys.needed_by(key))
+    for name in sorted({*needed, *shared, *context.master_keys.wrapper.names}):
         yield _KEY_VOLUMES.sample(needed[name], name)
+        yield _KEY_FILESYSTEMS.sample(shared[name], name)
     for listed in volumes:
         if (entry := tables.entries.get(listed.id)) is None:
             continue

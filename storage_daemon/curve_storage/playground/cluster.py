@@ -76,7 +76,7 @@ class PlaygroundOptions:
         metaservers: The number of metaservers that `files` adds, and of their copysets.
         snapshotclone: Add the snapshotclone service. The commands always set it. Tests may run their own instances.
         backup_store: Run that service with this directory or s3:// location for backups. `down` never deletes it.
-        encryption_keys: The file with the keyring for encrypted volumes and backups.
+        encryption_keys: The file with the keyring for encryption at rest.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.

@@ -42,7 +42,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
         sparse: Whether the chunkservers allocate disk space only when it is written.
         snapshotclone: Whether the snapshotclone service runs.
         backup_store: Where that service keeps backups, or "" if it makes only copies.
-        encryption_keys: The file with the keyring for encrypted volumes and backups, or "".
+        encryption_keys: The file with the keyring for encryption at rest, or "".
         ports: The port numbers, by process and purpose, such as "mds1.grpc".
         processes: The (PID, start time) of each started process, by name.
         places: The processes that do not use the default address, namespace or data directory.

@@ -110,6 +110,9 @@ class Filesystem(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     PENDING_PARTITIONS_FIELD_NUMBER: _builtins.int
     STORE_TABLE_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
+    MASTER_KEY_FIELD_NUMBER: _builtins.int
+    IS_ROTATING_KEY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     status: Global___FilesystemStatus.ValueType
@@ -120,6 +123,11 @@ class Filesystem(_message.Message):
     created_ms: _builtins.int
     store_table: _builtins.bytes
     """All of its object stores, as an encoded `StoreTable`."""
+    encrypted: _builtins.bool
+    master_key: _builtins.str
+    """The name of the key that protects its data key."""
+    is_rotating_key: _builtins.bool
+    """The metaservers still need the current `Access.key_record`."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Partition]: ...
     @_builtins.property
@@ -146,10 +154,13 @@ class Filesystem(_message.Message):
         nodes: _abc.Iterable[_builtins.str] | None = ...,
         pending_partitions: _abc.Iterable[Global___Partition] | None = ...,
         store_table: _builtins.bytes = ...,
+        encrypted: _builtins.bool = ...,
+        master_key: _builtins.str = ...,
+        is_rotating_key: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "id", b"id", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "status", b"status", "store", b"store", "store_table", b"store_table"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "encrypted", b"encrypted", "id", b"id", "is_rotating_key", b"is_rotating_key", "master_key", b"master_key", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "status", b"status", "store", b"store", "store_table", b"store_table"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -247,8 +258,17 @@ class Access(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     TOKEN_TTL_MS_FIELD_NUMBER: _builtins.int
     ADDED_STORE_OPTIONS_FIELD_NUMBER: _builtins.int
+    DATA_KEY_FIELD_NUMBER: _builtins.int
+    KEY_ERROR_FIELD_NUMBER: _builtins.int
+    KEY_RECORD_FIELD_NUMBER: _builtins.int
     token: _builtins.bytes
     token_ttl_ms: _builtins.int
+    data_key: _builtins.bytes
+    """Secret. Empty if the file system is not encrypted, or if `key_error` is set."""
+    key_error: _builtins.str
+    """Why `data_key` is missing. Everything but file contents remains usable."""
+    key_record: _builtins.bytes
+    """The wrapped data key, of which partition 0 keeps a copy."""
     @_builtins.property
     def filesystem(self) -> Global___Filesystem:
         """`mounts` and `nodes` are not set."""
@@ -269,10 +289,13 @@ class Access(_message.Message):
         token: _builtins.bytes = ...,
         token_ttl_ms: _builtins.int = ...,
         added_store_options: _abc.Mapping[_builtins.str, Global___StoreOptions] | None = ...,
+        data_key: _builtins.bytes = ...,
+        key_error: _builtins.str = ...,
+        key_record: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_store_options", b"added_store_options", "filesystem", b"filesystem", "store_options", b"store_options", "token", b"token", "token_ttl_ms", b"token_ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_store_options", b"added_store_options", "data_key", b"data_key", "filesystem", b"filesystem", "key_error", b"key_error", "key_record", b"key_record", "store_options", b"store_options", "token", b"token", "token_ttl_ms", b"token_ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -307,6 +330,8 @@ class CreateRequest(_message.Message):
     STORE_OPTIONS_FIELD_NUMBER: _builtins.int
     POOLSET_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_FIELD_NUMBER: _builtins.int
+    KEY_RECORD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     store: _builtins.str
     """If empty, the MDS setting `file_store`."""
@@ -314,6 +339,9 @@ class CreateRequest(_message.Message):
     """The poolset of the metaservers. If empty, the default poolset."""
     partitions: _builtins.int
     """The number of metadata partitions. If 0, one."""
+    encrypted: _builtins.bool
+    key_record: _builtins.bytes
+    """For an import, the data key to use. If empty, an encrypted file system gets a new one."""
     @_builtins.property
     def store_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -324,10 +352,12 @@ class CreateRequest(_message.Message):
         store_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         poolset: _builtins.str = ...,
         partitions: _builtins.int = ...,
+        encrypted: _builtins.bool = ...,
+        key_record: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "partitions", b"partitions", "poolset", b"poolset", "store", b"store", "store_options", b"store_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encrypted", b"encrypted", "key_record", b"key_record", "name", b"name", "partitions", b"partitions", "poolset", b"poolset", "store", b"store", "store_options", b"store_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -428,6 +458,28 @@ class StoreTableRequest(_message.Message):
 Global___StoreTableRequest: _TypeAlias = StoreTableRequest  # noqa: Y015
 
 @_typing.final
+class KeyRecordRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    KEY_RECORD_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    key_record: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        key_record: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "key_record", b"key_record"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyRecordRequest: _TypeAlias = KeyRecordRequest  # noqa: Y015
+
+@_typing.final
 class PublishRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -463,15 +515,19 @@ class NameRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    WITH_KEY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    with_key: _builtins.bool
+    """For Administer: whether the caller needs the contents of files."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        with_key: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "with_key", b"with_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

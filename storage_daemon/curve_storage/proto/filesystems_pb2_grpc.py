@@ -81,6 +81,11 @@ class FilesystemsStub:
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.StoreTableRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
                 _registered_method=True)
+        self.ConfirmKeyRecord = channel.unary_unary(
+                '/curve.filesystems.v1.Filesystems/ConfirmKeyRecord',
+                request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.KeyRecordRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+                _registered_method=True)
         self.Get = channel.unary_unary(
                 '/curve.filesystems.v1.Filesystems/Get',
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.NameRequest.SerializeToString,
@@ -176,6 +181,13 @@ class FilesystemsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ConfirmKeyRecord(self, request, context):
+        """Call it once partition 0 has the record.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Get(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -258,6 +270,11 @@ def add_FilesystemsServicer_to_server(servicer, server):
             'SetStoreTable': grpc.unary_unary_rpc_method_handler(
                     servicer.SetStoreTable,
                     request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.StoreTableRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
+            ),
+            'ConfirmKeyRecord': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmKeyRecord,
+                    request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.KeyRecordRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
             ),
             'Get': grpc.unary_unary_rpc_method_handler(
@@ -535,6 +552,33 @@ class Filesystems:
             target,
             '/curve.filesystems.v1.Filesystems/SetStoreTable',
             curve__storage_dot_proto_dot_filesystems__pb2.StoreTableRequest.SerializeToString,
+            curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmKeyRecord(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.filesystems.v1.Filesystems/ConfirmKeyRecord',
+            curve__storage_dot_proto_dot_filesystems__pb2.KeyRecordRequest.SerializeToString,
             curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
             options,
             channel_credentials,

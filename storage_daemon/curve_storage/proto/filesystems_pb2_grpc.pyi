@@ -50,6 +50,8 @@ class FilesystemsStub:
     SetStoreOptions: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.StoreOptionsRequest, _filesystems_pb2.Empty]
     SetStoreTable: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.StoreTableRequest, _filesystems_pb2.Empty]
     """Does nothing unless the table is newer."""
+    ConfirmKeyRecord: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.KeyRecordRequest, _filesystems_pb2.Empty]
+    """Call it once partition 0 has the record."""
     Get: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Filesystem]
     List: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.ListRequest, _filesystems_pb2.ListReply]
     Administer: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]
@@ -77,6 +79,8 @@ class FilesystemsAsyncStub(FilesystemsStub):
     SetStoreOptions: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.StoreOptionsRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
     SetStoreTable: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.StoreTableRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
     """Does nothing unless the table is newer."""
+    ConfirmKeyRecord: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.KeyRecordRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
+    """Call it once partition 0 has the record."""
     Get: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Filesystem]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.ListRequest, _filesystems_pb2.ListReply]  # type: ignore[assignment]
     Administer: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]  # type: ignore[assignment]
@@ -155,6 +159,14 @@ class FilesystemsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]:
         """Does nothing unless the table is newer."""
+
+    @_abc_1.abstractmethod
+    def ConfirmKeyRecord(
+        self,
+        request: _filesystems_pb2.KeyRecordRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]:
+        """Call it once partition 0 has the record."""
 
     @_abc_1.abstractmethod
     def Get(

@@ -3097,6 +3097,7 @@ class KeyUse(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     DELETED_VOLUMES_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    FILESYSTEMS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     active: _builtins.bool
     missing: _builtins.bool
@@ -3105,6 +3106,7 @@ class KeyUse(_message.Message):
     deleted_volumes: _builtins.int
     """In the trash, or kept for their snapshots or clones."""
     snapshots: _builtins.int
+    filesystems: _builtins.int
     def __init__(
         self,
         *,
@@ -3114,10 +3116,11 @@ class KeyUse(_message.Message):
         volumes: _builtins.int = ...,
         deleted_volumes: _builtins.int = ...,
         snapshots: _builtins.int = ...,
+        filesystems: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "deleted_volumes", b"deleted_volumes", "key", b"key", "missing", b"missing", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "deleted_volumes", b"deleted_volumes", "filesystems", b"filesystems", "key", b"key", "missing", b"missing", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -89,8 +89,8 @@ class DirectoryReader:
 
     async def read_object(self, item: TreeSlice, block: int) -> bytes:
         """Return the data of a slice in the page that was yielded last. Such a slice has only one block."""
-        assert item.file_slice.objects is not None
-        return self._page.objects[item.file_slice.objects.number]
+        objects = item.file_slice.objects
+        return item.file_slice.data if objects is None else self._page.objects[objects.number]
 
     async def _read_items(self) -> AsyncIterator[list[BackupItem]]:
         decoder = ItemDecoder()

@@ -92,7 +92,7 @@ async def describe_source(context: TermContext, path: str, snapshot_name: str) -
             header = _with_snapshot(header, snapshot)
         else:
             raise catalog.not_found_error(filesystem, snapshot_name)
-    return header, grant.filesystem.created_ms
+    return replace(header, source_encrypted=grant.filesystem.encrypted), grant.filesystem.created_ms
 
 
 def _with_snapshot(header: BackupHeader, snapshot: Snapshot) -> BackupHeader:

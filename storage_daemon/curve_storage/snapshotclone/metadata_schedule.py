@@ -117,7 +117,7 @@ class MetadataSchedule(ScrapeCollector):
 
     async def _list_needed_keys(self) -> set[str]:
         uses = await self._context.mds.admin.ListKeys(mds_pb2.Empty())
-        return {each.key for each in uses.keys if each.volumes or each.deleted_volumes}
+        return {each.key for each in uses.keys if each.volumes or each.deleted_volumes or each.filesystems}
 
     async def _find_newest(self, cluster_id: str) -> Manifest | None:
         known = [self.newest] if self.newest and self.newest.cluster_id == cluster_id else []

@@ -70,6 +70,7 @@ class FilesystemProcess(Worker):
         self._connection = next((each.device[1] for each in mountinfo.mounts() if each.source == source), None)
         if self._mount is not None:
             arguments = self._arguments
+            self._cipher = self._mount.cipher
             limits = CacheLimits(arguments.cache_size, arguments.cache_free)
             try:
                 self._requests = await self._mount.take_over(

@@ -13,7 +13,8 @@ from sys import getrefcount
 from curve_storage.units import KiB, MiB
 
 _MIN_BUFFER_SIZE = 64 * KiB
-_MAX_BUFFER_SIZE = 4 * MiB
+_MAX_BUFFER_SIZE = 4 * MiB + 4 * KiB
+"""The size of the largest object of an encrypted file system."""
 # An unused buffer has two references: the pool's list and the argument of getrefcount.
 _UNUSED_REFCOUNT = 2
 
@@ -23,7 +24,7 @@ def _allocate(size: int) -> mmap.mmap:
 
 
 class BufferPool:
-    """Keeps up to `limit` bytes of buffers, in power-of-two size classes from 64 KiB to 4 MiB."""
+    """Keeps up to `limit` bytes of buffers, in power-of-two size classes from 64 KiB to 4 MiB, and one above."""
 
     def __init__(self, limit: int = 32 * MiB) -> None:
         self._limit = limit
@@ -38,7 +39,7 @@ class BufferPool:
         """Return a writable, page-aligned view of exactly `size` bytes, with unspecified content."""
         if size > _MAX_BUFFER_SIZE:
             return memoryview(_allocate(size))[:size]
-        capacity = _MIN_BUFFER_SIZE if size <= _MIN_BUFFER_SIZE else 1 << (size - 1).bit_length()
+        capacity = _MIN_BUFFER_SIZE if size <= _MIN_BUFFER_SIZE else min(1 << (size - 1).bit_length(), _MAX_BUFFER_SIZE)
         pool = self._classes.setdefault(capacity, [])
         for position in range(len(pool)):
             if getrefcount(pool[position]) == _UNUSED_REFCOUNT:

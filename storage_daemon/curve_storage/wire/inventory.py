@@ -48,6 +48,7 @@ class PartitionInventory(msgspec.Struct, array_like=True):
         mounts: The IDs of its live sessions.
         ended: The IDs of the sessions that were closed.
         store_table: Its encoded list of object stores.
+        key_record: In partition 0 of an encrypted file system, the wrapped data key.
     """
 
     filesystem: int
@@ -56,6 +57,7 @@ class PartitionInventory(msgspec.Struct, array_like=True):
     mounts: list[int]
     ended: list[int]
     store_table: bytes = b""
+    key_record: bytes = b""
 
 
 class Inventory(msgspec.Struct):

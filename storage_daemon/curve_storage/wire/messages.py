@@ -101,7 +101,7 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.CHUNK_READV: 4 * MiB,
     MessageType.CHUNK_FILL: MiB,
     MessageType.UNRESTORED: MiB,
-    MessageType.TICKET_READ: 4 * MiB,
+    MessageType.TICKET_READ: 4 * MiB + 4096,  # A whole object of an encrypted file system.
     MessageType.RAFT_BATCH: 64 * MiB,
     MessageType.SNAPSHOT_PIECE: 4 * MiB,
     MessageType.INVENTORY: 64 * MiB,

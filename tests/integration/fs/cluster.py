@@ -162,10 +162,14 @@ class FsPlayground:
         change()
 
     @contextmanager
-    def made(self, name: str, store: str = "", options: Mapping[str, str] = {}) -> Iterator[MountedFilesystem]:
+    def made(
+        self, name: str, store: str = "", options: Mapping[str, str] = {}, *, encrypted: bool = False
+    ) -> Iterator[MountedFilesystem]:
         """Create a file system, mount it twice and unmount it on exit."""
         keep = lifecycle.MIN_RETENTION
-        made = self.on_cluster(lambda c: lifecycle.create(c, name, store=store, options=options, retention=keep))
+        made = self.on_cluster(
+            lambda c: lifecycle.create(c, name, store=store, options=options, retention=keep, encrypted=encrypted)
+        )
         paths = [self.folder / f"{name}-{number}" for number in (1, 2)]
         try:
             for path in paths:

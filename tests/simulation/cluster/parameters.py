@@ -12,7 +12,7 @@ from curve_storage.units import KiB, MiB
 
 NOT_DRAWN: frozenset[str] = frozenset()
 """Disabled faults: names from `faults` or `persistent_faults`, "load while mending" or "builds"."""
-_FIXED_SEEDS = 1000
+FIXED_SEEDS = 1000
 """Tests that expect a certain course of a run, such as those of mutations, use seeds up to this one."""
 
 LASTING = (
@@ -67,7 +67,7 @@ class RunParameters:
         """Whether a disk is added just before the faults, which then hit the creation of another copyset."""
         if focus == "copysets added":
             self.servers, self.mixed_builds, self.grows = 3, False, True
-        self.encrypted = not self.mixed_builds and (focus == "key rotations" or (seed > _FIXED_SEEDS and seed % 4 == 0))
+        self.encrypted = not self.mixed_builds and (focus == "key rotations" or (seed > FIXED_SEEDS and seed % 4 == 0))
         """Whether the volumes are encrypted, and the master key is rotated every few seconds."""
         self.min_external_bytes = rng.choice((4 * KiB, 4 * KiB, 32 * KiB, 256 * KiB))
         """The size from which writes to unwritten blocks bypass the WAL. No write reaches the last choice."""

@@ -11,7 +11,7 @@ from curve_storage.fs.admin import lifecycle, paths, quotas
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.maintenance.compactor import load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
-from curve_storage.fs.protocol.model import INLINE_LIMIT, Slice
+from curve_storage.fs.protocol.model import INLINE_LIMIT
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
 from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory
 from curve_storage.fs.protocol.requests.slices import Write
@@ -56,7 +56,14 @@ class FilesAdministrator(Administrator):
             pool = mds_pb2.CreatePoolRequest(name="files", copysets=1, kind=mds_pb2.POOL_KIND_META)
             await retry_until_ready(lambda: self.mds.topology.CreatePool(pool, timeout=10))
             await retry_until_ready(
-                lambda: lifecycle.create(self.connection, FILESYSTEM, store="/store", options={}, retention=10)
+                lambda: lifecycle.create(
+                    self.connection,
+                    FILESYSTEM,
+                    store="/store",
+                    options={},
+                    retention=10,
+                    encrypted=self.world.master_keys is not None,
+                )
             )
             await quotas.create(self.connection, FILESYSTEM, CLAIM, max_bytes=GiB)
             await self.write_files(a=40_000, b=40_000, c=40_000, small=100)
@@ -71,15 +78,15 @@ class FilesAdministrator(Administrator):
                 data = self.world.rng.randbytes(content) if isinstance(content, int) else content
                 name, length = text.encode(), len(data)
                 create = CreateInode(top, name, stat.S_IFREG, 0, 0, 0, 1, or_open=True)
-                ino, written = (await metadata.execute(top, create)).inode.ino, Slice(0, length, data=data)
+                ino, written = (await metadata.execute(top, create)).inode.ino, objects.inline_slice(0, data)
                 if length > INLINE_LIMIT:
                     written = await objects.upload_inline(ino, written)
                 await metadata.execute(ino, Write(ino, [written], 1))
                 self.files = self.files | {name: data + self.files.get(name, b"")[length:]}
 
-    async def read_files(self, directory: str) -> Files:
+    async def read_files(self, directory: str, filesystem: str = FILESYSTEM) -> Files:
         found = {}
-        async with open_session(self.connection, FILESYSTEM) as session:
+        async with open_session(self.connection, filesystem) as session:
             metadata, objects = session.metadata, _objects_of(session)
             top = (await paths.resolve(metadata, directory)).ino
             for entry in (await metadata.query(top, ListDirectory(top, 0, MAX_PAGE_ITEMS))).entries:
@@ -132,10 +139,12 @@ class FilesAdministrator(Administrator):
         await self.until("the store is empty", lambda: self.world.store.objects.keys() == {MARKER_NAME})
 
 
-def run_scenario(scenario: Callable[[FilesAdministrator], Awaitable[None]]) -> None:
+def run_scenario(scenario: Callable[[FilesAdministrator], Awaitable[None]], *, encrypted: bool = False) -> None:
     """Run a scenario on a new cluster of three metaservers, and raise its exception."""
     world = FilesWorld(5)
     world.storm = False
+    if encrypted:
+        world.rotate_key()
     world.chunkservers += [MetaMachine(world, number + 1) for number in range(3)]
     administrator = FilesAdministrator(world, scenario)
     run_to_end(administrator, simulated_files(world), administrator.worker.process)

@@ -72,7 +72,7 @@ class Ledger:
             if isinstance(command := decode_command(payload), ReplayJournal):
                 self.world.counts["changes behind"] += len(command.changes)
                 written = [one for each in command.changes if isinstance(each, Write) for one in each.slices]
-                self.world.counts["cargo kept"] += sum(len(one.data) > INLINE_LIMIT for one in written)
+                self.world.counts["cargo kept"] += sum(one.inline_bytes > INLINE_LIMIT for one in written)
                 self.world.counts["journals refused"] += bool(decode_reply(command, result).errno)
             elif isinstance(command, Compact):
                 self.world.counts["compactions refused" if decode_reply(command, result).errno else "compactions"] += 1
@@ -93,7 +93,7 @@ class Ledger:
             if missing := self.named - self.world.store.objects.keys():
                 self.world.fail(f"after command {index} a record names {min(missing)}, which the store does not have")
             elif isinstance(command, Compact) and (
-                error := space.compaction_error(command, before, records, self.world.store.objects)
+                error := space.compaction_error(command, before, records, self.world.content_of)
             ):
                 self.world.fail(f"the compaction in command {index} {error}")
         elif not isinstance(command, CollectGarbage):

@@ -13,15 +13,19 @@ from typing import Any
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.client.cipher import FileCipher
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.trash import SetTrashRetention
 from curve_storage.fuse.abi import Opcode
+from curve_storage.mds.state import key_records
+from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import KiB, MiB
 from tests.simulation.cluster import simulation
 from tests.simulation.cluster.checker import History, LinearizabilityError
 from tests.simulation.cluster.faults import Faults
+from tests.simulation.cluster.parameters import FIXED_SEEDS
 from tests.simulation.cluster.simulation import ClusterRun
 from tests.simulation.cluster.workload import Director
 from tests.simulation.cluster.world import StorageMachine
@@ -99,7 +103,14 @@ class Administrator(Director):
         if self._object_servers is not None:
             await self._object_servers.create(cluster)
             store = f"curve://{SERVICE}"
-        await self.persist(lambda: lifecycle.create(cluster, FILESYSTEM, store=store, options={}, retention=KEEP))
+        encrypted = self.world.master_keys is not None
+        await self.persist(
+            lambda: lifecycle.create(cluster, FILESYSTEM, store=store, options={}, retention=KEEP, encrypted=encrypted)
+        )
+        if encrypted:
+            request = filesystems_pb2.NameRequest(name=FILESYSTEM, with_key=True)
+            access = await self.persist(lambda: cluster.mds.filesystems.Administer(request))
+            self.world.cipher = FileCipher(access.data_key)
         if self.trash_seconds:
             await self.persist(lambda: self._enable_trash(cluster))
         self.made = True
@@ -322,6 +333,8 @@ class FilesLife(ClusterRun):
         self.seed, self.events = seed, events
         self.world = world = FilesWorld(seed)
         rng = random.Random(f"files {seed}")
+        if seed > FIXED_SEEDS and seed % 4 == 0:
+            world.rotate_key()
         patient = focus == "open files" or (seed % 3 == 2 and not focus)
         quotas = focus == "quotas"
         several_stores = focus == "stores"
@@ -425,6 +438,8 @@ class FilesLife(ClusterRun):
         self.faults.start()
         self._watch_logs()
         self._watch_replicas()
+        if world.master_keys is not None:
+            self._rotate_keys()
         deadline = world.scheduler.time + _LOAD_WITHIN
         while world.scheduler.time < deadline and world.counts["pieces of work"] < self.events:
             world.step()
@@ -465,6 +480,7 @@ class FilesLife(ClusterRun):
             node.kernel.device.end()
         self._until(lambda: all(node.unmounted for node in world.nodes), _WITHIN, "a mount does not end")
         self._until(self._has_no_orphans, _WITHIN, "orphaned objects stay")
+        self._until(self._is_rotation_complete, _WITHIN, "a key rotation does not finish")
         for worker in world.workers:
             world.kill(worker.process, power=False)
         self._until(self._healthy, _WITHIN, "the copysets do not become healthy")
@@ -496,6 +512,19 @@ class FilesLife(ClusterRun):
         count = sum(sessions.load(partition, each).is_maintenance for each in sessions.list_open(partition))
         return count == len(self.world.workers) or f"{count} maintenance sessions are open"
 
+    def _is_rotation_complete(self) -> Any:
+        """Check that neither the MDS nor the metaservers need any master key but the active one."""
+        if (keyring := self.world.master_keys) is None:
+            return True
+        if (term := self.world.term()) is None or (partition := self._partition()) is None:
+            return "the MDS or the metaservers do not serve"
+        key = term.filesystems.find(FILESYSTEM).data_key
+        if (key.master, key.previous) != (keyring.active, ""):
+            return f"the MDS has {key.master}, and {key.previous or 'no key'} before it"
+        stored = key_records.decode(partition.get(keys.KEY_RECORD)).master
+        self.world.counts["rotated file systems"] = int(stored != "k1")
+        return stored == keyring.active or f"the metaservers have {stored}"
+
     def _has_no_orphans(self) -> Any:
         if (partition := self._partition()) is None:
             return "no replica serves"
@@ -525,6 +554,8 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "stores": stores are added and drained, and unchanged files move to a cold store.
     - "stale lease", "stale read lease", "maintenance races", "coherence races": the scenario in the module of that name
       runs first.
+
+    With every fourth seed above FIXED_SEEDS, the file system is encrypted and its master key is rotated.
 
     Raises:
         Violation: A check failed. The error includes the seed and the last 100 events.

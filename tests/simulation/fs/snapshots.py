@@ -228,7 +228,7 @@ class _SnapshotTaker(ClientMachine):
         for directory in await entries((await paths.resolve(metadata, path)).ino):
             for ino in [each.inode.ino for each in await entries(directory.inode.ino) if each.name != b"new"]:
                 for _, newest in (await metadata.query(ino, GetSlices(ino, 0))).slices[-1:]:
-                    data = newest.data or self.world.store.objects[newest.objects.name(ino, 0)]
+                    data = self.world.content_of(ino, newest)
                     number = int.from_bytes(data[:8])
                     assert data == _content(number)
                     seen.found.setdefault(int(directory.name), set()).add(number)

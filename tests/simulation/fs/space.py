@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from curve_storage.fs.metadata import consistency, keys, sessions
 from curve_storage.fs.metadata.ops.slices import decode_slice
@@ -13,7 +13,9 @@ from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, Slice
 from curve_storage.fs.protocol.requests.compaction import Compact
 
 
-def compaction_error(command: Compact, before: list[Pair], after: list[Pair], objects: dict[str, bytes]) -> str | None:
+def compaction_error(
+    command: Compact, before: list[Pair], after: list[Pair], content_of: Callable[[int, Slice], bytes]
+) -> str | None:
     """Compare the stored slices before and after a compaction, and describe any change that a mount could notice."""
     prefix = keys.key(keys.SLICE, command.ino, command.chunk)
     old, new = (
@@ -25,8 +27,7 @@ def compaction_error(command: Compact, before: list[Pair], after: list[Pair], ob
         """Return the sequence number and the data of a range that no slice divides. A hole has neither."""
         for seq, each in reversed(slices):
             if each.offset <= start < each.end:
-                names = each.objects.names(command.ino, each.length) if each.objects else ()
-                data = each.data or b"".join(objects[name] for name in names)
+                data = content_of(command.ino, each)
                 return seq if data else 0, data[start - each.offset : end - each.offset]
         return 0, b""
 

@@ -13,10 +13,12 @@ from curve_storage.client.config import ClientConfig
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.cache import retained
 from curve_storage.fs.client.cache.disk_cache import CacheLimits
+from curve_storage.fs.client.cipher import SLICE, FileCipher
 from curve_storage.fs.client.read_cache.cache import ReadCache
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.daemon import MetaServer
 from curve_storage.fs.mount.mount import FilesystemMount
+from curve_storage.fs.protocol.model import Slice
 from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.fuse.session import FuseSession
 from curve_storage.proto import filesystems_pb2 as pb
@@ -61,6 +63,18 @@ class FilesWorld(World):
         """Overrides for the constants of lock delegations, by name, because programs make few lock requests."""
         self.unasked_flushes = 0.0
         """The share of writes after which a database flushes spontaneously."""
+        self.cipher: FileCipher | None = None
+        """The data key of an encrypted file system, for the checks that look into the metadata and the store."""
+
+    def content_of(self, ino: int, file_slice: Slice) -> bytes:
+        """Return the plaintext of a slice, or nothing for a hole."""
+        names = file_slice.objects.names(ino, file_slice.length) if file_slice.objects else ()
+        data = file_slice.data or b"".join(self.store.objects[name] for name in names)
+        if self.cipher is None or not data:
+            return data
+        plain = self.cipher.existing_message(file_slice.salt, SLICE).decrypt(data, 0, file_slice.length)
+        assert plain is not None, f"a slice of inode {ino} fails authentication"
+        return bytes(plain)
 
     def note(self, who: str, what: str, level: str = "info") -> None:
         super().note(who, what, level)

@@ -13,10 +13,11 @@ import pytest
 from curve_storage.block.chunkserver import ticket_revocations
 from curve_storage.block.chunkserver.service import ChunkService
 from curve_storage.errors import InvalidArgument, NotLeader, PermissionDenied, Unavailable
+from curve_storage.fs.client.cipher import FileCipher
+from curve_storage.fs.client.data.object_io import encode_object
 from curve_storage.fs.client.data.slice_ranges import read_directly, read_from_store
 from curve_storage.fs.client.stores import StoreSet
-from curve_storage.fs.protocol.checksums import encode_checksums
-from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE, Slice, SliceObjects
+from curve_storage.fs.protocol.model import ENCRYPTION_UNIT, OBJECT_SIZE, PIECE_SIZE, TAG_BYTES, Slice, SliceObjects
 from curve_storage.fs.protocol.requests.base import SCOPE
 from curve_storage.objectstore.api import MARKER_NAME, release_marker
 from curve_storage.objectstore.direct_reader import TIMEOUT, DirectReader
@@ -51,7 +52,8 @@ class Tenant:
         self.store = ObjectServerClient(SERVICE, filesystem, self.channels, lambda: asyncio.sleep(0))
         self.reader = DirectReader(self.store, cluster.channels(lambda: token))
         record = filesystems_pb2.Filesystem(id=filesystem, store=f"curve://{SERVICE}")
-        self._stores = StoreSet(record, lambda _: self.store, lambda _: self.reader)
+        self._stores = StoreSet(record, lambda _: self.store, lambda _: self.reader, lambda: self.cipher)
+        self.cipher: FileCipher | None = None
         self.data = b""
         self._slices = 0
 
@@ -59,10 +61,15 @@ class Tenant:
         """Store a new slice, to which the other methods then refer."""
         self._slices += 1
         self.data = random.Random(f"{self._session} {self._slices}").randbytes(size)
-        objects = SliceObjects(self._session, self._slices, encode_checksums(self.data))
-        self.slice, self.names = Slice(0, size, objects), objects.names(INO, size)
-        for block, name in enumerate(self.names):
-            await retry(partial(self.store.put, name, self.data[block * OBJECT_SIZE : (block + 1) * OBJECT_SIZE]))
+        message = self._stores.new_slice_cipher()
+        blocks = [encode_object(self.data[at : at + OBJECT_SIZE], message, at) for at in range(0, size, OBJECT_SIZE)]
+        objects = SliceObjects(self._session, self._slices, b"".join(checksums for _, checksums in blocks))
+        self.slice, self.names = (
+            Slice(0, size, objects, salt=message.salt if message else b""),
+            objects.names(INO, size),
+        )
+        for name, (content, _) in zip(self.names, blocks, strict=True):
+            await retry(partial(self.store.put, name, content))
 
     async def read(self, start: int = BLOCK_SIZE, end: int = 2 * BLOCK_SIZE) -> bool:
         """Read and check a range as a mount does, and return whether it came directly from a chunkserver."""
@@ -346,3 +353,29 @@ def test_mount_that_cannot_reach_a_chunkserver_reads_through_the_object_server_w
 
 SCENARIOS = {"ticket attacks": attacks, "reused blocks": reused_blocks}
 """The scenarios that must detect a mutation, by its focus."""
+
+
+async def encrypted_ranges(scenario: Scenario) -> None:
+    mount = Tenant(scenario, 1, 11)
+    mount.cipher, size = FileCipher(bytes(32)), OBJECT_SIZE + ENCRYPTION_UNIT + 5
+    await mount.write(size)
+    await mount.wait_for_direct_reads()
+    for start, end, transferred in (
+        (0, BLOCK_SIZE, ENCRYPTION_UNIT + BLOCK_SIZE),
+        (ENCRYPTION_UNIT - 1, ENCRYPTION_UNIT + 1, 2 * ENCRYPTION_UNIT + BLOCK_SIZE),
+        (OBJECT_SIZE - 1, OBJECT_SIZE, ENCRYPTION_UNIT + BLOCK_SIZE),
+        (0, OBJECT_SIZE, OBJECT_SIZE + BLOCK_SIZE),
+        (size - 1, size, 2 * TAG_BYTES + 5),
+    ):
+        before = mount.reader.read_bytes
+        assert await mount.read(start, end), (start, end)
+        assert mount.reader.read_bytes - before == transferred
+        assert await read_from_store(mount._stores, INO, mount.slice, start, end) == mount.data[start:end]
+    await mount.store.put(mount.names[1], await mount.store.get(mount.names[0], 0, mount.slice.object_size(1)))
+    for _ in range(2):
+        assert await read_directly(mount._stores, INO, mount.slice, OBJECT_SIZE, OBJECT_SIZE + 1) is None
+
+
+def test_reads_of_an_encrypted_slice_transfer_only_the_units_that_they_need(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.simulation.cluster.world.SEGMENT", 8 * MiB)
+    run(encrypted_ranges, disk_size=2048 * MiB)

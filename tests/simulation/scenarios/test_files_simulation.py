@@ -15,6 +15,7 @@ import pytest
 
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from tests.simulation.cluster.checker import LinearizabilityError
+from tests.simulation.cluster.parameters import FIXED_SEEDS
 from tests.simulation.fs import simulation
 from tests.simulation.fs.contents import Change, Observation, SharedFile
 from tests.simulation.fs.history import NEVER, Call, FileHistory, Silence
@@ -87,6 +88,21 @@ def test_stores_are_added_and_drained_under_load_and_faults() -> None:
         if all(total[kind] for kind in kinds):
             break
     assert all(total[kind] for kind in kinds), total
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "focus",
+    [
+        "takeover",
+        *(
+            pytest.param(each, marks=pytest.mark.slow)
+            for each in ("open files", "snapshots", "stores", "quotas", "maintenance races", simulation.OBJECT_SERVERS)
+        ),
+    ],
+)
+def test_encrypted_file_system_survives_faults_and_key_rotations(focus: str) -> None:
+    assert simulation.run(FIXED_SEEDS + 4, 150, focus).world.counts["rotated file systems"]
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(4, marks=pytest.mark.slow)], ids=["new kernel", "old kernel"])

@@ -160,6 +160,8 @@ def test_every_spec_value_is_passed_to_curvecluster_resource() -> None:
 def test_chart_rejects_filesystem_that_names_another_cluster() -> None:
     with pytest.raises(AssertionError, match="the file system belongs to this chart's cluster, curve"):
         rendered("curve", "curve", {"cluster": {"filesystem": {"spec": {"clusterName": "other"}}}})
+    with pytest.raises(AssertionError, match="encrypted needs a keyring"):
+        rendered("curve", "curve", {"cluster": {"filesystem": {"spec": {"encrypted": True}}}})
 
 
 def read_files(items: list[dict[str, Any]]) -> set[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from curve_storage.diagnosis import kube, model, samples
+from curve_storage.diagnosis.assemble import assemble
 from curve_storage.diagnosis.explain import explain
 from curve_storage.diagnosis.impact import assess_impact
 from curve_storage.errors import Unavailable
@@ -25,6 +26,15 @@ def state() -> model.ClusterState:
     )
     assert explain(state, "shop/data").verdict == "healthy"
     return state
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_claim_has_the_encryption_of_its_file_system(encrypted: bool) -> None:
+    series = samples.parse('curve_fs_claim_used_bytes{filesystem="fs",directory="d"} 1')
+    scrape = samples.Scrape(target=samples.Target(name="a"), time=1, series=series)
+    filesystems = [model.Filesystem(id=1, name="fs", encrypted=encrypted)]
+    volumes = assemble(model.ClusterState(time=1, status=model.Status(), filesystems=filesystems), [scrape]).volumes
+    assert [each.encrypted for each in volumes if each.path == "fs/d"] == [encrypted]
 
 
 @pytest.mark.parametrize("code", ["collecting_reports", "metadata_lost", "metadata_outdated", "metadata_restoring"])

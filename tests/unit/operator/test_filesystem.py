@@ -56,6 +56,20 @@ def test_creation_order_is_cluster_then_store_then_filesystem() -> None:
     assert isinstance(call, CreateFilesystem) and (call.store, call.partitions) == (RECORD.store, 3)
 
 
+def test_encrypted_resource_never_accepts_a_plain_filesystem() -> None:
+    place = FilesystemHarness({"encrypted": True})
+    place.answers = replace(NOTHING, volume=NEW)
+    place.step()
+    run(place)
+    (call,) = place.step().calls
+    assert isinstance(call, CreateFilesystem) and call.encrypted
+    place.answers = SERVING
+    assert not place.step().calls and "which is not encrypted" in place.status.message
+    place.answers = replace(SERVING, record=replace(RECORD, encrypted=True))
+    place.step()
+    assert place.status.phase == "Ready"
+
+
 def test_nothing_is_created_in_cluster_being_deleted() -> None:
     place = FilesystemHarness()
     place.cluster["metadata"]["deletionTimestamp"] = START.isoformat()

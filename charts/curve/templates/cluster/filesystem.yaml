@@ -4,6 +4,9 @@
 {{- if ne ($filesystem.spec.clusterName | default .Values.cluster.name) .Values.cluster.name }}
 {{- fail (printf "cluster.filesystem.spec.clusterName is %s, but the file system belongs to this chart's cluster, %s. Remove that value" $filesystem.spec.clusterName .Values.cluster.name) }}
 {{- end }}
+{{- if and $filesystem.spec.encrypted (not .Values.cluster.spec.encryption) }}
+{{- fail "cluster.filesystem.spec.encrypted needs a keyring. Create its Secret, and name it in cluster.spec.encryption.secretName" }}
+{{- end }}
 {{- $spec := set $filesystem.spec "clusterName" .Values.cluster.name }}
 {{- if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveFilesystem" }}
 {{- range (lookup "operator.curve.io/v1" "CurveFilesystem" .Release.Namespace "").items }}

@@ -17,6 +17,7 @@ class CreateFilesystem:
     options: Mapping[str, str] = field(repr=False)
     partitions: int
     reason: str
+    encrypted: bool = False
 
 
 @dataclass(frozen=True)

@@ -128,8 +128,9 @@ async def _call(cluster: Cluster, call: Call) -> None:
     match call:
         case CreateFilesystem():
             await lifecycle.create(
-                cluster, call.name, store=call.store, options=call.options, partitions=call.partitions
-            )
+                cluster, call.name, store=call.store, options=call.options, partitions=call.partitions,
+                encrypted=call.encrypted,
+            )  # fmt: skip
         case AddStore():
             await stores.add(cluster, call.name, call.location, call.options, call.cold_after)
         case DrainStore():

@@ -260,4 +260,5 @@ def _record(item: pb.Filesystem) -> FilesystemRecord:
         mounts,
         stores=StoreTable.decode(item.store_table),
         partitions=len(item.partitions),
+        encrypted=item.encrypted,
     )

@@ -41,6 +41,7 @@ class FilesystemRecord:
     mounts: tuple[str, ...] = ()
     stores: StoreTable = field(default_factory=StoreTable)
     partitions: int = 1
+    encrypted: bool = False
 
     @property
     def locations(self) -> dict[int, str]:

@@ -91,6 +91,7 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
                 observed.options,
                 _partition_count(desired, observed),
                 "the file system does not exist yet",
+                encrypted=desired.spec.encrypted,
             )
         )
         plan.wait_for("the file system to be created")
@@ -164,6 +165,9 @@ def _rejection(desired: FilesystemSettings, observed: ObservedFilesystem) -> Con
             f"the cluster already has a file system with this name, in the object store {record.store}: use "
             "another name"
         )
+        return ConditionUpdate("Accepted", False, "NameTaken", text)
+    if record is not None and desired.spec.encrypted and not record.encrypted:
+        text = "the cluster already has a file system with this name, which is not encrypted: use another name"
         return ConditionUpdate("Accepted", False, "NameTaken", text)
     if observed.has_orphaned_data:
         text = (

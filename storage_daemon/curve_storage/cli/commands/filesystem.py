@@ -76,6 +76,7 @@ COLUMNS = (
     Column("NAME", lambda r: r["name"]),
     Column("STATUS", lambda r: r["status"]),
     Column("STORE", lambda r: ", ".join(r["stores"])),
+    Column("ENCRYPTED", lambda r: "yes" if r["encrypted"] else "no"),
     Column("MOUNTS", lambda r: str(len(r["mounts"])), right=True),
     Column("CREATED", lambda r: short_time(r["created"])),
 )
@@ -141,6 +142,7 @@ def _show(filesystem: pb.Filesystem, output: Format) -> None:
             ", ".join(f"{each.rstrip('/')}/{data['id' if server_of(each) else 'prefix']}" for each in data["stores"]),
         ),
         ("metadata", ", ".join(f"copyset {each['pool_id']}/{each['copyset_id']}" for each in data["partitions"])),
+        ("encrypted", f"yes, with the key {data['master_key']}" if data["encrypted"] else "no"),
         ("mounts", ", ".join(f"{each['node']}:{each['path']}" for each in data["mounts"])),
         ("created", short_time(data["created"])),
     )
@@ -163,6 +165,9 @@ def create(
         ),
     ] = DEFAULT_RETENTION,
     partitions: Annotated[int, typer.Option(min=1, max=MAX_PARTITIONS, help="Number of metadata partitions.")] = 1,
+    encrypted: Annotated[
+        bool, typer.Option("--encrypted", help="Encrypt the contents of all files. This cannot be changed later.")
+    ] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -175,8 +180,9 @@ def create(
 
     async def work(cluster: Cluster) -> tuple[pb.Filesystem, dict[str, str]]:
         made = await lifecycle.create(
-            cluster, name, store=store, options=given, poolset=poolset, retention=keep, partitions=partitions
-        )
+            cluster, name, store=store, options=given, poolset=poolset, retention=keep, partitions=partitions,
+            encrypted=encrypted,
+        )  # fmt: skip
         return made, await _stored_options(cluster, name)
 
     with stored_options_only():

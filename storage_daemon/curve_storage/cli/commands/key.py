@@ -18,9 +18,11 @@ from curve_storage.errors import DeadlineExceeded, NoBackupStore, Unavailable
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
 
-app = typer.Typer(help="Create and rotate the keys that encrypt volumes and backups.", no_args_is_help=True)
+app = typer.Typer(
+    help="Create and rotate the keys that encrypt volumes, file systems and backups.", no_args_is_help=True
+)
 
-_COUNTS = ("volumes", "deleted_volumes", "snapshots", "backups", "metadata_backups")
+_COUNTS = ("volumes", "deleted_volumes", "snapshots", "filesystems", "backups", "metadata_backups")
 
 
 def _count_column(name: str) -> Column:

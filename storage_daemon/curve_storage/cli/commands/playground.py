@@ -119,7 +119,7 @@ def up(
     ] = None,
     encryption_keys: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Keyring for volumes and backups; see `curve key generate`."),
+        typer.Option(metavar="FILE", help="Keyring for encryption at rest; see `curve key generate`."),
     ] = None,
     timeout: Annotated[float, typer.Option(help="Seconds to wait for the cluster to become healthy.")] = 90.0,
 ) -> None:

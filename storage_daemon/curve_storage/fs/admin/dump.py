@@ -34,7 +34,7 @@ from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.state_machine import FORMAT
 from curve_storage.fs.protocol import dump_format
-from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, ROOT_INO
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
 from curve_storage.fs.protocol.requests.base import encode
 from curve_storage.fs.protocol.requests.partitions import ExportPage, ImportPage
 from curve_storage.fs.protocol.requests.quotas import DeleteQuotaDirectory, GetUsage
@@ -188,7 +188,7 @@ async def restore(
     """Create a file system from a dump, and copy its objects from `sources` into a single store.
 
     Raises AlreadyExists, Corruption, another CurveError or OSError. A partly imported file system cannot be mounted and
-    has to be deleted.
+    has to be deleted. If the dumped one was encrypted, the new one has the same data key, and needs its master key.
 
     Returns:
         The paths of files whose objects have been deleted since the dump. Reading those ranges fails with EIO.
@@ -207,6 +207,9 @@ async def restore(
         if any(next(_iter_objects(each), None) for each in partitions):
             await _check_sources(sources)
         table = merged_store_table(partitions)
+        encrypted, key_record = partitions[0].state.encrypted, partitions[0].get(keys.KEY_RECORD) or b""
+        if encrypted and not key_record:
+            raise Corruption("the dump is encrypted, but has no data key", where=str(path), todo="Use another dump")
 
         async def fill(target: ObjectStore, metadata: RemoteMetadataClient) -> None:
             incomplete.update(await copy_objects(partitions, sources, target))
@@ -216,8 +219,9 @@ async def restore(
                     await admin.commit(table)
 
         await lifecycle.create(
-            cluster, name, store=store, options=options, poolset=poolset, partitions=len(partitions), fill=fill
-        )
+            cluster, name, store=store, options=options, poolset=poolset, partitions=len(partitions),
+            encrypted=encrypted, key_record=key_record, fill=fill,
+        )  # fmt: skip
         paths = (found for each in partitions for found in consistency.find_paths(each, incomplete).values())
         return sorted(map(os.fsdecode, paths))
 
@@ -281,7 +285,7 @@ def _iter_objects(partition: Partition) -> Iterator[tuple[int, str, int]]:
     for ino, _, record in consistency.iter_needed_slices(partition):
         assert record.objects is not None
         for block, name in enumerate(record.objects.names(ino, record.length)):
-            yield ino, name, min(OBJECT_SIZE, record.length - block * OBJECT_SIZE)
+            yield ino, name, record.object_size(block)
 
 
 async def copy_objects(partitions: list[Partition], sources: Sequence[ObjectStore], target: ObjectStore) -> set[int]:

@@ -74,7 +74,7 @@ class FsckReport:
 
 async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> FsckReport:
     """Check a file system. With `read_data`, also read every object and verify its checksums. Raises CurveError."""
-    async with admin_access(cluster, name) as (grant, metadata):
+    async with admin_access(cluster, name, with_key=True) as (grant, metadata):
         return await check_filesystem(metadata, grant.stores(cluster), read_data=read_data)
 
 
@@ -102,7 +102,7 @@ async def repair_marker(cluster: Cluster, name: str) -> bool:
     It first verifies that the store has this file system's data. Returns False if all markers are intact. Raises
     FailedPrecondition if the store is a different one, or CurveError.
     """
-    async with admin_access(cluster, name) as (grant, metadata):
+    async with admin_access(cluster, name, with_key=True) as (grant, metadata):
         stores, repaired = grant.stores(cluster), False
         for store_id in stores.table.active:
             store = stores.client(store_id)
@@ -197,8 +197,7 @@ class FilesystemCheck:
                 if self._table.resolve(file_slice.objects.store) != store_id:
                     continue
                 slices += 1
-                name, length = file_slice.objects.name(ino, 0), min(OBJECT_SIZE, file_slice.length)
-                fault = await self._diagnose(store_id, name, length, file_slice.objects.checksums)
+                fault = await self._diagnose(store_id, file_slice.objects.name(ino, 0), file_slice, 0)
                 if not fault:
                     return True
                 mismatches += fault != "is missing"
@@ -237,18 +236,21 @@ class FilesystemCheck:
             for block, name in enumerate(file_slice.objects.names(ino, file_slice.length)):
                 self._report.objects += 1
                 length = min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE)
-                if self._claim(name).get(store_id) == length and not self._read_data:
+                if self._claim(name).get(store_id) == file_slice.object_size(block) and not self._read_data:
                     continue
-                fault = await self._diagnose(
-                    store_id, name, length, file_slice.objects.checksums[block * OBJECT_SIZE // PIECE_SIZE * 4 :]
-                )
+                fault = await self._diagnose(store_id, name, file_slice, block)
                 if fault and await self._slice_exists(ino, seq, file_slice):
                     start = file_slice.offset + block * OBJECT_SIZE
                     owner = "" if seq else " of a snapshot"
                     self._add_problem((ino, f"the object {name}{owner} {fault}: {length} bytes at file offset {start}"))
 
-    async def _diagnose(self, store_id: int, name: str, length: int, expected: bytes) -> str:
-        """Read an object and return what is wrong with it, or an empty string if it is intact."""
+    async def _diagnose(self, store_id: int, name: str, file_slice: Slice, block: int) -> str:
+        """Read an object and return what is wrong with it, or an empty string if it is intact.
+
+        Raises FailedPrecondition if its master key is missing.
+        """
+        assert file_slice.objects is not None
+        start, length = block * OBJECT_SIZE, file_slice.object_size(block)
         if store_id not in self._table.active:
             return f"is in the unknown store {store_id}"
         try:
@@ -261,7 +263,11 @@ class FilesystemCheck:
             return f"is corrupt or unreadable ({error.what})"
         if len(data) != length:
             return "is too short"
-        return "" if expected.startswith(encode_checksums(data)) else "is corrupt"
+        if (message := self._stores.cipher_of(file_slice)) is not None:
+            is_intact = message.decrypt(data, start, min(OBJECT_SIZE, file_slice.length - start)) is not None
+        else:
+            is_intact = file_slice.objects.checksums.startswith(encode_checksums(data), start // PIECE_SIZE * 4)
+        return "" if is_intact else "is corrupt"
 
     async def _slice_exists(self, ino: int, seq: int, file_slice: Slice) -> bool:
         async with self._view_lock:

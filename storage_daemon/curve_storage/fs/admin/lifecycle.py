@@ -15,7 +15,12 @@ from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.stores import marker_content
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, QuotaUsage
 from curve_storage.fs.protocol.requests.gc import DeletionBacklog, GetDeletionBacklog
-from curve_storage.fs.protocol.requests.partitions import DescribePartition, DropPartition, FormatPartition
+from curve_storage.fs.protocol.requests.partitions import (
+    DescribePartition,
+    DropPartition,
+    FormatPartition,
+    SetKeyRecord,
+)
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.requests.snapshots import ListSnapshots
 from curve_storage.fs.protocol.store_table import StoreTable
@@ -67,9 +72,9 @@ async def check_permissions(store: ObjectStore, location: str) -> None:
 
 @asynccontextmanager
 async def _connect(
-    cluster: Cluster, access: pb.Access, session: int = 0
+    cluster: Cluster, access: pb.Access, session: int = 0, *, with_key: bool = False
 ) -> AsyncIterator[tuple[AccessGrant, RemoteMetadataClient]]:
-    request = pb.NameRequest(name=access.filesystem.name)
+    request = pb.NameRequest(name=access.filesystem.name, with_key=with_key)
     grant = AccessGrant(access, lambda: cluster.mds.filesystems.Administer(request))
     metadata = RemoteMetadataClient(
         cluster, grant, StallMonitor(cluster.clock, grant.where), session=session, timeout=_REQUEST_TIMEOUT
@@ -83,15 +88,15 @@ async def _connect(
 
 @asynccontextmanager
 async def admin_access(
-    cluster: Cluster, name: str, *, session: int = 0
+    cluster: Cluster, name: str, *, session: int = 0, with_key: bool = False
 ) -> AsyncIterator[tuple[AccessGrant, RemoteMetadataClient]]:
     """Provide administrative access to a file system without mounting it. Raises NotFound or CurveError.
 
-    `session` is the ID of a maintenance session, or 0 for ordinary administrator commands.
+    `session` is the ID of a maintenance session, or 0 for ordinary administrator commands. The contents of encrypted
+    files can be read and written only `with_key`.
     """
-    async with _connect(
-        cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name)), session
-    ) as granted:
+    access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name, with_key=with_key))
+    async with _connect(cluster, access, session, with_key=with_key) as granted:
         yield granted
 
 
@@ -104,17 +109,19 @@ async def create(
     poolset: str = "",
     retention: int = DEFAULT_RETENTION,
     partitions: int = 1,
+    encrypted: bool = False,
+    key_record: bytes = b"",
     fill: Callable[[ObjectStore, RemoteMetadataClient], Awaitable[None]] | None = None,
 ) -> pb.Filesystem:
-    """Create a file system. If it already exists with this object store, it is left unchanged.
+    """Create a file system. If it already exists with this object store and encryption, it is left unchanged.
 
-    `fill` populates the new file system; without it, the file system is empty. Raises CurveError. If the object store
-    does not work, the creation is rolled back.
+    `fill` populates the new file system; without it, the file system is empty. `key_record` has the data key of what it
+    adds. Raises CurveError. If the object store does not work, the creation is rolled back.
     """
     service = cluster.mds.filesystems
-    access = await service.Create(
-        pb.CreateRequest(name=name, store=store, store_options=options, poolset=poolset, partitions=partitions)
-    )
+    request = pb.CreateRequest(name=name, store=store, store_options=options, poolset=poolset, partitions=partitions)
+    request.encrypted, request.key_record = encrypted, key_record
+    access = await service.Create(request)
     filesystem = access.filesystem
     if filesystem.status == pb.FILESYSTEM_STATUS_CREATING:
         async with _connect(cluster, access) as (grant, metadata):
@@ -128,7 +135,7 @@ async def create(
                 with suppress(CurveError):
                     await service.CancelCreation(pb.IdRequest(id=filesystem.id))
                 raise
-            empty = FormatPartition(int(cluster.clock.wall() * 1e9), retention)
+            empty = FormatPartition(int(cluster.clock.wall() * 1e9), retention, encrypted=encrypted)
             if fill is not None:
                 await fill(objects, metadata)
             elif not await _format(metadata, empty):
@@ -137,6 +144,8 @@ async def create(
                     where=name,
                     todo=f"Run `curve fs delete {name}`, then retry",
                 )
+            if encrypted:
+                await metadata.execute(ROOT_INO, SetKeyRecord(access.key_record))
     created: pb.Filesystem = await service.FinishCreation(pb.IdRequest(id=filesystem.id))
     return created
 
@@ -147,6 +156,15 @@ async def _format(metadata: RemoteMetadataClient, command: FormatPartition) -> b
         if (await metadata.execute(partition_ino, command, expected=(errno.EEXIST,))).errno:
             return False
     return True
+
+
+async def store_key_record(cluster: Cluster, name: str) -> None:
+    """Copy a file system's wrapped data key to partition 0 after a rotation, and tell the MDS. Raises CurveError."""
+    access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))
+    async with _connect(cluster, access) as (_, metadata):
+        await metadata.execute(ROOT_INO, SetKeyRecord(access.key_record))
+    request = pb.KeyRecordRequest(id=access.filesystem.id, key_record=access.key_record)
+    await cluster.mds.filesystems.ConfirmKeyRecord(request)
 
 
 async def adopt(cluster: Cluster, request: AdoptRequest) -> None:

@@ -43,7 +43,7 @@ async def grow(cluster: Cluster, name: str, count: int) -> None:
             root = await metadata.query(ROOT_INO, DescribePartition())
             now = int(cluster.clock.wall() * 1e9)
             settings = root.retention_seconds, root.trash_retention_seconds, root.max_bytes, root.max_files
-            await metadata.execute(partition_ino, FormatPartition(now, *settings))
+            await metadata.execute(partition_ino, FormatPartition(now, *settings, encrypted=reserved.encrypted))
             await metadata.execute(partition_ino, ReportPartitions(await read_totals(metadata, partition_ino)))
             await service.ActivatePartitions(pb.PartitionsRequest(id=reserved.id, count=pending.number + 1))
             # Changes of the settings have skipped the partition until now.

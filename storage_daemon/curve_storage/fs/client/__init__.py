@@ -14,4 +14,5 @@ process continues. None of it is synced: a power failure loses what the applicat
 - `admission`, `write_budget`: whether a write may be staged, and whether it has to wait for space in the store.
 - `meta`: requests to the metaservers. `write_behind`: write leases and journals. `read_cache`: read leases.
 - `data`: staging, uploading and reading file content. `cache`: the read cache on the node's disk.
+- `cipher`: the encryption of file content, for all of these.
 """

@@ -154,7 +154,7 @@ class Filesystem:
         """
         # These threads wait for directory locks. The holder of such a lock may be waiting for the threads above.
         self._name_executor = ThreadPoolExecutor(thread_name_prefix="names")
-        for ino, staging_files in staging.load_all(self._staged).items():
+        for ino, staging_files in staging.load_all(self._staged, objects.stores.get_cipher()).items():
             self._get_open_file(ino).staging_files = staging_files
         self._inherited = [staging_file for file in self.files.values() for staging_file in file.staging_files]
 

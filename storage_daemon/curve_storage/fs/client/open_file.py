@@ -30,7 +30,7 @@ from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.cache.prefetch import RandomReadPrefetcher
 from curve_storage.fs.client.data.object_io import ReadInto, SliceStore, gather_or_undo
 from curve_storage.fs.client.data.reader import ContentReader
-from curve_storage.fs.client.data.staging import StagingFile
+from curve_storage.fs.client.data.staging import StagingFile, open_staging_file
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice, overlap
@@ -147,9 +147,8 @@ class OpenFile:
     def write(self, offset: int, data: memoryview, time: int) -> None:
         """Append a write to the current staging file. Raises OSError if the node's disk fails or is full."""
         if self._current is None:
-            self._current = StagingFile(
-                self._directory, self.ino, self.staging_files[-1].number + 1 if self.staging_files else 1
-            )
+            number = self.staging_files[-1].number + 1 if self.staging_files else 1
+            self._current = open_staging_file(self._directory, self.ino, number, self._objects.stores.get_cipher())
             self.staging_files.append(self._current)
         self._current.write(offset, data, time)
         self._current.preallocated += self._preallocated(offset, len(data))
@@ -303,7 +302,8 @@ class OpenFile:
             or not self._budgets.take_inline(self.content.inode, ranges)
         ):
             return False
-        slices = [Slice(low, high - low, None, staging_file.read_verified(low, high - low)) for low, high in ranges]
+        parts = [(low, staging_file.read_verified(low, high - low)) for low, high in ranges]
+        slices = [self._objects.inline_slice(low, data) for low, data in parts]
         before = self.content.inode
         reply = self._metadata.journal_with_data(
             Write(self.ino, slices, staging_file.time), staging_file.request_id(ranges)
@@ -312,7 +312,7 @@ class OpenFile:
             return False
         self._record_change(reply.inode, by_the_kernel=True)
         if self._cache is not None:
-            self._cache.on_journaled(before, reply.inode, slices)
+            self._cache.on_journaled(before, reply.inode, parts)
         return True
 
     async def _upload(self, staging_file: StagingFile, ranges: list[tuple[int, int]]) -> list[Slice]:
@@ -344,7 +344,7 @@ class OpenFile:
     ) -> Slice:
         is_small_file = offset + length <= INLINE_LIMIT and self._budgets.keeps_small_files(self.content.inode)
         if is_small_file or (inline and length <= INLINE_LIMIT):
-            return Slice(offset, length, data=read(offset, length))
+            return self._objects.inline_slice(offset, read(offset, length))
         return await self._objects.write(self.ino, offset, length, read, read_into)
 
     async def _commit(self, command: Write | Append, request_id: int, read: ReadRange | None = None) -> bool:

@@ -10,6 +10,8 @@ from typing import Final, TypeVar
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError, FailedPrecondition, NoSpace, NotFound, Unavailable
+from curve_storage.fs.client.cipher import SLICE, FileCipher, MessageCipher
+from curve_storage.fs.protocol.model import Slice
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore, StoreSpace
@@ -49,6 +51,7 @@ class StoreSet:
     Args:
         connect: Returns a client for a `StoreEntry.location`. Raises Unavailable if its options are unknown.
         connect_directly: Returns a reader that bypasses a store's object server, or None for other kinds of store.
+        get_cipher: Returns None unless the file system is encrypted. Raises FailedPrecondition if its key is missing.
 
     Attributes:
         table: The newest store table that this process knows.
@@ -62,10 +65,12 @@ class StoreSet:
         filesystem: pb.Filesystem,
         connect: Callable[[str], ObjectStore],
         connect_directly: Callable[[ObjectStore], DirectReader | None] = lambda _: None,
+        get_cipher: Callable[[], FileCipher | None] = lambda: None,
     ) -> None:
         self.filesystem = filesystem
         self._use_table(StoreTable.decode(filesystem.store_table))
         self.connect = connect
+        self.get_cipher = get_cipher
         self.statistics: defaultdict[int, SessionStatistics] = defaultdict(SessionStatistics)
         self.direct_readers: dict[int, DirectReader | None] = {}
         self._connect_directly = connect_directly
@@ -90,6 +95,23 @@ class StoreSet:
     def acknowledged_version(self) -> int:
         """The oldest version of the table by which this process may still write an object. A drain waits for it."""
         return min(self._upload_versions, default=self.table.version)
+
+    def new_slice_cipher(self) -> MessageCipher | None:
+        """Return the cipher for one new slice, or None in a plain file system. Raises as `get_cipher`."""
+        cipher = self.get_cipher()
+        return None if cipher is None else cipher.new_message(SLICE)
+
+    def cipher_of(self, file_slice: Slice) -> MessageCipher | None:
+        """Return the cipher of a slice that has data, or None in a plain file system. Raises as `get_cipher`."""
+        if (cipher := self.get_cipher()) is not None:
+            return cipher.existing_message(file_slice.salt, SLICE)
+        if file_slice.salt:
+            raise FailedPrecondition(
+                "cannot read a file: it is encrypted, but the MDS has no key for the file system",
+                where=self.filesystem.name,
+                todo="If a metadata restore has skipped copysets, repeat the restore with all metaservers",
+            )
+        return None
 
     def location(self, store_id: int) -> str:
         return self.table.locations(self.filesystem.store)[store_id]

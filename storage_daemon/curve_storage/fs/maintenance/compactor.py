@@ -23,12 +23,12 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import Corruption, CurveError, NoSpace, NotFound, Unavailable
 from curve_storage.fs.admin import paths
-from curve_storage.fs.client.data.object_io import SliceStore
+from curve_storage.fs.client.cipher import MessageCipher
+from curve_storage.fs.client.data.object_io import SliceStore, encode_object
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.policy import Conditions, NumberedSlice, Plan
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, Inode, Slice
 from curve_storage.fs.protocol.requests.compaction import MAX_COMPACTED_SLICES, Compact
 from curve_storage.fs.protocol.requests.quotas import GetUsage
@@ -164,7 +164,7 @@ class Compactor:
 
         Raises:
             Corruption: One of the chunk's objects is corrupt or missing.
-            FailedPrecondition: This process sees the wrong object store.
+            FailedPrecondition: This process sees the wrong object store, or the master key is missing.
             CurveError: The object store is full or unavailable, or the metaservers are unavailable.
         """
         return await self._session.stores.upload(partial(self._execute_in_store, chunk, plan), cold=cold)
@@ -219,24 +219,28 @@ class Compactor:
         """Upload the objects of a new slice and return it with their checksums, or return it with inline data."""
         ino = inode.ino
         if target.end <= INLINE_LIMIT and await self._keeps_small_files(inode):
-            return Slice(target.offset, target.length, data=await self._read(ino, plan, target.offset, target.end))
+            return self._objects.inline_slice(target.offset, await self._read(ino, plan, target.offset, target.end))
         assert target.objects is not None
-        blocks = zip(target.objects.names(ino, target.length), itertools.count(target.offset, OBJECT_SIZE))
-        store = target.objects.store
+        message = self._session.stores.new_slice_cipher()
         checksums = await gather_or_cancel(
-            self._copy_block(ino, plan, store, name, start, min(start + OBJECT_SIZE, target.end))
-            for name, start in blocks
+            self._copy_block(ino, plan, target, message, offset) for offset in range(0, target.length, OBJECT_SIZE)
         )
-        return replace(target, objects=replace(target.objects, checksums=b"".join(checksums)))
+        objects = replace(target.objects, checksums=b"".join(checksums))
+        return replace(target, objects=objects, salt=message.salt if message else b"")
 
-    async def _copy_block(self, ino: int, plan: Plan, store: int, name: str, start: int, end: int) -> bytes:
-        """Upload a range of the file as one object, and return its checksums."""
+    async def _copy_block(
+        self, ino: int, plan: Plan, target: Slice, message: MessageCipher | None, offset: int
+    ) -> bytes:
+        """Upload the object that begins at an offset in a new slice, and return its checksums."""
+        assert target.objects is not None
+        store, name = target.objects.store, target.objects.name(ino, offset // OBJECT_SIZE)
+        start, end = target.offset + offset, min(target.offset + offset + OBJECT_SIZE, target.end)
         async with self._blocks:
             await asyncio.sleep(self.bandwidth.take(end - start, self._metadata.clock.monotonic()))
-            data = await self._read(ino, plan, start, end)
+            data, checksums = encode_object(await self._read(ino, plan, start, end), message, offset)
             # A cancelled upload could still create its object, after the cleanup has tried to delete it.
             await asyncio.shield(self._uploads.spawn(self._session.stores.put(store, name, data)))
-            return encode_checksums(data)
+            return checksums
 
     async def _read(self, ino: int, plan: Plan, start: int, end: int) -> bytes:
         """Read and verify a range of the removed slices, fetching each slice once even if others interrupt it."""

@@ -35,7 +35,7 @@ from curve_storage.fs.metadata.ops import sharing
 from curve_storage.fs.metadata.ops.slices import decode_slice
 from curve_storage.fs.metadata.partition import decode_space
 from curve_storage.fs.metadata.sessions import MountSession
-from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, ROOT_INO, Slice
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
 from curve_storage.fs.protocol.requests.partitions import DescribePartition
 from curve_storage.fs.protocol.requests.sessions import EvictSession, ListSessions
@@ -252,7 +252,7 @@ class _Scan:
                 candidates.pop(name, None)
             if seq is None or name not in self._referenced:
                 continue
-            size = min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE)
+            size = file_slice.object_size(block)
             if f"{self._stores.table.resolve(objects.store)} {size} {name}" in self._listed:
                 continue
             with suppress(NotFound):

@@ -57,7 +57,7 @@ from curve_storage.fs.protocol.requests.leases import (
     ReplayJournal,
 )
 from curve_storage.fs.protocol.requests.locks import CloseLocks, DelegateLocks, RecallLocks, ReturnLocks, SetLock
-from curve_storage.fs.protocol.requests.partitions import DropPartition, FormatPartition, ImportPage
+from curve_storage.fs.protocol.requests.partitions import DropPartition, FormatPartition, ImportPage, SetKeyRecord
 from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand, SnapshotCommand
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, SetQuota, UsageReply
 from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, ReleaseReadLease
@@ -138,7 +138,7 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
     if isinstance(command, FormatPartition) and partition.get(keys.IMPORT) is not None:
         return CommandOutcome(encode(Reply(errno.EEXIST)), {})
     if isinstance(command, FormatPartition) and not partition.exists:
-        partition.state = PartitionState(retention_ms=command.retention * 1000, wall=wall)
+        partition.state = PartitionState(retention_ms=command.retention * 1000, wall=wall, encrypted=command.encrypted)
         partition.state.trash_retention_ms = command.trash_retention * 1000
         quotas.set_quota(partition, SetQuota(command.max_bytes, command.max_files))
         directories.create_root(partition, command.time)
@@ -223,6 +223,9 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
             return reply
         case SetStores():
             return stores.set_table(partition, command)
+        case SetKeyRecord():
+            partition.put(keys.KEY_RECORD, max(command.record, partition.get(keys.KEY_RECORD) or b""))
+            return Reply()
         case HoldGarbage():
             return space.hold_garbage(partition, command)
         case SetTrashRetention():

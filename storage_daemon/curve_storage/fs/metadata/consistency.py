@@ -351,7 +351,7 @@ class _ConsistencyCheck:
             if (
                 seq > inode.last_slice_seq
                 or file_slice.offset // CHUNK_SIZE != chunk
-                or not (file_slice.is_hole or slices.is_valid_slice(file_slice))
+                or not (file_slice.is_hole or slices.is_valid_slice(self._partition, file_slice))
             ):
                 yield ino, f"slice {seq} of chunk {chunk} is invalid"
         counts.append(("bytes in slices", inode.stored_bytes, stored))

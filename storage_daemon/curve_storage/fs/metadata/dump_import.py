@@ -36,7 +36,7 @@ IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
 }  # fmt: skip
 """The kinds of keys that are imported, each with a decoder that validates its values.
 
-The other kinds describe the mounts and garbage objects of the dumped file system.
+The other kinds describe the mounts and garbage objects of the dumped file system, and its key record.
 """
 
 

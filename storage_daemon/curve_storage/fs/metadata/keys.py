@@ -23,6 +23,7 @@ its arguments:
     w dir                      the space usage of a quota directory, or with 0 of all other files
     o                          what is known about the object store
     T                          the store table, unless the file system has only ever had one store
+    E                          in partition 0 of an encrypted file system, the key record
     q ino                      a quota directory
     O ino                      a quota directory that is gone, for as long as space is charged to it
     K source clone             the index of the existing quota directories that were cloned or restored from another
@@ -94,6 +95,7 @@ CAPTURED: Final = b"V"
 DROPPED_SNAPSHOT: Final = b"X"
 RESTORE: Final = b"F"
 STORE_TABLE: Final = b"T"
+KEY_RECORD: Final = b"E"
 TRASH: Final = b"t"
 TRASH_INDEX: Final = b"n"
 TRASH_NAME: Final = b"j"

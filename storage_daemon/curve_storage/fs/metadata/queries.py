@@ -320,7 +320,7 @@ def _get_small_files(partition: Partition, wanted: int) -> SmallFilesReply:
             continue
         if inode.is_file and inode.size <= MAX_JOURNALED_DATA and inode.last_slice_seq <= _MAX_SLICES_OF_SMALL_FILE:
             file = _get_slices(partition, GetSlices(ino, 0))
-            if sum([len(each.data) for _, each in file.slices]) <= INLINE_LIMIT:
+            if sum([each.inline_bytes for _, each in file.slices]) <= INLINE_LIMIT:
                 reply.files.append(file)
     return reply
 

@@ -77,6 +77,7 @@ class PartitionState(msgspec.Struct, array_like=True):
         captures: The snapshots that are being taken, by their IDs.
         has_shared: Whether a snapshot has ever been begun. Until then, no slice can be shared.
         last_revoked_ticket: The highest ticket of any `RevokeName` command.
+        encrypted: Whether the data of all slices must be encrypted.
     """
 
     retention_ms: int = 0
@@ -93,3 +94,4 @@ class PartitionState(msgspec.Struct, array_like=True):
     captures: dict[int, Capture] = {}
     has_shared: bool = False
     last_revoked_ticket: int = 0
+    encrypted: bool = False

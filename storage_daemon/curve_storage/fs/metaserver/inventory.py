@@ -34,8 +34,10 @@ async def describe_partition(partition: Partition) -> PartitionInventory:
             ended.append(number)
         elif sessions.is_alive(partition, number):
             mounts.append(number)
-    stores = partition.get(keys.STORE_TABLE) or b""
-    return PartitionInventory(partition.filesystem, partition.number, partition.state.dropped, mounts, ended, stores)
+    stores, key_record = partition.get(keys.STORE_TABLE) or b"", partition.get(keys.KEY_RECORD) or b""
+    return PartitionInventory(
+        partition.filesystem, partition.number, partition.state.dropped, mounts, ended, stores, key_record
+    )
 
 
 def iter_partitions(stored: KeyReader) -> Iterator[Partition]:

@@ -14,11 +14,12 @@ from typing import Any
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, FailedPrecondition, Unavailable
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.cache import retained
 from curve_storage.fs.client.cache.cached_file import CacheOwner
 from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
+from curve_storage.fs.client.cipher import FileCipher
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.access_grant import AccessGrant
@@ -64,7 +65,7 @@ class FilesystemMount:
         """Register the mount with the MDS and get access to its file system.
 
         `again` means that an earlier process has already served this mount. Raises CurveError, in particular NotFound
-        if the mount has been released since.
+        if the mount has been released since. If a master key is missing, a new mount fails with FailedPrecondition.
         """
 
         async def request_access(again: bool = True) -> pb.Access:
@@ -73,6 +74,11 @@ class FilesystemMount:
             return access
 
         grant = AccessGrant(await request_access(again), request_access, generation)
+        try:
+            grant.get_cipher()
+        except FailedPrecondition as error:
+            # The mount is not lost. Its staged writes and journals must wait for the key.
+            raise Unavailable(error.what) from error
         if not again:
             try:
                 # The other stores are verified on first use, so that their outage does not prevent a mount.
@@ -81,6 +87,11 @@ class FilesystemMount:
             finally:
                 await grant.close()
         return cls(cluster, grant, mount)
+
+    @property
+    def cipher(self) -> FileCipher | None:
+        """What must encrypt all file content on the node's disk, or None if the file system is not encrypted."""
+        return self._grant.get_cipher()
 
     @property
     def lost(self) -> CurveError | None:
@@ -126,7 +137,7 @@ class FilesystemMount:
             read_leases: Whether the mount acquires read leases, under which it caches metadata.
             mount_point: Where this process sees the mount. See `moved_directories`.
         """
-        owner = CacheOwner(retained.filesystem_identity(self._grant.filesystem), self._metadata.session)
+        owner = CacheOwner(retained.filesystem_identity(self._grant.filesystem), self._metadata.session, self.cipher)
         retained.claim(caches, owner.filesystem, directory / retained.CACHE_DIRECTORY)
         stores = self._objects.stores
         cache = DiskCache(directory / retained.CACHE_DIRECTORY, limits, owner, lambda: stores.is_in_cluster)

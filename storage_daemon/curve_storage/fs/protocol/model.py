@@ -27,6 +27,10 @@ OBJECT_SIZE: Final = 4 * MiB
 """The data of a slice is split into objects of this many bytes, which are called blocks."""
 PIECE_SIZE: Final = 64 * KiB
 """The number of bytes that one checksum covers."""
+ENCRYPTION_UNIT: Final = 16 * KiB
+"""In encrypted data, an authentication tag follows each unit of this many bytes. See `fs.client.cipher`."""
+TAG_BYTES: Final = 16
+SALT_BYTES: Final = 16
 INLINE_LIMIT: Final = 16 * KiB
 """The largest write, in bytes, that is stored inline: in the metadata instead of in the object store.
 
@@ -80,6 +84,11 @@ _RANGE_BYTES: Final = 12
 def partition_ino_of(ino: int) -> int:
     """Return the inode number that stands for the partition of an inode. For partition 0, that is ROOT_INO."""
     return ino >> INO_BITS << INO_BITS | ROOT_INO
+
+
+def encrypted_size(length: int) -> int:
+    """Return the bytes that `length` bytes take when they are encrypted."""
+    return length + TAG_BYTES * -(-length // ENCRYPTION_UNIT)
 
 
 def long_name_bytes(name: bytes) -> int:
@@ -326,7 +335,7 @@ class SliceObjects(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         session: The ID of the mount or maintenance session that wrote the objects.
         number: A counter that is unique within that session.
-        checksums: The CRC32C of each PIECE_SIZE bytes of the slice, as little-endian u32.
+        checksums: The CRC32C of each PIECE_SIZE bytes of the slice, as little-endian u32. An encrypted slice has none.
         compaction: 0 if a mount wrote the objects, and otherwise one more than the highest value that they replace.
         store: The ID of the file system's store to which the objects were written.
         origin: In a restored or cloned file, the inode for which the objects were written. Otherwise 0.
@@ -348,16 +357,18 @@ class SliceObjects(msgspec.Struct, array_like=True, frozen=True):
         return [self.name(ino, block) for block in range(-(-length // OBJECT_SIZE))]
 
 
-class Slice(msgspec.Struct, array_like=True, frozen=True):
+class Slice(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """A written byte range of a file, within one chunk. Where slices overlap, the newest one wins.
 
-    The data is in `objects` or inline in `data`. A slice with neither is a hole and reads as zeros.
+    The data is in `objects` or inline in `data`. A slice with neither is a hole and reads as zeros. If it has a
+    `salt`, the data is encrypted, and is longer than `length` by its tags.
     """
 
     offset: Number
     length: Annotated[int, Meta(gt=0, le=CHUNK_SIZE)]
     objects: SliceObjects | None = None
     data: bytes = b""
+    salt: bytes = b""
 
     @property
     def end(self) -> int:
@@ -371,8 +382,18 @@ class Slice(msgspec.Struct, array_like=True, frozen=True):
     def record_bytes(self) -> int:
         """The typical size on a metaserver of the slice's record with its key, without inline data."""
         if self.objects is None:
-            return _SLICE_RECORD_BYTES
-        return _SLICE_RECORD_BYTES + _OBJECTS_RECORD_BYTES + len(self.objects.checksums)
+            return _SLICE_RECORD_BYTES + len(self.salt)
+        return _SLICE_RECORD_BYTES + _OBJECTS_RECORD_BYTES + len(self.objects.checksums) + len(self.salt)
+
+    @property
+    def inline_bytes(self) -> int:
+        """The bytes of the file that the slice stores inline."""
+        return self.length if self.data else 0
+
+    def object_size(self, block: int) -> int:
+        """Return the size in bytes of one of the slice's objects."""
+        length = min(OBJECT_SIZE, self.length - block * OBJECT_SIZE)
+        return encrypted_size(length) if self.salt else length
 
     @property
     def is_temporarily_inline(self) -> bool:

@@ -16,7 +16,7 @@ from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE
 from curve_storage.fs.protocol.snapshots import TreeItem, TreeSlice
 
 ObjectReader = Callable[[TreeSlice, int], Awaitable[bytes]]
-"""Returns one whole object of a slice, given the number of its block."""
+"""Returns the plaintext of one whole object of a slice, given the number of its block, or of its inline data."""
 _MAX_CONCURRENT_COPIES: Final = 6
 _STORE_TIMEOUT: Final = 120.0
 
@@ -53,7 +53,7 @@ class ObjectCopier:
     """Verifies and uploads objects for the restored directory `top`.
 
     Each object becomes a slice of its own, so that only a few objects are in memory at a time. Inline data
-    beyond the first `inline_bytes` becomes objects too.
+    beyond the first `inline_bytes` becomes objects too. All data gets the encryption of the target file system.
     """
 
     def __init__(self, session: MaintenanceSession, top: int, read: ObjectReader, inline_bytes: int) -> None:
@@ -70,9 +70,10 @@ class ObjectCopier:
     async def _copy_item(self, item: TreeItem) -> list[TreeItem]:
         if not isinstance(item, TreeSlice) or item.file_slice.is_hole:
             return [item]
-        if 0 < len(item.file_slice.data) <= self._inline_bytes:
-            self._inline_bytes -= len(item.file_slice.data)
-            return [item]
+        if 0 < item.file_slice.inline_bytes <= self._inline_bytes:
+            self._inline_bytes -= item.file_slice.inline_bytes
+            copy = self._objects.inline_slice(item.file_slice.offset, await self._read_verified(item, 0))
+            return [TreeSlice(item.index, item.ino, copy)]
         starts = range(0, item.file_slice.length, OBJECT_SIZE)
         try:
             return await gather_or_cancel(self._copy_block(item, start) for start in starts)
@@ -83,22 +84,30 @@ class ObjectCopier:
             ) from None
 
     async def _copy_block(self, item: TreeSlice, start: int) -> TreeItem:
-        source, ino, block = item.file_slice, self._top + item.index, start // OBJECT_SIZE
+        source, ino = item.file_slice, self._top + item.index
         offset, length = source.offset + start, min(OBJECT_SIZE, source.length - start)
         async with self._slots, asyncio.timeout(_STORE_TIMEOUT):
-            data = source.data or await self._read(item, block)
-            if source.objects is not None:
-                checksums = source.objects.checksums[start // PIECE_SIZE * 4 :]
-                if len(data) != length or not checksums.startswith(encode_checksums(data)):
-                    raise Corruption(
-                        "cannot restore an object: its length or checksum does not match",
-                        where=source.objects.name(item.ino, block),
-                        todo="Restore another snapshot or backup",
-                    )
+            data = await self._read_verified(item, start)
             copy = await self._objects.write(ino, offset, length, lambda at, n: data[at - offset : at - offset + n])
         # The session of a restore does not report its oldest uncommitted object, so all stay until it ends.
         self._objects.release([copy])
         return TreeSlice(item.index, ino, copy)
+
+    async def _read_verified(self, item: TreeSlice, start: int) -> bytes:
+        """Return a slice's inline data, or its object that begins at the offset `start` in the slice."""
+        source, block = item.file_slice, start // OBJECT_SIZE
+        data = await self._read(item, block)
+        is_intact = len(data) == min(OBJECT_SIZE, source.length - start)
+        # Reading has authenticated encrypted data.
+        if source.objects is not None and not source.salt:
+            is_intact &= source.objects.checksums.startswith(encode_checksums(data), start // PIECE_SIZE * 4)
+        if not is_intact:
+            raise Corruption(
+                "cannot restore the data of a file: its length or checksum does not match",
+                where=source.objects.name(item.ino, block) if source.objects else f"file {item.index}",
+                todo="Restore another snapshot or backup",
+            )
+        return data
 
 
 def _open_slice_store(session: MaintenanceSession) -> SliceStore:

@@ -10,6 +10,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.clock import seconds_to_next_tick
 from curve_storage.errors import CurveError
+from curve_storage.fs.admin.lifecycle import store_key_record
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import OBJECT_SIZE
 from curve_storage.fs.worker import metrics
@@ -33,6 +34,7 @@ class Worker:
         self._bandwidth = TokenBucket(config.bandwidth, cluster.clock.monotonic(), burst=OBJECT_SIZE)
         self._tasks = TaskSet()
         self._maintainers: dict[int, asyncio.Task[None]] = {}
+        self._rotations: set[str] = set()
         self._problem: str | None = "the worker has not reached the MDS yet"
 
     def readiness_problem(self) -> str | None:
@@ -62,6 +64,19 @@ class Worker:
         for filesystem_id, name in ready.items():
             if filesystem_id not in self._maintainers:
                 self._maintainers[filesystem_id] = self._tasks.spawn(self._maintain(name))
+        for name in sorted(
+            {each.name for each in listed if each.is_rotating_key and each.id in ready} - self._rotations
+        ):
+            self._rotations.add(name)
+            self._tasks.spawn(self._finish_rotation(name))
+
+    async def _finish_rotation(self, name: str) -> None:
+        try:
+            await store_key_record(self._cluster, name)
+        except CurveError as error:
+            _log.warning("failed to finish a key rotation; it will be retried", filesystem=name, reason=str(error))
+        finally:
+            self._rotations.remove(name)
 
     async def _maintain(self, name: str) -> None:
         try:

@@ -59,7 +59,7 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("filesystems.v1.Filesystems", _NODES, "Get OpenMount ReleaseMount"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "ReservePartitions ActivatePartitions SetStoreTable"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "Create FinishCreation CancelCreation Delete FinishDeletion"),
-    **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "SetStoreOptions Administer Publish"),
+    **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "SetStoreOptions ConfirmKeyRecord Administer Publish"),
     **_rules("filesystems.v1.Filesystems", _VIEWERS, "List"),
     **_rules("backups.v1.BackupLocator", _VIEWERS, "Locate"),
     **_rules("backups.v1.Restores", _DAEMONS, "Fetch"),

@@ -10,7 +10,7 @@ from curve_storage import snapshot_space
 from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
-from curve_storage.mds.master_keys import encrypted_volumes
+from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
     BLOCK,
@@ -115,11 +115,16 @@ def key_uses(context: MdsContext) -> pb.KeyUses:
             use.snapshots += tables.count_snapshots(entry.id)
         if not keys.wrapper.find_master(wrapped):
             uses[wrapped.master].missing = True
+    for _, wrapped in encrypted_filesystems(tables):
+        for name in keys.needed_by(wrapped):
+            uses.setdefault(name, pb.KeyUse(key=name)).filesystems += 1
+        if not keys.wrapper.find_master(wrapped):
+            uses[wrapped.master].missing = True
     reply = pb.KeyUses(keys=[uses[name] for name in sorted(uses)])
     if not tables.pools:
         reply.doubt = "the MDS has no pool: either the cluster is new, or etcd has lost the volumes that need keys"
     elif restore_findings.has_skipped(tables):
-        reply.doubt = "a restore has skipped copysets, whose volumes may need any key. See `curve metadata status`"
+        reply.doubt = "a restore has skipped copysets, whose data may need any key. See `curve metadata status`"
     return reply
 
 

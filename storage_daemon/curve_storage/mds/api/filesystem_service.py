@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+from curve_storage.errors import Corruption, FailedPrecondition
 from curve_storage.mds.api.base import Context, Service, calling_node
 from curve_storage.mds.filesystems.registry import check_published
 from curve_storage.mds.leader_term import LeaderTerm
+from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import FilesystemRecord, MountRecord
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import filesystems_pb2_grpc as rpc
@@ -27,6 +29,9 @@ def _to_proto(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[
         prefix=record.prefix,
         created_ms=record.created_ms,
         nodes=nodes,
+        encrypted=record.data_key is not None,
+        master_key=record.data_key.master if record.data_key else "",
+        is_rotating_key=bool(record.data_key and record.data_key.previous),
         partitions=partitions[:active],
         pending_partitions=partitions[active:],
         mounts=[
@@ -35,9 +40,20 @@ def _to_proto(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[
     )
 
 
-def build_access(term: LeaderTerm, record: FilesystemRecord, mount: MountRecord | None = None) -> pb.Access:
-    """Build the reply that gives access to a file system: its description, object store options and a token."""
+def build_access(
+    term: LeaderTerm, record: FilesystemRecord, mount: MountRecord | None = None, *, with_key: bool = False
+) -> pb.Access:
+    """Build the reply that gives access to a file system: its description, object store options, token and key."""
+    data_key, key_error = b"", "" if with_key else "the data key of the file system was not requested"
+    try:
+        data_key = term.filesystems.data_key_of(record) if with_key else b""
+    # Mounts that have the key still need tokens, and most maintenance does not need the key.
+    except (FailedPrecondition, Corruption) as error:
+        key_error = str(error)
     return pb.Access(
+        data_key=data_key,
+        key_error=key_error,
+        key_record=key_records.encode(record),
         filesystem=_to_proto(record, []),
         store_options=record.store_options,
         added_store_options={
@@ -54,8 +70,9 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
     async def Create(self, request: pb.CreateRequest, context: Context[Any, Any]) -> pb.Access:
         term = await self._confirmed_term(context)
         work = term.filesystems.create(
-            request.name, request.store, request.store_options, request.poolset, request.partitions or 1
-        )
+            request.name, request.store, request.store_options, request.poolset, request.partitions or 1,
+            encrypted=request.encrypted, key_record=request.key_record,
+        )  # fmt: skip
         return build_access(term, await term.run(work))
 
     async def FinishCreation(self, request: pb.IdRequest, context: Context[Any, Any]) -> pb.Filesystem:
@@ -92,6 +109,10 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
         await self._run(context, lambda term: term.filesystems.set_store_table(request.id, request.store_table))
         return pb.Empty()
 
+    async def ConfirmKeyRecord(self, request: pb.KeyRecordRequest, context: Context[Any, Any]) -> pb.Empty:
+        await self._run(context, lambda term: term.filesystems.confirm_key_record(request.id, request.key_record))
+        return pb.Empty()
+
     async def Get(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Filesystem:
         known = (await self._confirmed_term(context)).filesystems
         record = known.find(request.name)
@@ -116,14 +137,14 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
 
     async def Administer(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Access:
         term = await self._confirmed_term(context)
-        return build_access(term, term.filesystems.find(request.name))
+        return build_access(term, term.filesystems.find(request.name), with_key=request.with_key)
 
     async def OpenMount(self, request: pb.MountRequest, context: Context[Any, Any]) -> pb.Access:
         term = await (self._term_for_client if request.again else self._confirmed_term)(context)
         work = term.filesystems.open_mount(request.name, request.mount, again=request.again, node=calling_node())
         record, mount = await term.run(work)
         term.node_liveness.record_contact(mount.node)
-        return build_access(term, record, mount)
+        return build_access(term, record, mount, with_key=True)
 
     async def ReleaseMount(self, request: pb.ReleaseRequest, context: Context[Any, Any]) -> pb.Empty:
         await self._run(context, lambda term: term.filesystems.release_mount(request.mount_id, calling_node()))

@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from curve_storage.encryption import WrappedKey
 from curve_storage.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -29,10 +30,11 @@ from curve_storage.errors import (
 from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.fs.protocol.requests.base import SCOPE
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
+from curve_storage.keyring import KEY_BYTES
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.filesystems import placement
 from curve_storage.mds.health import join_truncated
-from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state import key_records, restore_findings
 from curve_storage.mds.state.records import META, FilesystemRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import LazyCopysetViews
@@ -89,14 +91,17 @@ class FilesystemRegistry:
         return context.signer.sign(scope(SCOPE, filesystem), epoch=epoch, rights=rights, expires=expires)
 
     async def create(
-        self, name: str, store: str, options: Mapping[str, str], poolset: str, partitions: int = 1
-    ) -> FilesystemRecord:
-        """Begin creating a file system, or return the existing one with the same name and object store.
+        self, name: str, store: str, options: Mapping[str, str], poolset: str, partitions: int = 1,
+        *, encrypted: bool = False, key_record: bytes = b"",
+    ) -> FilesystemRecord:  # fmt: skip
+        """Begin creating a file system, or return the existing one with the same name, object store and encryption.
+
+        An encrypted file system gets the data key in `key_record`, or else a new one.
 
         Raises:
             InvalidArgument: The name, the object store or the number of partitions is not valid.
-            AlreadyExists: The name is in use with a different object store.
-            FailedPrecondition: The name is being deleted, or there is no metaserver pool.
+            AlreadyExists: The name is in use with a different object store or encryption.
+            FailedPrecondition: The name is being deleted, there is no metaserver pool, or a master key is missing.
         """
         context = self._context
         if not _NAME.fullmatch(name):
@@ -122,9 +127,16 @@ class FilesystemRegistry:
                     where=name,
                     todo="Choose another name",
                 )
+            if known is not None and not self._has_encryption(known, encrypted, key_record):
+                raise AlreadyExists(
+                    "the file system already exists with a different encryption, which cannot be changed",
+                    where=name,
+                    todo="Choose another name",
+                )
             if known is not None and known.status == pb.FILESYSTEM_STATUS_READY:
                 return known
             if known is None:
+                data_key = self._new_data_key(name, key_record) if encrypted else None
                 copysets = self._place_partitions(poolset or DEFAULT_POOLSET, (), partitions)
                 with self._allocating_in(copysets):
                     filesystem_id = await context.state.reserve("filesystem", batch=1, floor=context.next_epoch(0))
@@ -136,11 +148,48 @@ class FilesystemRegistry:
                     prefix=prefix,
                     partitions=copysets,
                     created_ms=context.now_ms(),
+                    data_key=data_key,
                 )
             record = replace(known, store_options=dict(options))
             with self._allocating_in(record.partitions):
                 await context.state.commit(record)
             return record
+
+    def _new_data_key(self, name: str, key_record: bytes) -> WrappedKey:
+        keys, tables = self._context.master_keys, self._context.tables
+        if not key_record:
+            return keys.create_data_key(tables, self._context.rng, KEY_BYTES, name)
+        return keys.wrap(tables, keys.wrapper.unwrap(key_records.decode(key_record), name), name)
+
+    def _has_encryption(self, record: FilesystemRecord, encrypted: bool, key_record: bytes) -> bool:
+        if record.data_key is None or not key_record:
+            return encrypted == (record.data_key is not None)
+        unwrap = self._context.master_keys.wrapper.unwrap
+        return unwrap(key_records.decode(key_record), record.name) == self.data_key_of(record)
+
+    def data_key_of(self, record: FilesystemRecord) -> bytes:
+        """Return the secret key of a file system's data, or nothing if it is not encrypted. May raise WrongKey."""
+        return self._context.master_keys.wrapper.unwrap(record.data_key, record.name) if record.data_key else b""
+
+    async def rewrap_data_key(self, filesystem_id: int) -> None:
+        """Begin to move a data key to the active master key, unless its last rotation is unfinished."""
+        context, keys = self._context, self._context.master_keys
+        async with self._lock:
+            record = context.tables.filesystems.get(filesystem_id)
+            if record is not None and (key := record.data_key) and not key.previous and keys.is_outdated(key):
+                # The version must also exceed those that a restore of etcd has forgotten.
+                version = context.next_epoch(record.key_version)
+                await context.state.commit(replace(record, data_key=keys.rewrap(key, record.name), key_version=version))
+
+    async def confirm_key_record(self, filesystem_id: int, key_record: bytes) -> None:
+        """Finish a rotation, if this is the current key record. Partition 0 must have stored it."""
+        async with self._lock:
+            record = self._context.tables.filesystems.get(filesystem_id)
+            if record is None or (key := record.data_key) is None:
+                return
+            if key.previous and key_record == key_records.encode(record):
+                await self._context.state.commit(replace(record, data_key=replace(key, previous="")))
+                self._context.on_event("data_key_rewrapped", {"filesystem": record.name, "master_key": key.master})
 
     async def adopt(
         self, filesystem_id: int, name: str, store: str, prefix: str, options: Mapping[str, str], *, trial: bool
@@ -183,6 +232,7 @@ class FilesystemRegistry:
                 store_options=dict(options), status=pb.FILESYSTEM_STATUS_READY, created_ms=context.now_ms(),
                 store_table=found.store_table,
             )  # fmt: skip
+            record = key_records.merge(record, found.key_record)
             if not trial:
                 await context.state.commit(record, delete=[found])
             return record
@@ -355,7 +405,7 @@ class FilesystemRegistry:
 
         Raises:
             NotFound: The file system does not exist, or the mount was released.
-            FailedPrecondition: The file system is being created or deleted.
+            FailedPrecondition: The file system is being created or deleted, or a new mount lacks a master key.
             ResourceExhausted: The file system has `MAX_MOUNTS` mounts.
             InvalidArgument: The mount ID is out of range.
             PermissionDenied: The mount belongs to another node, or the file system is not published to this one.
@@ -384,6 +434,7 @@ class FilesystemRegistry:
                 )
             _check_mount_owner(requested.node, node)
             check_published(record, node)
+            self.data_key_of(record)  # A missing key must fail the mount before it is registered.
             if len(self.mounts(record.id)) >= MAX_MOUNTS:
                 raise ResourceExhausted(
                     f"the file system has reached the limit of {MAX_MOUNTS} mounts",

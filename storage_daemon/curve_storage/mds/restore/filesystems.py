@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.mds.restore.inventory import ClusterInventory
-from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state import key_records, restore_findings
 from curve_storage.mds.state.records import EtcdRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.proto import filesystems_pb2 as pb
@@ -49,12 +49,14 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
         found = {partition.number: key for key, partition in partitions}
         copysets = _merge_copysets(() if record is None else record.partitions, found, sorted(survey.unreached))
         stores = max((each.store_table for _, each in partitions), key=lambda data: StoreTable.decode(data).version)
+        key_record = max(each.key_record for _, each in partitions)
         if record is None:
-            puts.append(restore_findings.filesystem_found(filesystem_id, copysets, stores))
+            puts.append(restore_findings.filesystem_found(filesystem_id, copysets, stores, key_record))
             continue
         # Partitions are formatted in order, and one that was found may be in use.
         active = max(len(record.partitions) - record.pending_partitions, max(found) + 1)
         updated = replace(record, partitions=copysets, pending_partitions=len(copysets) - active)
+        updated = key_records.merge(updated, key_record)
         if StoreTable.decode(stores).version > StoreTable.decode(record.store_table).version:
             updated = replace(updated, store_table=stores)
         if record.status == pb.FILESYSTEM_STATUS_CREATING and (alive or ended):

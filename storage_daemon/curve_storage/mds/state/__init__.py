@@ -4,7 +4,7 @@
 implements. `tables` loads and indexes all records and provides `ClusterState.commit`, the only way to change them.
 `segment_table` holds the segments compactly, and `standby` keeps the tables current while an MDS is not the leader.
 `record_repair` repairs a record that is corrupt on one etcd member, `restore_findings` builds the records that report
-on a restore, and `locks` provides the per-volume locks.
+on a restore, `key_records` encodes the data keys of file systems, and `locks` provides the per-volume locks.
 
 A change is visible in memory only after etcd has committed it. Keys and field names are a persistent format that older
 releases must be able to read.

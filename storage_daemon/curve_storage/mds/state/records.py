@@ -451,6 +451,8 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
         nodes: The nodes whose certificates may mount it.
         store_table: A copy of its encoded `StoreTable`.
         added_store_options: The options of the stores other than the first, by location.
+        data_key: The key with which clients encrypt the contents of files, if they do.
+        key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
     """
 
     id: int
@@ -465,6 +467,8 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
     nodes: tuple[str, ...] = ()
     store_table: bytes = b""
     added_store_options: dict[str, dict[str, str]] = {}
+    data_key: WrappedKey | None = None
+    key_version: int = 0
 
     @property
     def key(self) -> str:
@@ -563,7 +567,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
 
     Attributes:
         id: The ID of the affected volume, pool, chunkserver or file system.
-        partitions, store_table: The partitions and object stores of a file system that has no record.
+        partitions, store_table, key_record: What the metaservers know of a file system that has no record.
         segments: The first chunk of each of the volume's segments that may have chunks in a skipped copyset.
     """
 
@@ -573,6 +577,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
     partitions: tuple[tuple[int, int], ...] = ()
     store_table: bytes = b""
     segments: frozenset[int] = frozenset()
+    key_record: bytes = b""
 
     @property
     def key(self) -> str:

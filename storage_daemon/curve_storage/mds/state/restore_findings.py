@@ -93,13 +93,22 @@ def chunkserver_gone(chunkserver: int, name: str) -> FindingRecord:
     return FindingRecord(kind="chunkserver_gone", id=chunkserver, message=text)
 
 
-def filesystem_found(filesystem: int, partitions: tuple[CopysetKey, ...], store_table: bytes = b"") -> FindingRecord:
+def filesystem_found(
+    filesystem: int, partitions: tuple[CopysetKey, ...], store_table: bytes = b"", key_record: bytes = b""
+) -> FindingRecord:
     text = (
         f"file system {filesystem} was created after the backup; its name and object store are unknown. To keep it: "
         f"curve metadata adopt-fs {filesystem} NAME --store STORE. To remove it, adopt it and then run curve fs "
         "delete"
     )
-    return FindingRecord(kind=FILESYSTEM, id=filesystem, message=text, partitions=partitions, store_table=store_table)
+    return FindingRecord(
+        kind=FILESYSTEM,
+        id=filesystem,
+        message=text,
+        partitions=partitions,
+        store_table=store_table,
+        key_record=key_record,
+    )
 
 
 def filesystem_deleted(filesystem: int, name: str, objects: str) -> FindingRecord:

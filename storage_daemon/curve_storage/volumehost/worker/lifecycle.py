@@ -24,7 +24,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import uvloop
 
@@ -41,6 +41,9 @@ from curve_storage.volumehost.ipc.server import ControlServer, Reply
 from curve_storage.volumehost.supervisor.warm_spare import await_arguments, is_orphaned
 from curve_storage.volumehost.worker import saved_requests, shutdown
 from curve_storage.volumehost.worker.memory_protection import set_process_name
+
+if TYPE_CHECKING:
+    from curve_storage.fs.client.cipher import FileCipher
 
 # Seconds that a stopping process gets to complete its requests. The successor receives the rest again.
 DRAIN_TIMEOUT = 1.0
@@ -83,6 +86,8 @@ class Worker(ABC):
         self._error: CurveError | None = None
         self._session: FuseSession | None = None
         self._facts = SessionParameters.from_dict(json.loads(arguments.facts)) if arguments.facts else None
+        self._cipher: FileCipher | None = None
+        """Encrypts the requests that are saved for the next process."""
         self._awaits_go: bool = arguments.standby
         self._termination: asyncio.Task[None] | None = None
         self._ready = asyncio.Event()
@@ -236,7 +241,7 @@ class Worker(ABC):
 
     def _take_saved_requests(self) -> list[bytes]:
         try:
-            return saved_requests.take(self._arguments.control.parent)
+            return saved_requests.take(self._arguments.control.parent, self._cipher)
         except OSError as error:
             _log.error("cannot read the requests that the previous data process saved; they fail", reason=str(error))
             return []
@@ -261,7 +266,7 @@ class Worker(ABC):
         if self._facts is None or self._facts.supports_resend or not (requests := session.give_up_unanswered()):
             return
         try:
-            saved_requests.save(self._arguments.control.parent, requests)
+            saved_requests.save(self._arguments.control.parent, requests, self._cipher)
         except OSError as error:
             _log.error("cannot save the unanswered requests for the next data process; they fail", reason=str(error))
 

@@ -2,7 +2,7 @@
 
 The exiting process writes them to a file next to its control socket, exactly as the kernel sent them. The file is not
 synced, because the requests do not outlive the kernel. Each starts with its own length and is followed by a
-checksum, because a write with corrupt data would be acknowledged.
+checksum, because a write with corrupt data would be acknowledged. Those of an encrypted file system are encrypted.
 
 A process that crashes saves nothing, and its successor can only fail the requests. A second file gives it the IDs that
 are too old to guess. That file needs no checksum, because the kernel ignores a reply to an ID that it does not know.
@@ -14,26 +14,37 @@ import os
 import struct
 import zlib
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from curve_storage.fuse import abi
 
+if TYPE_CHECKING:
+    from curve_storage.fs.client.cipher import FileCipher
+
 FILE_NAME = "unanswered"
+_ENCRYPTED_FILE_NAME = "unanswered.encrypted"
+"""A process that has lost its file system has no key, and must not mistake this file for plain requests."""
+_PURPOSE = b"curve saved request"
+_LENGTH = struct.Struct("=I")
 LONG_RUNNING_FILE_NAME = "long-running"
 _CHECKSUM = struct.Struct("<I")
 
 
-def save(directory: Path, requests: list[bytes]) -> None:
+def save(directory: Path, requests: list[bytes], cipher: FileCipher | None = None) -> None:
     """Save requests for the next data process. Raises OSError, after which those that were written remain usable."""
-    with open(directory / FILE_NAME, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+    if cipher is not None:
+        sealed = [cipher.seal(each, _PURPOSE) for each in requests]
+        requests = [_LENGTH.pack(_LENGTH.size + len(each)) + each for each in sealed]
+    with open(_path(directory, cipher), "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
         # Write the small ones first, so that a nearly full disk loses as few as possible.
         for request in sorted(requests, key=len):
             file.write(request)
             file.write(_CHECKSUM.pack(zlib.crc32(request)))
 
 
-def take(directory: Path) -> list[bytes]:
+def take(directory: Path, cipher: FileCipher | None = None) -> list[bytes]:
     """Return the intact requests that the previous data process saved, and delete them. Raises OSError."""
-    path = directory / FILE_NAME
+    path = _path(directory, cipher)
     try:
         data = path.read_bytes()
     except FileNotFoundError:
@@ -50,7 +61,13 @@ def take(directory: Path) -> list[bytes]:
             break
         requests.append(request)
         start = end
-    return requests
+    if cipher is None:
+        return requests
+    return [bytes(plain) for each in requests if (plain := cipher.unseal(each[_LENGTH.size :], _PURPOSE))]
+
+
+def _path(directory: Path, cipher: FileCipher | None) -> Path:
+    return directory / (FILE_NAME if cipher is None else _ENCRYPTED_FILE_NAME)
 
 
 def save_long_running(directory: Path, request_ids: list[int]) -> None:

@@ -38,6 +38,7 @@ xfsClass: {enabled: false}
 filesystem:
   name: team-files
   spec:
+    encrypted: true
     quota: {size: 33Gi, files: 3000}
     objectServer:
       size: 34Gi

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
+from curve_storage.fs.client.cipher import FileCipher
 from curve_storage.fs.protocol.checksums import compute_checksums
 from curve_storage.fs.protocol.model import PIECE_SIZE, Inode
 from curve_storage.fuse.ops import Buffer
@@ -61,10 +62,11 @@ class ContentStamp(NamedTuple):
 
 
 class CacheOwner(NamedTuple):
-    """The file system (see `retained.filesystem_identity`) and the mount that a cache belongs to."""
+    """The file system (see `retained.filesystem_identity`) and the mount that a cache belongs to, and its key."""
 
     filesystem: str = ""
     mount: int = 0
+    cipher: FileCipher | None = None
 
 
 def align_down(offset: int) -> int:
@@ -135,13 +137,17 @@ class CachedFile:
 
     def read(self, start: int, end: int) -> bytes | None:
         """Return the cached bytes between two file offsets, or None if any of them are missing or corrupt."""
-        first = align_down(start)
-        return self._verified_range(os.pread(self.descriptor, align_up(end) - first, first), start, end)
+        first = self._position(align_down(start))
+        return self._verified_range(os.pread(self.descriptor, self._position(align_up(end)) - first, first), start, end)
+
+    def _position(self, offset: int) -> int:
+        """Return the position in the data file of the piece that begins at a file offset."""
+        return offset
 
     def read_from_page_cache(self, start: int, end: int) -> bytes | None:
         """Read as `read` does, but return None instead of waiting for data that is not in the page cache."""
-        first = align_down(start)
-        buffer = bytearray(align_up(end) - first)
+        first = self._position(align_down(start))
+        buffer = bytearray(self._position(align_up(end)) - first)
         try:
             length = os.preadv(self.descriptor, [buffer], first, _RWF_NOWAIT)
         # Besides EAGAIN, there are file systems and Python builds that do not support the flag.
@@ -161,8 +167,17 @@ class CachedFile:
 
         The data must consist of whole, aligned pieces of PIECE_SIZE bytes. Only the file's last piece may be short.
         """
-        _write(self.descriptor, data, offset)
-        self._write_checksums(offset, _padded_checksums(data).tobytes())
+        stored, sums = self._encode(offset, data)
+        _write(self.descriptor, stored, self._position(offset))
+        self._write_checksums(offset, sums.tobytes())
+
+    def _encode(self, offset: int, data: Buffer) -> tuple[Buffer, array[int]]:
+        """Return what the data file and the checksum file store for these pieces."""
+        return data, _padded_checksums(data)
+
+    def _stored_size(self, size: int) -> int:
+        """Return the size of the data file for a file of this size."""
+        return size
 
     def _write_checksums(self, offset: int, sums: bytes) -> None:
         at = _checksum_offset(offset) - _HEADER.size
@@ -171,7 +186,7 @@ class CachedFile:
 
     def set_stamp(self, stamp: ContentStamp) -> None:
         """Record in the header which version of the file's content the cached data belongs to."""
-        os.ftruncate(self.descriptor, stamp.size)
+        os.ftruncate(self.descriptor, self._stored_size(stamp.size))
         self._write_header(stamp)
 
     def seal(self) -> None:
@@ -228,11 +243,17 @@ class CachedFile:
         first = align_down(offset)
         if worth_it:
             length, (noted,) = min(PIECE_SIZE, size - first), self._read_checksums(first, first + 1)
-            piece = bytearray(os.pread(self.descriptor, length, first).ljust(length, b"\0"))
-            if noted == _padded_checksums(piece)[0] or (not noted and first >= self.stamp.size):
+            is_new = not noted and first >= self.stamp.size
+            if (found := bytes(length) if is_new else self._read_piece(first, length)) is not None:
+                piece = bytearray(found)
                 piece[offset - first : offset - first + len(data)] = data
                 return self.put(first, piece)
         return self._write_checksums(first, bytes(4))
+
+    def _read_piece(self, offset: int, length: int) -> bytes | None:
+        """Return a cached piece, extended with zeros to `length` bytes, or None if it is missing or corrupt."""
+        stored = os.pread(self.descriptor, self._stored_size(length), self._position(offset))
+        return self._verified_range(stored.ljust(length, b"\0"), offset, offset + length)
 
 
 def _checksum_offset(offset: int) -> int:

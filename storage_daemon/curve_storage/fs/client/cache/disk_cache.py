@@ -29,7 +29,8 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX, CachedFile, CacheOwner, ContentStamp, ReadRange
-from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode, Slice
+from curve_storage.fs.client.cache.encrypted_file import EncryptedCachedFile
+from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode
 from curve_storage.fuse.ops import Buffer
 from curve_storage.system.headroom import KEEP_FREE, MIN_FREE
 from curve_storage.telemetry import logs
@@ -89,6 +90,7 @@ class DiskCache:
         self._directory = directory
         self._limits = limits
         self._owner = owner
+        self._file_class = CachedFile if owner.cipher is None else EncryptedCachedFile
         self._is_store_in_cluster = is_store_in_cluster
         self._sizes: OrderedDict[int, int] = OrderedDict()
         """The bytes on disk for each inode number, least recently used first."""
@@ -213,19 +215,19 @@ class DiskCache:
             return ino in self or self.find(ino) is not None
         return False
 
-    def on_journaled(self, before: Inode | None, after: Inode, slices: Sequence[Slice]) -> None:
+    def on_journaled(self, before: Inode | None, after: Inode, parts: Sequence[tuple[int, bytes]]) -> None:
         """Update a file in the background if it is cached, after a write has been appended to a write-behind journal.
 
-        The slices must contain their data. `before` and `after` are the inode before and after the write.
+        `parts` are its (offset, data) pairs. `before` and `after` are the inode before and after the write.
         """
 
         def read(offset: int, size: int) -> bytes:
-            file_slice = next(each for each in slices if each.offset <= offset < each.end)
-            return file_slice.data[offset - file_slice.offset : offset - file_slice.offset + size]
+            start, data = next((start, data) for start, data in parts if start <= offset < start + len(data))
+            return data[offset - start : offset - start + size]
 
         if after.ino in self:
-            ranges = [(file_slice.offset, file_slice.end) for file_slice in slices]
-            size = sum(file_slice.length for file_slice in slices)
+            ranges = [(start, start + len(data)) for start, data in parts]
+            size = sum(len(data) for _, data in parts)
             self._submit_if_idle(after.ino, size, lambda: self._advance(before, after, ranges, read))
 
     async def clear(self) -> None:
@@ -258,7 +260,7 @@ class DiskCache:
                 if not self._may_be_on_disk(ino):
                     return None
                 try:
-                    file = self._open[ino] = CachedFile(self._directory / str(ino), self._owner)
+                    file = self._open[ino] = self._file_class(self._directory / str(ino), self._owner)
                 except FileNotFoundError:
                     return None
                 self._recent.append(file)
@@ -346,7 +348,7 @@ class DiskCache:
         """Replace an inode's cached file with an empty one. The old file is not reused, because it may be in use."""
         if self._may_be_on_disk(ino):
             self._drop(ino)
-        file = CachedFile(self._directory / str(ino), self._owner, new=True)
+        file = self._file_class(self._directory / str(ino), self._owner, new=True)
         file.set_stamp(stamp)
         with self._lock:
             self._open[ino] = file

@@ -1,4 +1,4 @@
-"""Write and read the objects of slices, with checksums, read-ahead and retries while the store is unavailable."""
+"""Write and read the objects of slices, with checksums or encryption, read-ahead, and retries during outages."""
 
 from __future__ import annotations
 
@@ -16,19 +16,20 @@ from msgspec.structs import replace
 from curve_storage.aio import eager
 from curve_storage.aio.backoff import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import CurveError, InvalidArgument, NoSpace, Unavailable
+from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, Unavailable
+from curve_storage.fs.client.cipher import MessageCipher
 from curve_storage.fs.client.data.slice_ranges import read_directly, read_from_store
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.checksums import encode_checksums
-from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, OBJECT_SIZE, Slice, SliceObjects
+from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, OBJECT_SIZE, Slice, SliceObjects, encrypted_size
 from curve_storage.fs.protocol.requests.space import RequestSpace
 from curve_storage.objectstore.api import copy_if_small
-from curve_storage.units import MiB
+from curve_storage.units import KiB, MiB
 
 T = TypeVar("T")
 ReadInto = Callable[[int, memoryview], bytes]
-"""Fills a buffer with a file's bytes from an offset, and returns their `encode_checksums`."""
+"""Fills a buffer with a file's bytes from an offset, and in a plain file system returns their `encode_checksums`."""
 _BlockKey = tuple[int, str]
 """A file's inode number and an object name. Clones share objects, but closing one must not cancel another's read."""
 _MAX_CONCURRENT_UPLOADS: Final = 6
@@ -49,6 +50,9 @@ SPACE_WAIT_SECONDS: Final = 30.0
 """Seconds for which an upload to a full store is retried while the store grows or the worker frees space."""
 _MAX_UNBUFFERED_BYTES: Final = MiB
 """Larger objects are read into an upload buffer, in a thread."""
+_ENCRYPTION_STEP: Final = 256 * KiB
+"""A large object is read and encrypted this many bytes at a time, so that they stay in the processor's cache."""
+_BUFFER_BYTES: Final = encrypted_size(OBJECT_SIZE)
 _BUFFER_IDLE_SECONDS: Final = 1.0
 """Seconds after the last upload at which the upload buffers are freed."""
 
@@ -74,6 +78,23 @@ def object_names(slices: Iterable[tuple[int, Slice]]) -> dict[int, list[str]]:
         if one.objects:
             names.setdefault(one.objects.store, []).extend(one.objects.names(ino, one.length))
     return names
+
+
+def encode_object(data: bytes, message: MessageCipher | None, offset: int) -> tuple[bytes, bytes]:
+    """Return the content and the checksums of the object that has the data from an offset of a slice."""
+    return (data, encode_checksums(data)) if message is None else (message.encrypt(data, offset), b"")
+
+
+def _read_and_encrypt(
+    read_into: ReadInto, start: int, size: int, message: MessageCipher, offset: int, output: memoryview
+) -> bytes:
+    """Fill a buffer with the object for `size` bytes at the file offset `start`, which is `offset` in their slice."""
+    scratch = memoryview(bytearray(_ENCRYPTION_STEP))
+    for at in range(0, size, _ENCRYPTION_STEP):
+        part = scratch[: size - at]
+        read_into(start + at, part)
+        message.encrypt_into(part, offset + at, output[encrypted_size(at) : encrypted_size(at + len(part))])
+    return b""
 
 
 class SliceStore:
@@ -121,6 +142,24 @@ class SliceStore:
         """Record that these slices have been committed, journaled or given up."""
         self._uncommitted.difference_update([each.objects.number for each in slices if each.objects])
 
+    def inline_slice(self, offset: int, data: bytes) -> Slice:
+        """Return a slice that keeps data in the metadata, encrypted if the file system is."""
+        if (message := self.stores.new_slice_cipher()) is None:
+            return Slice(offset, len(data), None, data)
+        return Slice(offset, len(data), None, message.encrypt(data), message.salt)
+
+    def read_inline(self, file_slice: Slice) -> bytes | memoryview:
+        """Return the plaintext of a slice that has inline data. Raises Corruption."""
+        if (message := self.stores.cipher_of(file_slice)) is None:
+            return file_slice.data
+        if (data := message.decrypt(file_slice.data, 0, file_slice.length)) is None:
+            raise Corruption(
+                "the data of a file on the metaservers fails authentication",
+                where=self.stores.filesystem.name,
+                todo="Restore the file from a snapshot or a backup",
+            )
+        return data
+
     async def write(
         self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes], read_into: ReadInto | None = None
     ) -> Slice:
@@ -163,7 +202,7 @@ class SliceStore:
         read_into: ReadInto | None,
         store: int,
     ) -> Slice:
-        objects = self.allocate(store)
+        message, objects = self.stores.new_slice_cipher(), self.allocate(store)
 
         async def put(block: int) -> bytes:
             name, start, size = (
@@ -173,10 +212,13 @@ class SliceStore:
             )
             async with self._uploads:
                 if read_into is not None and size > _MAX_UNBUFFERED_BYTES:
-                    return await self._put_large(store, name, start, size, read_into)
-                data = read(start, size)
+                    if message is None:
+                        return await self._put_large(store, name, size, partial(read_into, start))
+                    fill = partial(_read_and_encrypt, read_into, start, size, message, block * OBJECT_SIZE)
+                    return await self._put_large(store, name, encrypted_size(size), fill)
+                data, checksums = encode_object(read(start, size), message, block * OBJECT_SIZE)
                 await self._with_retries(lambda: self._put(store, name, data))
-                return encode_checksums(data)
+                return checksums
 
         names = objects.names(ino, length)
         try:
@@ -184,7 +226,8 @@ class SliceStore:
         except BaseException:
             self._uncommitted.discard(objects.number)
             raise
-        return Slice(offset, length, replace(objects, checksums=b"".join(checksums)))
+        objects = replace(objects, checksums=b"".join(checksums))
+        return Slice(offset, length, objects, salt=message.salt if message else b"")
 
     async def upload_inline(self, ino: int, file_slice: Slice) -> Slice:
         """Upload a slice's inline data and return an equivalent slice that refers to the object. Raises NoSpace."""
@@ -192,10 +235,11 @@ class SliceStore:
 
     async def _write_inline(self, ino: int, file_slice: Slice, store: int) -> Slice:
         self._count += 1
-        objects = SliceObjects(self._session, self._count, encode_checksums(file_slice.data), store=store)
+        checksums = b"" if file_slice.salt else encode_checksums(file_slice.data)
+        objects = SliceObjects(self._session, self._count, checksums, store=store)
         async with self._uploads:
             await self._with_retries(lambda: self._put(store, objects.name(ino, 0), file_slice.data))
-        return Slice(file_slice.offset, file_slice.length, objects)
+        return Slice(file_slice.offset, file_slice.length, objects, salt=file_slice.salt)
 
     async def _put(self, store: int, name: str, data: bytes | memoryview) -> None:
         try:
@@ -208,12 +252,12 @@ class SliceStore:
             raise
         self.healthy = True
 
-    async def _put_large(self, store: int, name: str, offset: int, size: int, read_into: ReadInto) -> bytes:
-        """Upload a large block and return its checksums.
+    async def _put_large(self, store: int, name: str, size: int, fill: Callable[[memoryview], bytes]) -> bytes:
+        """Upload a large block that `fill` writes into a buffer, and return the checksums that it returns.
 
         Buffers are reused, because allocating costs more than copying.
         """
-        buffer = self._buffers.pop() if self._buffers else memoryview(mmap.mmap(-1, OBJECT_SIZE, mmap.MAP_PRIVATE))
+        buffer = self._buffers.pop() if self._buffers else memoryview(mmap.mmap(-1, _BUFFER_BYTES, mmap.MAP_PRIVATE))
         data, attempts = buffer[:size], 0
 
         def attempt() -> Awaitable[None]:
@@ -221,7 +265,7 @@ class SliceStore:
             attempts += 1
             return self._put(store, name, data)
 
-        sums = await asyncio.to_thread(read_into, offset, data)
+        sums = await asyncio.to_thread(fill, data)
         await self._with_retries(attempt)
         # Reuse the buffer only if there was no retry, because an abandoned attempt may still be reading it.
         if attempts == 1:
@@ -243,7 +287,7 @@ class SliceStore:
         """Return the bytes of a slice between two file offsets. Raises NotFound or Corruption."""
         start, end = start - file_slice.offset, end - file_slice.offset
         if file_slice.objects is None:
-            return file_slice.data[start:end] or bytes(end - start)
+            return self.read_inline(file_slice)[start:end] if file_slice.data else bytes(end - start)
         parts = []
         for block in range(start // OBJECT_SIZE, (end - 1) // OBJECT_SIZE + 1):
             low, high = max(start, block * OBJECT_SIZE), min(end, (block + 1) * OBJECT_SIZE)

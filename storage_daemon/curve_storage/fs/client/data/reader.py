@@ -152,7 +152,7 @@ class ContentReader:
         fetched = await self._fetch(parts)
         data = bytearray(end - start)
         for low, high, file_slice in parts:
-            offset, source = fetched.get(id(file_slice), (file_slice.offset, file_slice.data))
+            offset, source = fetched.get(id(file_slice)) or (file_slice.offset, self._objects.read_inline(file_slice))
             data[low - start : high - start] = memoryview(source)[low - offset : high - offset]
         return data
 

@@ -1,4 +1,4 @@
-"""Fetch a range of a slice from the object store or the chunkservers, and verify it against the slice's checksums."""
+"""Fetch a range of a slice from the object store or the chunkservers, and verify or decrypt it."""
 
 from __future__ import annotations
 
@@ -6,30 +6,43 @@ import asyncio
 from typing import Final
 
 from curve_storage.errors import Corruption
+from curve_storage.fs.client.cipher import MessageCipher, enclosing_units
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.checksums import is_range_intact
-from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE, Slice
+from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE, Slice, encrypted_size
+from curve_storage.objectstore.direct_reader import DirectReader
 from curve_storage.units import BLOCK_SIZE, MiB
 
 MIN_DIRECT_LENGTH = MiB
 """The length in bytes from which a slice is read directly. A shorter one is not worth a request for tickets."""
 _OBJECTS_PER_REQUEST: Final = 4
 """The number of adjacent objects of a slice whose tickets are requested together."""
+_Result = tuple[memoryview, int]
+"""The requested bytes, and the number of bytes that were transferred for them."""
 
 
 async def read_from_store(stores: StoreSet, ino: int, file_slice: Slice, start: int, end: int) -> memoryview:
-    """Return the bytes between two offsets of a slice, which must lie in one object. This downloads whole pieces.
+    """Return the bytes between two offsets of a slice, which must lie in one object. It gets whole pieces or units.
 
-    Raises Corruption, and the errors of `StoreSet.get`.
+    Raises Corruption, and the errors of `StoreSet.get` and `StoreSet.cipher_of`.
     """
     objects = file_slice.objects
     assert objects is not None
-    first, last = start - start % PIECE_SIZE, min(end + -end % PIECE_SIZE, file_slice.length)
-    name = objects.name(ino, start // OBJECT_SIZE)
-    data = memoryview(await stores.get(objects.store, name, first % OBJECT_SIZE, last - first))
-    if len(data) != last - first or not is_range_intact(objects.checksums, file_slice.length, first, data):
+    name, message = objects.name(ino, start // OBJECT_SIZE), stores.cipher_of(file_slice)
+    data: memoryview | None
+    if message is None:
+        first, last = start - start % PIECE_SIZE, min(end + -end % PIECE_SIZE, file_slice.length)
+        data = memoryview(await stores.get(objects.store, name, first % OBJECT_SIZE, last - first))
+        if len(data) != last - first or not is_range_intact(objects.checksums, file_slice.length, first, data):
+            data = None
+    else:
+        first, last = enclosing_units(start, end, file_slice.length)
+        units = await stores.get(objects.store, name, encrypted_size(first % OBJECT_SIZE), encrypted_size(last - first))
+        data = message.decrypt(units, first, last - first)
+    if data is None:
+        cause = "its length or checksum does not match" if message is None else "it fails authentication"
         raise Corruption(
-            "an object in the object store is corrupt: its length or checksum does not match",
+            f"an object in the object store is corrupt: {cause}",
             where=f"{stores.client(stores.table.resolve(objects.store)).where}/{name}",
             todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
         )
@@ -39,7 +52,7 @@ async def read_from_store(stores: StoreSet, ino: int, file_slice: Slice, start: 
 async def read_directly(stores: StoreSet, ino: int, file_slice: Slice, start: int, end: int) -> memoryview | None:
     """Do what `read_from_store` does, but read from the chunkservers, and only the blocks of 4 KiB that are needed.
 
-    Returns None if that is not possible or fails, for whatever reason.
+    Returns None if that is not possible or fails. Raises only as `StoreSet.cipher_of`.
     """
     objects = file_slice.objects
     assert objects is not None
@@ -54,10 +67,26 @@ async def read_directly(stores: StoreSet, ino: int, file_slice: Slice, start: in
         return None
     loop = asyncio.get_running_loop()
     started, block = loop.time(), start // OBJECT_SIZE
-    name, base = objects.name(ino, block), block * OBJECT_SIZE
+    name, message = objects.name(ino, block), stores.cipher_of(file_slice)
     if reader.needs_tickets(name):
         first = block - block % _OBJECTS_PER_REQUEST
         await reader.request_tickets(objects.names(ino, file_slice.length)[first : first + _OBJECTS_PER_REQUEST])
+    if message is None:
+        found = await _read_plain(reader, name, file_slice, start, end)
+    else:
+        found = await _read_encrypted(reader, name, file_slice, start, end, message)
+    if found is None:
+        reader.record_failure()
+        return None
+    data, transferred = found
+    reader.record_success(transferred)
+    stores.statistics[store_id].reads.record(loop.time() - started, transferred)
+    return data
+
+
+async def _read_plain(reader: DirectReader, name: str, file_slice: Slice, start: int, end: int) -> _Result | None:
+    assert file_slice.objects is not None
+    base = start - start % OBJECT_SIZE
     low, high, piece_end = start - start % BLOCK_SIZE, end + -end % BLOCK_SIZE, end + -end % PIECE_SIZE
     # The chunkserver has no checksum for a part of a block, with which a slice's last piece may end.
     if piece_end > file_slice.length:
@@ -66,10 +95,23 @@ async def read_directly(stores: StoreSet, ino: int, file_slice: Slice, start: in
     if found is not None:
         data, offset = found.data, base + found.offset
         before, after = found.checksum_before, found.checksum_after
-        if is_range_intact(objects.checksums, file_slice.length, offset, data, before, after):
-            reader.record_success(len(data))
-            stores.statistics[store_id].reads.record(loop.time() - started, len(data))
-            return data[start - offset : end - offset]
+        if is_range_intact(file_slice.objects.checksums, file_slice.length, offset, data, before, after):
+            return data[start - offset : end - offset], len(data)
         reader.drop_tickets(name)
-    reader.record_failure()
+    return None
+
+
+async def _read_encrypted(
+    reader: DirectReader, name: str, file_slice: Slice, start: int, end: int, message: MessageCipher
+) -> _Result | None:
+    first, last = enclosing_units(start, end, file_slice.length)
+    low = encrypted_size(first % OBJECT_SIZE)
+    high = low + encrypted_size(last - first)
+    blocks_end = min(high + -high % BLOCK_SIZE, file_slice.object_size(start // OBJECT_SIZE))
+    found = await reader.read(name, low - low % BLOCK_SIZE, blocks_end, 0, 0)
+    if found is not None:
+        data = message.decrypt(found.data[low - found.offset : high - found.offset], first, last - first)
+        if data is not None:
+            return data[start - first : end - first], len(found.data)
+        reader.drop_tickets(name)
     return None

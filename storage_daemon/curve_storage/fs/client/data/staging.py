@@ -7,6 +7,8 @@ accepted. The files are never synced, and are not read after a reboot; close and
 
 A record whose offset is `_COMMITTED_MARKER` tells the next data process the file offset (u64) below which all earlier
 writes have been committed.
+
+In an encrypted file system, the data of a write is what `FileCipher.seal` returns. Its record has that length.
 """
 
 from __future__ import annotations
@@ -21,9 +23,10 @@ from typing import Final
 
 from crc32c import crc32c
 
+from curve_storage.fs.client.cipher import FileCipher, decrypted_size, enclosing_units
 from curve_storage.fs.client.data.extents import ExtentMap
 from curve_storage.fs.protocol.checksums import encode_checksums
-from curve_storage.fs.protocol.model import PIECE_SIZE
+from curve_storage.fs.protocol.model import PIECE_SIZE, SALT_BYTES, encrypted_size
 
 _FIELDS: Final = Struct("<QIqI")
 _HEADER_SIZE: Final = _FIELDS.size + 4
@@ -251,9 +254,64 @@ class StagingFile:
             os.close(file)
 
 
-def load_all(directory: Path) -> dict[int, list[StagingFile]]:
+class EncryptedStagingFile(StagingFile):
+    """A staging file whose writes are encrypted. Every read authenticates them, and returns no checksums."""
+
+    def __init__(self, directory: Path, ino: int, number: int, cipher: FileCipher) -> None:
+        self._cipher = cipher
+        self._ino = ino
+        super().__init__(directory, ino, number)
+
+    def _purpose(self, offset: int, length: int) -> bytes:
+        return b"curve staged write %d %d %d" % (self._ino, offset, length)
+
+    def write(self, offset: int, data: memoryview, time: int) -> None:
+        super().write(offset, self._cipher.seal(data, self._purpose(offset, len(data))), time)
+
+    def _index_write(self, offset: int, length: int, time: int, checksum: int) -> None:
+        data_bytes = decrypted_size(length - SALT_BYTES)
+        super()._index_write(offset, data_bytes, time, checksum)
+        self.size += length - data_bytes
+
+    def _load(self, offset: int, buffer: memoryview, *, with_checksums: bool) -> bytes:
+        for low, high, record in self.extents.within(offset, offset + len(buffer)):
+            self._decrypt(record, low - record.offset, buffer[low - offset : high - offset])
+        return b""
+
+    def _decrypt(self, record: _Record, start: int, output: memoryview) -> None:
+        """Fill a buffer with the data of a write, from an offset within that write."""
+        first, last = enclosing_units(start, start + len(output), record.length)
+        size = encrypted_size(last - first)
+        if first:
+            salt = os.pread(self._file, SALT_BYTES, record.position)
+            units = memoryview(os.pread(self._file, size, record.position + SALT_BYTES + encrypted_size(first)))
+        else:
+            stored = os.pread(self._file, SALT_BYTES + size, record.position)
+            salt, units = stored[:SALT_BYTES], memoryview(stored)[SALT_BYTES:]
+        message = self._cipher.existing_message(salt, self._purpose(record.offset, record.length))
+        plain = output if len(output) == last - first else memoryview(bytearray(last - first))
+        if not message.decrypt_into(units, first, plain):
+            raise self._corruption()
+        if plain is not output:
+            output[:] = plain[start - first : start - first + len(output)]
+
+    def parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
+        return [(low, self.read_verified(low, high - low)) for low, high, _ in self.extents.within(start, end)]
+
+    def read(self, offset: int, length: int) -> bytes:
+        return self.read_verified(offset, length)
+
+
+def open_staging_file(directory: Path, ino: int, number: int, cipher: FileCipher | None) -> StagingFile:
+    """Open or create a staging file, which is encrypted if there is a cipher."""
+    if cipher is None:
+        return StagingFile(directory, ino, number)
+    return EncryptedStagingFile(directory, ino, number, cipher)
+
+
+def load_all(directory: Path, cipher: FileCipher | None = None) -> dict[int, list[StagingFile]]:
     """Return the staging files that an earlier data process has left, by inode number and oldest first."""
     found: dict[int, list[StagingFile]] = {}
     for ino, number in sorted(tuple(map(int, name.split("."))) for name in os.listdir(directory)):
-        found.setdefault(ino, []).append(StagingFile(directory, ino, number))
+        found.setdefault(ino, []).append(open_staging_file(directory, ino, number, cipher))
     return found

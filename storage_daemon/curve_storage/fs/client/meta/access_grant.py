@@ -1,4 +1,4 @@
-"""Access to a file system as granted by the MDS: its location, its object store settings and a renewable token."""
+"""Access to a file system as granted by the MDS: its location, its object store settings, its key and a token."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from functools import partial
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound, Unavailable
+from curve_storage.fs.client.cipher import FileCipher
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import ObjectStore
@@ -15,6 +16,7 @@ from curve_storage.objectstore.direct_reader import DirectReader
 from curve_storage.objectstore.location import open_store, server_of
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.system.syscalls import disable_core_dumps
 from curve_storage.wire.channel import ChannelPool
 
 _MIN_RENEW_INTERVAL = 0.1
@@ -44,6 +46,9 @@ class AccessGrant:
         self.on_lost: Callable[[Fenced], None] = lambda _error: None
         self._options: dict[str, dict[str, str]] = {}
         self._stores: StoreSet | None = None
+        self._data_key, self._key_error = b"", ""
+        self._cipher: FileCipher | None = None
+        self._update_key(access)
         self._update_stores(access)
         self._interval = max(_MIN_RENEW_INTERVAL, min(access.token_ttl_ms / 3000, _MAX_RENEW_INTERVAL))
         self._refresh = refresh
@@ -56,9 +61,27 @@ class AccessGrant:
     def stores(self, cluster: Cluster) -> StoreSet:
         """Return the clients for the file system's object stores. They are usable until `close` is called."""
         self._stores = self._stores or StoreSet(
-            self.filesystem, partial(self._connect_store, cluster), partial(self._connect_directly, cluster)
+            self.filesystem,
+            partial(self._connect_store, cluster),
+            partial(self._connect_directly, cluster),
+            self.get_cipher,
         )
         return self._stores
+
+    def _update_key(self, access: pb.Access) -> None:
+        """Take the data key from a grant. It never changes, so it stays in use if its master key goes missing."""
+        self._key_error = access.key_error
+        if access.data_key and not self._data_key:
+            disable_core_dumps()
+            self._data_key = access.data_key
+
+    def get_cipher(self) -> FileCipher | None:
+        """Return None unless the file system is encrypted. Raise FailedPrecondition while its master key is missing."""
+        if self._cipher is None and self._data_key:
+            self._cipher = FileCipher(self._data_key)
+        if self._cipher is None and self.filesystem.encrypted:
+            raise FailedPrecondition(self._key_error)
+        return self._cipher
 
     def use_options(self, location: str, options: Mapping[str, str]) -> None:
         """Use these options for the store with this `StoreEntry.location`."""
@@ -115,6 +138,7 @@ class AccessGrant:
             raise
         if access.filesystem.id == self.filesystem.id:
             self.filesystem = access.filesystem
+            self._update_key(access)
             self._update_stores(access)
         self.token = access.token
 

@@ -34,7 +34,7 @@ def compact(partition: Partition, request: Compact) -> Reply:
         fail(errno.EBUSY)
     if inode.truncations != request.truncations or chunk_layout(partition, inode, request.chunk) != request.layout:
         fail(errno.ESTALE)
-    if not _is_valid(request, inode):
+    if not _is_valid(partition, request, inode):
         fail(errno.EINVAL)
     before = inode.charged_bytes
     for seq in request.removed:
@@ -52,12 +52,15 @@ def compact(partition: Partition, request: Compact) -> Reply:
     return Reply()
 
 
-def _is_valid(request: Compact, inode: Inode) -> bool:
+def _is_valid(partition: Partition, request: Compact, inode: Inode) -> bool:
     return (
         request.removed == sorted(set(request.removed))
         and request.removed[-1] <= inode.last_slice_seq
         and len(request.added) <= len(request.removed)
-        and all(slices.is_valid_slice(each) and each.offset // CHUNK_SIZE == request.chunk for each in request.added)
+        and all(
+            slices.is_valid_slice(partition, each) and each.offset // CHUNK_SIZE == request.chunk
+            for each in request.added
+        )
     )
 
 

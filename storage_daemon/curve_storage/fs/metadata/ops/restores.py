@@ -113,7 +113,7 @@ def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode
 def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool) -> None:
     file_slice, objects = item.file_slice, item.file_slice.objects
     is_valid_hole = file_slice.is_hole and file_slice.offset % CHUNK_SIZE + file_slice.length <= CHUNK_SIZE
-    if not (inode.is_file and (is_valid_hole or slices.is_valid_slice(file_slice))):
+    if not (inode.is_file and (is_valid_hole or slices.is_valid_slice(partition, file_slice))):
         fail(errno.EINVAL)
     if not inode.size:
         # Nothing would ever read or remove the slice.

@@ -73,7 +73,7 @@ class SharedSlice(msgspec.Struct, array_like=True):
             usage.snapshot_metadata += sign * _RECORD_BYTES
         else:
             usage.metadata += sign * _RECORD_BYTES
-        usage.small += sign * len(self.file_slice.data)
+        usage.small += sign * self.file_slice.inline_bytes
 
 
 decode: Final = msgspec.msgpack.Decoder(SharedSlice).decode

@@ -24,8 +24,10 @@ from curve_storage.fs.protocol.model import (
     MAX_JOURNALED_DATA,
     MAX_PREALLOCATED_RANGES,
     PIECE_SIZE,
+    SALT_BYTES,
     Inode,
     Slice,
+    encrypted_size,
     is_valid_preallocation,
     overlap,
 )
@@ -55,7 +57,7 @@ decode_chunk_change: Final = msgspec.msgpack.Decoder(tuple[int, int]).decode
 def write(partition: Partition, request: Write) -> InodeReply:
     """Add slices to a file and charge the growth to the quotas."""
     inode = partition.inode(request.ino)
-    if not all(map(is_valid_slice, request.slices)):
+    if not all(is_valid_slice(partition, each) for each in request.slices):
         fail(errno.EINVAL)
     for each in request.slices:
         # Removing such a slice would drop a reference that belongs to a snapshot or to another file.
@@ -89,7 +91,7 @@ def append(partition: Partition, request: Append) -> InodeReply:
     for file_slice in request.slices:
         placed.append(msgspec.structs.replace(file_slice, offset=end))
         end += file_slice.length
-    if not all(map(is_valid_slice, placed)):
+    if not all(map(_is_within_chunk, placed)):
         return InodeReply(errno.ERANGE, inode=inode)
     return write(partition, Write(request.ino, placed, request.time))
 
@@ -242,13 +244,22 @@ def uncharge_unlinked(partition: Partition, inode: Inode) -> None:
         partition.mark_changed(inode)
 
 
-def is_valid_slice(file_slice: Slice) -> bool:
-    """Return whether a slice lies within one chunk and has either matching checksums or matching inline data."""
-    if file_slice.end > MAX_INT64 or file_slice.offset // CHUNK_SIZE != (file_slice.end - 1) // CHUNK_SIZE:
+def is_valid_slice(partition: Partition, file_slice: Slice) -> bool:
+    """Return whether a slice lies within one chunk and has either matching checksums or matching inline data.
+
+    In an encrypted file system, it must also be encrypted.
+    """
+    length, salt = file_slice.length, file_slice.salt
+    if not _is_within_chunk(file_slice) or ((salt or partition.state.encrypted) and len(salt) != SALT_BYTES):
         return False
     if file_slice.objects is not None:
-        return not file_slice.data and len(file_slice.objects.checksums) == 4 * -(-file_slice.length // PIECE_SIZE)
-    return len(file_slice.data) == file_slice.length <= MAX_JOURNALED_DATA
+        pieces = 0 if salt else -(-length // PIECE_SIZE)
+        return not file_slice.data and len(file_slice.objects.checksums) == 4 * pieces
+    return length <= MAX_JOURNALED_DATA and len(file_slice.data) == (encrypted_size(length) if salt else length)
+
+
+def _is_within_chunk(file_slice: Slice) -> bool:
+    return file_slice.end <= MAX_INT64 and file_slice.offset // CHUNK_SIZE == (file_slice.end - 1) // CHUNK_SIZE
 
 
 def _add_slices(partition: Partition, inode: Inode, slices: list[Slice]) -> None:

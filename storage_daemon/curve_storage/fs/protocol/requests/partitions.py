@@ -29,6 +29,7 @@ class FormatPartition(BaseCommand[UsageReply], tag=1):
     Attributes:
         retention: Seconds for which inodes and objects are kept after the last reference to them is removed.
         trash_retention, max_bytes, max_files: The initial values for `SetTrashRetention` and `SetQuota`.
+        encrypted: Whether to refuse slices that are not encrypted.
     """
 
     time: Time
@@ -36,6 +37,16 @@ class FormatPartition(BaseCommand[UsageReply], tag=1):
     trash_retention: Uint32 = 0
     max_bytes: Number = 0
     max_files: Number = 0
+    encrypted: bool = False
+
+
+class SetKeyRecord(BaseCommand[Reply], tag=160):
+    """Keep a copy of the file system's wrapped data key, for dumps and for a restore of etcd.
+
+    A record begins with its version, so it is ignored unless it sorts after the stored one.
+    """
+
+    record: bytes
 
 
 class DropPartition(BaseCommand[Reply], tag=2):

@@ -1,0 +1,39 @@
+"""The key record of an encrypted file system: its wrapped data key, in the form that partition 0 and dumps keep.
+
+A record is a version (u64, big-endian) followed by a `WrappedKey` as MessagePack. Metaservers only compare records.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from curve_storage.encryption import WrappedKey
+from curve_storage.errors import Corruption
+from curve_storage.mds.state.records import FilesystemRecord
+
+_VERSION_BYTES: Final = 8
+
+
+def encode(record: FilesystemRecord) -> bytes:
+    """Return the key record of a file system, or nothing if it is not encrypted."""
+    if record.data_key is None:
+        return b""
+    return record.key_version.to_bytes(_VERSION_BYTES) + msgspec.msgpack.encode(replace(record.data_key, previous=""))
+
+
+def decode(key_record: bytes) -> WrappedKey:
+    """Return the data key in a key record. Raises Corruption."""
+    try:
+        return msgspec.msgpack.decode(key_record[_VERSION_BYTES:], type=WrappedKey)
+    except msgspec.DecodeError as error:
+        raise Corruption(f"the key record of a file system is invalid: {error}", todo="Use another dump") from error
+
+
+def merge(record: FilesystemRecord, key_record: bytes) -> FilesystemRecord:
+    """Return a file system with the data key from the metaservers, if that is newer than its own."""
+    if key_record <= encode(record):
+        return record
+    return replace(record, data_key=decode(key_record), key_version=int.from_bytes(key_record[:_VERSION_BYTES]))
