@@ -400,3 +400,15 @@ async def test_expiry_that_is_interrupted_at_any_step_ends_later(step: int, take
     is_label_lost = (step, takes_effect) in ((0, True), (1, False))
     assert next(steps) > step and (site.first in site.data) == is_label_lost
     assert len(await site.run(30)) == 1 and site.first not in site.data
+
+
+async def test_backup_whose_exemption_was_withdrawn_expires() -> None:
+    site = Kubernetes(keep=1)
+    metadata = site.objects[SNAPSHOT][site.first]["metadata"]
+    labels = metadata.pop("labels")
+    await site.run(10)
+    site.take()
+    metadata["labels"] = labels
+    await site.run_schedule()
+    assert site.first not in site.objects[SNAPSHOT]
+    assert site.first not in await site.run(1)

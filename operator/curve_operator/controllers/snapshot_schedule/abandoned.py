@@ -195,7 +195,8 @@ def _keep_of(observed: Observed, content: Content) -> str:
         return FOREVER
     days = observed.keep_days.get((content.namespace, label or ""))
     if days is None:
-        return content.keep
+        # A schedule expires only what has its label, so the exemption was withdrawn before a sweep saw that.
+        return "" if content.expired and content.keep == FOREVER else content.keep
     return "" if days == DEFAULT_KEEP_DELETED_DAYS else str(days)
 
 
