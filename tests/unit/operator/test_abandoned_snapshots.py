@@ -412,3 +412,24 @@ async def test_backup_whose_exemption_was_withdrawn_expires() -> None:
     await site.run_schedule()
     assert site.first not in site.objects[SNAPSHOT]
     assert site.first not in await site.run(1)
+
+
+async def test_sweep_that_began_before_the_days_were_raised_does_not_lower_them() -> None:
+    site = Kubernetes(keepDeletedDays=60)
+    await site.run_schedule()
+    await site.run(1)
+    list_objects = site.list
+
+    async def raise_first(api: str, kind: str, *arguments: str, keep: Any) -> Any:
+        if kind == CONTENT:
+            site.schedule["metadata"]["generation"] = 2
+            site.schedule["spec"]["keepDeletedDays"] = 90
+            await site.run_schedule()
+        return await list_objects(api, kind, *arguments, keep=keep)
+
+    kube: Any = site
+    kube.list = raise_first
+    await reconcile.sweep(kube, site.now)
+    kube.list = list_objects
+    site.delete_namespace()
+    assert await site.run(90)

@@ -15,6 +15,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
@@ -82,14 +83,14 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
         await _visit_all(kube, "VolumeSnapshot", note_label)
     except NotFound:
         return
-    specs = {
-        (each["metadata"]["namespace"], each["metadata"]["name"]): ScheduleSpec.model_validate(each["spec"])
-        for each in await kube.list_custom(names.SCHEDULE_KIND, keep=_summarize_schedule)
-    }
+    specs = await _list_specs(kube)
     bound = {each["handle"] for each in (await _list_bound_volumes(kube)).values()}
     observed = abandoned.Observed(labels, {key: spec.keep_deleted_days for key, spec in specs.items()}, bound)
     selection = abandoned.Selection(observed, random.Random())
     await _visit_all(kube, "VolumeSnapshotContent", selection.add)
+    # A schedule may have recorded a higher keepDeletedDays during that long list, which must not be overwritten.
+    specs = await _list_specs(kube)
+    selection.observed = replace(observed, keep_days={key: spec.keep_deleted_days for key, spec in specs.items()})
     classes: dict[str, plan.SnapshotClass] = {}
     covered: dict[str, list[str]] = {}
     for name in selection.class_names:
@@ -105,6 +106,14 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     changes += [partial(_expire_abandoned, kube, each, each.uid in labels) for each in planned.expired]
     if failure := await _attempt_all(changes):
         raise failure
+
+
+async def _list_specs(kube: KubeClient) -> dict[tuple[str, str], ScheduleSpec]:
+    """Return the spec of each schedule by namespace and name."""
+    return {
+        (each["metadata"]["namespace"], each["metadata"]["name"]): ScheduleSpec.model_validate(each["spec"])
+        for each in await kube.list_custom(names.SCHEDULE_KIND, keep=_summarize_schedule)
+    }
 
 
 def _summarize_schedule(item: Manifest) -> Manifest:
