@@ -7,6 +7,7 @@ import tracemalloc
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -431,5 +432,25 @@ async def test_sweep_that_began_before_the_days_were_raised_does_not_lower_them(
     kube.list = raise_first
     await reconcile.sweep(kube, site.now)
     kube.list = list_objects
+    site.delete_namespace()
+    assert await site.run(90)
+
+
+@pytest.mark.parametrize("request_name", ["list", "patch"])
+async def test_generation_is_observed_only_when_the_raised_days_are_recorded(request_name: str) -> None:
+    site = Kubernetes(keepDeletedDays=60)
+    await site.run_schedule()
+    site.schedule["metadata"]["generation"] = 2
+    site.schedule["spec"]["keepDeletedDays"] = 90
+    kube: Any = site
+    working, api = getattr(site, request_name), AsyncMock()
+    volumes = {"pv": {"name": "pv", "driver": "block", "handle": "h"}}
+    failing = AsyncMock(side_effect=Unavailable("the API server does not answer"))
+    for request, generation in ((failing, 1), (working, 2)):
+        setattr(site, request_name, request)
+        status = await reconcile._reconcile(kube, site.schedule, volumes, site.now)
+        await reconcile._publish(api, site.schedule, status, site.now)
+        site.schedule.update(api.patch.await_args.args[-1])
+        assert site.schedule["status"]["observedGeneration"] == generation
     site.delete_namespace()
     assert await site.run(90)

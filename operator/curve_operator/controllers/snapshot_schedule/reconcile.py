@@ -242,15 +242,18 @@ async def _reconcile(
         record = {abandoned.ANNOTATION_KEEP: str(spec.keep_deleted_days)}
         changes += [partial(_patch_content, kube, each, annotations=record) for each in newest.values()]
     later_failure = await _attempt_all(changes)
+    # An edit counts as observed only when it has been recorded, so the next round tries again.
+    generation = before.observed_generation if later_failure else resource["metadata"].get("generation", 0)
+    status = planned.status.model_copy(update={"observed_generation": generation})
     if failure := failure or later_failure:
-        return planned.status.model_copy(update={**undone, "phase": "Failing", "message": str(failure)})
-    if missing and planned.status.phase == "Active":
+        return status.model_copy(update={**undone, "phase": "Failing", "message": str(failure)})
+    if missing and status.phase == "Active":
         message = (
             f"the VolumeSnapshotClass {missing} does not exist, so the PVCs of its driver are skipped. Create it, or "
             f"remove the annotation {ANNOTATION_COMPANION} from {spec.volume_snapshot_class_name}"
         )
-        return planned.status.model_copy(update={"phase": "Failing", "message": message})
-    return planned.status
+        return status.model_copy(update={"phase": "Failing", "message": message})
+    return status
 
 
 async def _observe(
@@ -363,9 +366,7 @@ async def _publish(kube: KubeClient, resource: Manifest, status: ScheduleStatus,
         last_transition_time=next(unchanged, retention.timestamp(now)),
         observed_generation=metadata["generation"],
     )
-    status = status.model_copy(
-        update={"conditions": [condition], "message": message, "observed_generation": metadata["generation"]}
-    )
+    status = status.model_copy(update={"conditions": [condition], "message": message})
     if status.model_dump(by_alias=True, exclude_none=True) != resource.get("status"):
         body = {"status": status.model_dump(by_alias=True)}
         with suppress(NotFound):
