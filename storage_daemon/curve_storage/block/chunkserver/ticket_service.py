@@ -127,7 +127,8 @@ def _margin_checksums(copyset: Copyset, read: _Read) -> bytes:
             return _NO_CHECKSUMS
         file = places[0][0]
     chunk = copyset.chunks.get(file)
-    if chunk is None:
+    # While writes wait for disk space, the file still has the checksums of earlier data.
+    if chunk is None or (copyset.has_deferred_writes and file in copyset.deferred):
         return _NO_CHECKSUMS
     before = combine_checksums(chunk.table[(start - read.before) // BLOCK_SIZE : start // BLOCK_SIZE])
     after = combine_checksums(chunk.table[end // BLOCK_SIZE : (end + read.after) // BLOCK_SIZE])
