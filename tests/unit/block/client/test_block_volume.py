@@ -7,6 +7,7 @@ import itertools
 import random
 import time
 from contextlib import nullcontext
+from unittest import mock
 
 import pytest
 
@@ -329,6 +330,20 @@ async def test_size_and_throttle_follow_the_mds(fake: FakeCluster) -> None:
         await volume.read(5 * GiB, 4096)
     assert time.monotonic() - started >= 0.4, "30 requests at 20 a second after a burst of 20"
     assert volume.throttled_seconds > 0
+    await volume.close()
+
+
+async def test_no_tickets_are_issued_that_would_bypass_encryption_or_the_throttle(fake: FakeCluster) -> None:
+    volume = await opened(fake)
+    assert not volume.issue_tickets(0, 1, 0.0)
+    await volume.write(CHUNK_SIZE - 4096, bytes(8192))
+    issued = volume.issue_tickets(CHUNK_SIZE - 4096, 5000, 0.0)
+    assert [(each.chunk, each.offset, each.length) for _, each in issued] == [(1, CHUNK_SIZE - 4096, 4096), (2, 0, 904)]
+    with mock.patch.object(volume, "_cipher"):
+        assert not volume.issue_tickets(0, 1, 0.0)
+    fake.throttle = (20, 0)
+    await volume.refresh()
+    assert not volume.issue_tickets(0, 1, 0.0)
     await volume.close()
 
 
