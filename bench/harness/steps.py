@@ -116,10 +116,12 @@ class Meter:
             found["application"] = outcome.load_us / 1000
         if step.writes_new_data:
             os.sync()
-            if daemons:
-                found["replica writes"] = (_replica_bytes(daemons) - written) / MiB / amount
             if disk:
                 found["disk writes"] = (disk_stats.read(self._directory)["KiB"] - disk["KiB"]) * KiB / MiB / amount
+            if daemons:
+                # Both figures are upper bounds, because Linux charges a process for the whole folio that it dirties.
+                charged = (_replica_bytes(daemons) - written) / MiB / amount
+                found["replica writes"] = min(charged, found.get("disk writes", charged))
         return found
 
     def _wait_until_quiet(self, daemons: dict[int, str]) -> None:
