@@ -28,7 +28,6 @@ HOT = {
     " writer_table",
     "block.chunkserver.disk": "block_bitmap chunk_file crc_combine",
     "block.chunkserver.integrity": "layered_read verified_read",
-    "block.chunkserver.space": "peer_space",
     "block.client": "batching data_path range_lock segment_map split throttle volume",
     "client": "copyset_client peer_health sequence token_bucket",
     "consensus": "api config entry",

@@ -15,7 +15,7 @@ The bits of a notice are:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
@@ -87,8 +87,8 @@ class SpaceNotices:
     def __init__(
         self,
         pool: ChunkPool,
-        notices: dict[int, int],
-        with_deferred_writes: set[Copyset],
+        notices: Mapping[int, int],
+        with_deferred_writes: Collection[Copyset],
         peer_chunks: PeerChunkCache,
         offline: OfflineMembers,
     ) -> None:
