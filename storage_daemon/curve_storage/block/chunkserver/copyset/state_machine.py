@@ -328,7 +328,7 @@ class Copyset:
     def delete_files(self, files: Sequence[int]) -> None:
         """Delete the chunk or layer files with these IDs, and any writes to them that are still waiting."""
         for chunk_id in files:
-            if self.chunks.exists(chunk_id) or chunk_id in self.deferred:
+            if not is_layer(chunk_id) and (self.chunks.exists(chunk_id) or chunk_id in self.deferred):
                 self.payloads.on_discard(chunk_id, self.applied + 1)
         # A write can empty a layer that an earlier write of the same batch has yet to create.
         self._unwritten[:] = [write for write in self._unwritten if write[0] not in files]

@@ -443,17 +443,23 @@ def read_buffer(length: int) -> bytearray | memoryview:
 def read_blocking(handle: FileHandle, path: Path, position: int, length: int) -> bytearray:
     """Read `length` bytes at the file offset `position`, padding with zeros at the end. May raise DiskFailed."""
     buffer = bytearray(length)
-    view = memoryview(buffer)
-    done = 0
+    read_blocking_into(handle, path, position, buffer)
+    return buffer
+
+
+def read_blocking_into(handle: FileHandle, path: Path, position: int, target: bytearray | memoryview) -> None:
+    """Fill `target` from the file offset `position`, padding with zeros at the end. May raise DiskFailed."""
+    view = memoryview(target)
+    done, length = 0, len(view)
     try:
         while done < length:
             count = os.preadv(handle.fd, [view[done:]], position + done)
             if not count:
+                view[done:] = bytes(length - done)
                 break
             done += count
     except OSError as error:
         raise disk_failed(error, path) from error
-    return buffer
 
 
 class ChunkHeader(NamedTuple):

@@ -14,7 +14,7 @@ from typing import Final
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile, read_blocking_into, read_buffer
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import ChunkNotExist, Corruption, Unavailable
@@ -225,7 +225,10 @@ async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: 
     data = chunk.read_cached(offset, length)
     if data is None:
         loop = asyncio.get_running_loop()
-        data = await loop.run_in_executor(copyset.context.io, chunk.read_blocking, offset, length)
+        data = target = read_buffer(length)
+        await loop.run_in_executor(
+            copyset.context.io, read_blocking_into, chunk.handle, chunk.path, DATA_START + offset, target
+        )
         if chunk.stale:
             return None, []
     bad = chunk.verify(offset, data)

@@ -1,9 +1,9 @@
 """Decide whether a leader may accept writes that create chunks, given its own free files and those of its peers.
 
-A chunk takes a file from the pool only when the write that creates it is applied, so admitted writes are counted until
-then. The count is not exact: other leaders admit writes to the same disks at the same time, and a new leader does not
-know what its predecessor admitted. The pool's reserve, the file system's margin (`ChunkPool.take_or_allocate`) and
-deferred writes absorb the excess.
+A chunk may take its file from the pool as late as when the write that creates it is applied, so admitted writes are
+counted until then. The count is not exact: other leaders admit writes to the same disks at the same time, and a new
+leader does not know what its predecessor admitted. The pool's reserve, the file system's margin
+(`ChunkPool.take_or_allocate`) and deferred writes absorb the excess.
 """
 
 from __future__ import annotations
