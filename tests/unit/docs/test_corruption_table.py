@@ -18,6 +18,7 @@ WRITERS: dict[str, set[str]] = {
     "curve_storage/block/chunkserver/copyset/change_index.py": {"Change index (`changes`)"},
     "curve_storage/block/chunkserver/copyset/registry.py": {"Checkpoint (`meta`)"},
     "curve_storage/block/chunkserver/disk/chunk_file.py": {"Block of a chunk", "Header and checksum table of a chunk"},
+    "curve_storage/block/chunkserver/disk/payload_write.py": {"Block of a chunk"},
     "curve_storage/block/chunkserver/copyset/state_machine.py": {"Checkpoint (`meta`)"},
     "curve_storage/replica_server/copysets.py": {"Marker `damaged` of a replica"},
     "curve_storage/replica_server/disk/identity.py": {"`identity`"},
