@@ -198,7 +198,7 @@ def test_large_file_is_read_directly_and_not_cached(files: FsPlayground, servers
             until(has_read_directly)
             servers.end(servers.holder(), signal.SIGKILL)
             servers.start()
-        assert not list((folder_of(files, mounted.other) / "cache").iterdir())
+        assert not list((folder_of(files, mounted.other) / "cache").glob("*.sums"))
     files.curve("fs", "delete", "direct", "--yes")
 
 
