@@ -21,7 +21,7 @@ from curve_csi.spec import topology, validation
 from curve_csi.spec.health import Condition, volume_condition, volume_health
 from curve_csi.spec.labels import claim_labels
 from curve_csi.spec.validation import require
-from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, NotFound
+from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 
 EPOCH = "epoch"
@@ -121,6 +121,13 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             ownership = parameters.write_ownership_of(request.volume_context) or parameters.AUTOMATIC
         with self._locks.hold(request.volume_id, "ControllerPublishVolume"):
             volume = await self._backend.get(request.volume_id)
+            if request.volume_context.get(parameters.ENCRYPTED, "false") != "false" and not volume.encrypted:
+                raise FailedPrecondition(
+                    "cannot attach the volume: its PersistentVolume requires encryption, but the volume has no key",
+                    where=volume.path,
+                    todo="If a restore of the metadata has skipped copysets, repeat it with them, because they have "
+                    "the key. To encrypt a plain volume, clone it into an encrypted class",
+                )
             if not await self._nodes.exists(request.node_id):
                 raise NotFound("there is no such node", where=request.node_id, todo="Check the node's name")
             if volume.attached_node == request.node_id and volume.read_only_attach != read_only:

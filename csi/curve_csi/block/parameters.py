@@ -15,6 +15,7 @@ from curve_storage.errors import InvalidArgument
 
 WRITE_OWNERSHIP = "writeOwnership"
 AUTOMATIC, EXPLICIT = "automatic", "explicit"
+ENCRYPTED = "encrypted"
 _IMMUTABLE = (
     "poolset",
     "owner",
@@ -23,7 +24,7 @@ _IMMUTABLE = (
     "onDelete",
     "accessibility",
     "clusterID",
-    "encrypted",
+    ENCRYPTED,
     WRITE_OWNERSHIP,
     snapshot_space.PARAMETER,
 )
@@ -67,6 +68,7 @@ class Parameters:
     def context(self) -> dict[str, str]:
         """Return the parameters that attaching and mounting need, for the volume context."""
         pairs = {"fsType": self.filesystem, "mkfsOptions": self.mkfs_options, WRITE_OWNERSHIP: self.write_ownership}
+        pairs[ENCRYPTED] = "true" if self.encrypted else ""
         return {key: value for key, value in pairs.items() if value}
 
 
@@ -122,7 +124,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         ("fsType", filesystem, ("", *FILESYSTEMS)),
         ("onDelete", own.get("onDelete", "trash"), ("trash", "purge")),
         ("accessibility", own.get("accessibility", "anywhere"), ("anywhere", "zone")),
-        ("encrypted", own.get("encrypted", "false"), ("true", "false")),
+        (ENCRYPTED, own.get(ENCRYPTED, "false"), ("true", "false")),
     ):
         if value not in allowed:
             raise InvalidArgument(
@@ -138,7 +140,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         on_delete=own.get("onDelete", "trash"),
         accessibility=own.get("accessibility", "anywhere"),
         write_ownership=write_ownership_of(own),
-        encrypted=own.get("encrypted") == "true",
+        encrypted=own.get(ENCRYPTED) == "true",
         limits=io_limits.parse(own, "StorageClass parameters"),
         labels=snapshot_space.select_label(own),
     )

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -213,3 +214,28 @@ async def test_pvc_gets_the_encryption_of_its_class_whatever_its_source(admin: A
     assert found == [(True, False, "absd"), (True, True, "absd"), (False, False, "absd")]
     with pytest.raises(AlreadyExists):
         await create("plain", True)
+
+
+@encrypted
+async def test_volume_that_should_be_encrypted_is_never_published_as_plain(admin: Administrator) -> None:
+    """A restore may find a volume without its key, and a static PersistentVolume may name a plain volume."""
+    backend = BlockBackend(admin.mds, "driver")
+    controller = ControllerService(backend, SimpleNamespace(exists=AsyncMock(return_value=True)))
+    capability = {"block": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}
+
+    async def create(name: str, **parameters: str) -> csi.Volume:
+        request = csi.CreateVolumeRequest(name=name, volume_capabilities=[capability], parameters=parameters)
+        return (await controller.CreateVolume(request, None)).volume
+
+    async def publish(volume: csi.Volume, like: csi.Volume) -> None:
+        request = csi.ControllerPublishVolumeRequest(
+            volume_id=volume.volume_id, node_id="n", volume_capability=capability, volume_context=like.volume_context
+        )
+        await controller.ControllerPublishVolume(request, None)
+
+    secret, plain = await create("secret", encrypted="true"), await create("plain")
+    with pytest.raises(FailedPrecondition, match="has no key"):
+        await publish(plain, like=secret)
+    assert not (await backend.get(plain.volume_id)).attached_node
+    await publish(secret, like=secret)
+    await publish(plain, like=plain)
