@@ -49,6 +49,7 @@ class PartitionInventory(msgspec.Struct, array_like=True):
         ended: The IDs of the sessions that were closed.
         store_table: Its encoded list of object stores.
         key_record: In partition 0 of an encrypted file system, the wrapped data key.
+        encrypted: Its file system is encrypted.
     """
 
     filesystem: int
@@ -58,6 +59,7 @@ class PartitionInventory(msgspec.Struct, array_like=True):
     ended: list[int]
     store_table: bytes = b""
     key_record: bytes = b""
+    encrypted: bool = False
 
 
 class Inventory(msgspec.Struct):

@@ -20,6 +20,10 @@ from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.snapshots import restore
 from curve_storage.keyring import Keyring
 from curve_storage.mds import health
+from curve_storage.mds.restore.filesystems import reconcile
+from curve_storage.mds.restore.inventory import ClusterInventory
+from curve_storage.mds.state.records import EtcdRecord
+from curve_storage.mds.state.tables import Tables
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2, metadata_pb2
@@ -133,6 +137,29 @@ async def test_restore_of_an_older_etcd_backup_needs_only_the_newest_key(admin: 
     await lifecycle.adopt(admin.connection, request)
     await replace_key(admin)
     assert await admin.read_files(CLAIM) == await admin.read_files("cloned", "newer") == admin.files
+
+
+@encrypted
+async def test_file_system_is_not_adopted_without_its_key(admin: FilesAdministrator) -> None:
+    backup = admin.back_up_metadata()
+    newer = await create(admin, "newer", encrypted=True)
+    await partitions.grow(admin.connection, "newer", 2)
+    request = metadata_pb2.AdoptRequest(id=newer.id, name="newer", store=newer.store, prefix=newer.prefix)
+
+    def skip_partition_0(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord], list[EtcdRecord]]:
+        survey.partitions = [each for each in survey.partitions if each[1].number or each[1].filesystem != newer.id]
+        return reconcile(tables, survey)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("curve_storage.mds.restore.filesystems.reconcile", skip_partition_0)
+        assert await admin.restore_metadata(backup) == {"filesystem_found"}
+    with pytest.raises(FailedPrecondition, match="has not found its key"):
+        await lifecycle.adopt(admin.connection, request)
+    assert "may need any key" in (await admin.call(admin.mds.admin.ListKeys, mds_pb2.Empty())).doubt
+
+    await admin.restore_metadata(backup)
+    await lifecycle.adopt(admin.connection, request)
+    assert admin.tables.filesystems[newer.id].data_key is not None
 
 
 @encrypted

@@ -35,8 +35,9 @@ async def describe_partition(partition: Partition) -> PartitionInventory:
         elif sessions.is_alive(partition, number):
             mounts.append(number)
     stores, key_record = partition.get(keys.STORE_TABLE) or b"", partition.get(keys.KEY_RECORD) or b""
+    state = partition.state
     return PartitionInventory(
-        partition.filesystem, partition.number, partition.state.dropped, mounts, ended, stores, key_record
+        partition.filesystem, partition.number, state.dropped, mounts, ended, stores, key_record, state.encrypted
     )
 
 

@@ -123,7 +123,7 @@ def key_uses(context: MdsContext) -> pb.KeyUses:
     reply = pb.KeyUses(keys=[uses[name] for name in sorted(uses)])
     if not tables.pools:
         reply.doubt = "the MDS has no pool: either the cluster is new, or etcd has lost the volumes that need keys"
-    elif restore_findings.has_skipped(tables):
+    elif restore_findings.has_skipped(tables) or any(each.lacks_key for each in tables.findings.values()):
         reply.doubt = "a restore has skipped copysets, whose data may need any key. See `curve metadata status`"
     return reply
 

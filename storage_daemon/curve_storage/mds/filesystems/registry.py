@@ -201,6 +201,7 @@ class FilesystemRegistry:
         Raises:
             NotFound: The restore found no file system with this ID.
             AlreadyExists: Another file system has this name.
+            FailedPrecondition: The file system is encrypted, and the restore has not found its key.
             InvalidArgument: The name or the object store is not valid.
         """
         context = self._context
@@ -226,6 +227,13 @@ class FilesystemRegistry:
                     "the restore found no file system with this ID",
                     where=str(filesystem_id),
                     todo="See `curve metadata status`",
+                )
+            if found.lacks_key:
+                raise FailedPrecondition(
+                    "cannot adopt the file system: it is encrypted, and the restore has not found its key",
+                    where=str(filesystem_id),
+                    todo="Start the skipped metaservers and run `curve metadata restore --in-place --force`, or give "
+                    f"up the file system: curve metadata accept {filesystem_id}",
                 )
             record = FilesystemRecord(
                 id=filesystem_id, name=name, store=store, prefix=prefix, partitions=found.partitions,

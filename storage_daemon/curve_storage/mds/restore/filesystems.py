@@ -51,7 +51,10 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
         stores = max((each.store_table for _, each in partitions), key=lambda data: StoreTable.decode(data).version)
         key_record = max(each.key_record for _, each in partitions)
         if record is None:
-            puts.append(restore_findings.filesystem_found(filesystem_id, copysets, stores, key_record))
+            encrypted = any(each.encrypted for _, each in partitions)
+            puts.append(
+                restore_findings.filesystem_found(filesystem_id, copysets, stores, key_record, encrypted=encrypted)
+            )
             continue
         # Partitions are formatted in order, and one that was found may be in use.
         active = max(len(record.partitions) - record.pending_partitions, max(found) + 1)

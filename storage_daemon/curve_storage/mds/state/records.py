@@ -569,6 +569,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
         id: The ID of the affected volume, pool, chunkserver or file system.
         partitions, store_table, key_record: What the metaservers know of a file system that has no record.
         segments: The first chunk of each of the volume's segments that may have chunks in a skipped copyset.
+        lacks_key: The file system is encrypted, but partition 0, which has its key record, was skipped.
     """
 
     kind: str
@@ -578,6 +579,7 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
     store_table: bytes = b""
     segments: frozenset[int] = frozenset()
     key_record: bytes = b""
+    lacks_key: bool = False
 
     @property
     def key(self) -> str:

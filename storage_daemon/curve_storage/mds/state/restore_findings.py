@@ -94,7 +94,12 @@ def chunkserver_gone(chunkserver: int, name: str) -> FindingRecord:
 
 
 def filesystem_found(
-    filesystem: int, partitions: tuple[CopysetKey, ...], store_table: bytes = b"", key_record: bytes = b""
+    filesystem: int,
+    partitions: tuple[CopysetKey, ...],
+    store_table: bytes = b"",
+    key_record: bytes = b"",
+    *,
+    encrypted: bool = False,
 ) -> FindingRecord:
     text = (
         f"file system {filesystem} was created after the backup; its name and object store are unknown. To keep it: "
@@ -108,6 +113,7 @@ def filesystem_found(
         partitions=partitions,
         store_table=store_table,
         key_record=key_record,
+        lacks_key=encrypted and not key_record,
     )
 
 
