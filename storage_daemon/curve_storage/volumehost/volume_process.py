@@ -55,13 +55,15 @@ class VolumeProcess(Worker):
                     self._cluster = Cluster(load_client_config(arguments.config), host=arguments.host)
                 if arguments.shared:
                     return await self._open_shared()
-                return await BlockVolume.open(
+                volume = await BlockVolume.open(
                     self._cluster,
                     path="" if arguments.volume_id else arguments.path,
                     volume_id=arguments.volume_id,
                     epoch=arguments.epoch,
                     read_only=arguments.read_only,
                 )
+                self._encrypt_saved_requests(volume.data_key)
+                return volume
             except CurveError as error:
                 if arguments.takeover and isinstance(error, Fenced | NotFound):
                     # The mount already exists, so its users must get I/O errors instead of hanging.
@@ -76,11 +78,19 @@ class VolumeProcess(Worker):
         from curve_storage.block.client.shared_volume import SharedVolume
 
         shared = await SharedVolume.open(self._cluster, self._arguments.volume_id, self._arguments.epoch)
+        self._encrypt_saved_requests(await shared.fetch_data_key())
         # On standby, this process and its predecessor would keep fencing each other's sessions.
         if not self._arguments.standby:
             await shared.wait_for_session()
         self._shared = shared
         return shared
+
+    def _encrypt_saved_requests(self, data_key: bytes) -> None:
+        """Keep the unanswered writes of an encrypted volume from reaching the node's disk as plaintext."""
+        if data_key:
+            from curve_storage.fs.client.cipher import FileCipher
+
+            self._cipher = FileCipher(data_key)
 
     async def _serve(self) -> None:
         arguments, device = self._arguments, self._device

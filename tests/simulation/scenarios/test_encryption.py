@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -24,6 +26,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.service import BackupsService
 from curve_storage.snapshotclone.tasks import TargetVolume
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
+from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.scenarios import test_shared_volumes as shared
@@ -144,6 +147,36 @@ async def test_shared_volume_changes_its_owner_after_a_rotation(admin: Administr
     await second.acquire(30)
     await second.write(BLOCK_SIZE, shared.B)
     assert await first.read(0, 2 * BLOCK_SIZE) == shared.A + shared.B and not on_disks(admin, "ab")
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_data_process_saves_no_plaintext_for_its_successor(tmp_path: Path, is_shared: bool) -> None:
+    processes: list[Any] = []
+
+    async def scenario(admin: Administrator) -> None:
+        if is_shared:
+            owner, _ = await shared.two_nodes(admin)
+            session = await owner.wait_for_session()
+            flags = [f"--volume-id={session.volume_id}", f"--epoch={owner._attachment.epoch}", "--shared"]
+        else:
+            await admin.create("/v", "a...")
+            flags = ["--path=/v"]
+        for _ in range(2):
+            process = VolumeProcess(parse_arguments([f"--control={tmp_path}/c", "--descriptor=9", "--standby", *flags]))
+            process._cluster = admin.connection
+            await (await process._open_device()).close()
+            processes.append(process)
+        if is_shared:
+            await owner.write(0, shared.B)
+            assert await owner.wait_for_session() is session, "a process on standby must not fence its predecessor"
+
+    run_scenario(scenario, encrypted=True)
+    old, new = processes
+    request = (4096).to_bytes(4, sys.byteorder).ljust(4096, b"s")
+    old._facts = SimpleNamespace(supports_resend=False)
+    old._save_requests(SimpleNamespace(give_up_unanswered=lambda: [request]))
+    assert [b"s" * 16 in each.read_bytes() for each in tmp_path.iterdir()] == [False]
+    assert new._take_saved_requests() == [request]
 
 
 @encrypted

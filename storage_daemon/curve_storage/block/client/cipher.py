@@ -31,6 +31,7 @@ class VolumeCipher:
         from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
         disable_core_dumps()
+        self.key = key
         aes = algorithms.AES(key)
         self._for_unit: Callable[[int], Any] = lambda unit: Cipher(aes, modes.XTS(unit.to_bytes(16, "little")))
         self._input = memoryview(bytearray(UNIT_BYTES))

@@ -94,6 +94,14 @@ class SharedVolume:
         if self._session is not None:
             await self._session.close(grace=0.0)
 
+    async def fetch_data_key(self) -> bytes:
+        """Return `BlockVolume.data_key` without disturbing a process that serves the attachment. Raises CurveError."""
+        if not self._volume.encrypted:
+            return b""
+        reader = await BlockVolume.open(self._cluster, volume_id=self._volume.id, read_only=True)
+        await reader.close()
+        return reader.data_key
+
     # ---- State
 
     @property

@@ -148,6 +148,11 @@ class BlockVolume:
     def labels(self) -> dict[str, str]:
         return dict(self._session.volume.labels)
 
+    @property
+    def data_key(self) -> bytes:
+        """The secret key of the volume's data, or nothing if it is not encrypted."""
+        return b"" if self._cipher is None else self._cipher.key
+
     def stall_reason(self) -> str | None:
         """Return what I/O has been waiting for, or None if no request has waited for more than a second."""
         return self._stall.reason()

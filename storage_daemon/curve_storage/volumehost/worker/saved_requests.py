@@ -2,7 +2,7 @@
 
 The exiting process writes them to a file next to its control socket, exactly as the kernel sent them. The file is not
 synced, because the requests do not outlive the kernel. Each starts with its own length and is followed by a
-checksum, because a write with corrupt data would be acknowledged. Those of an encrypted file system are encrypted.
+checksum, because a write with corrupt data would be acknowledged. Encrypted data stays encrypted here.
 
 A process that crashes saves nothing, and its successor can only fail the requests. A second file gives it the IDs that
 are too old to guess. That file needs no checksum, because the kernel ignores a reply to an ID that it does not know.
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 FILE_NAME = "unanswered"
 _ENCRYPTED_FILE_NAME = "unanswered.encrypted"
-"""A process that has lost its file system has no key, and must not mistake this file for plain requests."""
+"""A process that has lost its volume or file system has no key, and must not mistake this file for plain requests."""
 _PURPOSE = b"curve saved request"
 _LENGTH = struct.Struct("=I")
 LONG_RUNNING_FILE_NAME = "long-running"
@@ -44,6 +44,9 @@ def save(directory: Path, requests: list[bytes], cipher: FileCipher | None = Non
 
 def take(directory: Path, cipher: FileCipher | None = None) -> list[bytes]:
     """Return the intact requests that the previous data process saved, and delete them. Raises OSError."""
+    if cipher is None:
+        # The caller fails these requests, so a later process that has the key must not execute them.
+        (directory / _ENCRYPTED_FILE_NAME).unlink(missing_ok=True)
     path = _path(directory, cipher)
     try:
         data = path.read_bytes()

@@ -146,8 +146,10 @@ async def test_outdated_changed_or_moved_pieces_are_cache_misses(tmp_path: Path)
     cache.stop()
 
 
-def test_saved_requests_are_encrypted_and_ignored_without_the_key(tmp_path: Path) -> None:
+def test_saved_requests_are_encrypted_and_discarded_without_the_key(tmp_path: Path) -> None:
     requests = [secret(40), secret(MiB)]
     saved_requests.save(tmp_path, requests, CIPHER)
-    assert not reveals(tmp_path) and not saved_requests.take(tmp_path)
+    assert not reveals(tmp_path)
     assert saved_requests.take(tmp_path, CIPHER) == requests and not list(tmp_path.iterdir())
+    saved_requests.save(tmp_path, requests, CIPHER)
+    assert not saved_requests.take(tmp_path) and not saved_requests.take(tmp_path, CIPHER)
