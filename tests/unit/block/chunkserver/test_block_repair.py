@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.chunkserver.integrity import verified_read
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, block_runs, verify_reply
@@ -98,6 +99,22 @@ async def test_a_write_during_the_repair_wins(group: Group) -> None:
     # The peer was up to date when the fetch began, so it replies with the old block.
     assert bytes(await group.read(1, 0, 1)) == block(2)
     assert done
+
+
+async def test_copy_fetched_before_an_incomplete_write_is_not_installed(group: Group) -> None:
+    group.write(1, 0, 1)
+    group.rot(1, 0)
+
+    def overwrite() -> None:
+        group.replicas.before = lambda: None
+        group.apply(group.parts.discard(1, 0, BLOCK_SIZE, 2), (1, 3))
+        header, payload = group.parts.write(1, 0, block(2), 3)
+        group.apply((header, payload), (3,))
+        group.apply((commands.incomplete_write(commands.parse_chunk_meta(header), 1), b""), (1,))
+
+    group.replicas.before = overwrite
+    # Replica 2 replies with the old block, and the block is still bad here when the reply arrives.
+    assert bytes(await group.read(1, 0, 1)) == block(2)
 
 
 async def test_chunk_without_data_is_read_from_peers_and_filled_when_space_returns(

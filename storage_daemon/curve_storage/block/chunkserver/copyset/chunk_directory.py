@@ -126,7 +126,7 @@ class ChunkDirectory:
         Blocks that were stored and then corrupted are not included.
         """
         self.replacements = 0
-        """Counts reloads and chunk files replaced from a Raft snapshot, so that a running repair can detect them."""
+        """Counts reloads, files replaced from a Raft snapshot and incomplete writes, which outdate a running repair."""
         self._snapshot_indexes: dict[int, int] = {}
         """For each chunk replaced from a Raft snapshot, that snapshot's log index, which this replica may not have
         reached.

@@ -269,6 +269,8 @@ class Copyset:
             return False
         if change.is_unknown:
             chunk.mark_corrupted(change.blocks)
+            # Unlike other writes, this leaves the blocks bad, so a running repair would install their old contents.
+            self.chunks.replacements += 1
             return True
         if change.data is not None:
             return self.chunks.has_space(chunk, change.offset, change.length) and chunk.write(

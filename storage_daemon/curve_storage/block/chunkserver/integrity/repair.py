@@ -139,7 +139,7 @@ class Repairer:
             # them.
             return
         if copyset.chunks.replacements != replacements:
-            # A Raft snapshot replaced files during the fetch, and the copy may be older than they are.
+            # A Raft snapshot or an incomplete write arrived during the fetch, and the copy may be older than that.
             return
         repaired = copyset.install(chunk, first, entries, data)
         if repaired:
