@@ -60,12 +60,12 @@ class PayloadStore(Protocol):
         """Take note of the external entries after the last checkpoint. This is called once, before any `apply`."""
         ...
 
-    def may_destroy(self, other: LogEntry, entry: LogEntry) -> bool:
-        """Return whether appending or applying `other` can overwrite or delete the external payload of `entry`."""
+    def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
+        """Return a bit mask that covers the parts of the external payload of `entry` that `other` can destroy."""
         ...
 
-    async def load(self, entry: LogEntry) -> tuple[bytes, Buffer]:
-        """Return the header and the payload with which to send an external entry to another member.
+    async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
+        """Return the header and the payload with which to send an external entry, and the mask of the missing parts.
 
         If parts of the payload are gone, the result is a command with another header, which has the same effect on the
         replicated state and tells the receiver what it lacks. Raises DiskFailed.

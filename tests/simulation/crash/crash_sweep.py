@@ -279,9 +279,11 @@ async def check_resending(copyset_: Copyset, entries: list[LogEntry]) -> None:
     """Require that a leader would find each external payload intact, unless a later entry explains the difference."""
     store = copyset_.payloads
     for position, entry in enumerate(entries):
-        if entry.kind == EXTERNAL and not any(store.may_destroy(later, entry) for later in entries[position + 1 :]):
-            header, _ = await store.load(entry)
-            if header != entry.header:
+        if entry.kind == EXTERNAL:
+            *_, missing = await store.load(entry)
+            for later in entries[position + 1 :]:
+                missing &= ~store.may_destroy(later, entry)
+            if missing:
                 raise Loss(f"the external payload of entry {entry.index} is incomplete")
 
 

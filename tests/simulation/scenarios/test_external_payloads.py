@@ -10,16 +10,18 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset import commands, layer_commands
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.consensus.api import SnapshotPiece
+from curve_storage.consensus.entry import COMMAND, LogEntry
 from curve_storage.consensus.multiraft import engine
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
 from curve_storage.wire.messages import ChunkMeta
+from curve_storage.wire.snapshots import CutRequest, RetireRequest
 from tests.simulation.cluster import simulation
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import ClientMachine, StorageMachine, World
@@ -227,6 +229,15 @@ def test_write_whose_only_copy_is_damaged_is_not_committed() -> None:
             world.kill(machine.process, power=True)
         writer.write(0, wait=False)
         writer.until(lambda: writer.placed == 1)
+        # None of these later entries can have destroyed the block that is damaged below.
+        first = leader.host.engine.groups[COPYSET].raft.log.entries[-1]
+        discard = commands.parse_chunk_meta(first.header)._replace(length=BLOCK_SIZE, generation=0)
+        for command in (
+            commands.delete_volume(999, []),
+            layer_commands.encode(CutRequest(COPYSET, 998, 1, 1, [1])),
+            (commands.DISCARD_PREFIX + discard.pack(), b""),
+        ):
+            leader.host.submit(COPYSET, *command, lambda *_: None)
         writer.wait(0.2)
         flip_bit(leader, BLOCK_SIZE)
         world.kill(leader.process, power=True)
@@ -355,6 +366,39 @@ def test_file_with_an_unapplied_payload_outlives_its_emptied_chunk() -> None:
         while follower.member.pool.step():
             pass
         await follower.crash()
+
+    on_one_replica(scenario)
+
+
+@pytest.mark.parametrize("end", ["merge", "retire", "delete"])
+def test_later_entries_explain_what_is_missing_of_a_payload_that_was_in_a_snapshot(end: str) -> None:
+    async def scenario(follower: Replica) -> None:
+        copyset, log = follower.member.machine, follower.member.log.groups[GROUP]
+
+        def commit(header: bytes, payload: bytes) -> None:
+            follower.commit = len(follower.entries) + 1
+            follower.entries.append(LogEntry(follower.commit, 1, COMMAND, header, payload))
+            follower.send(follower.commit, follower.commit)
+
+        follower.write(0, 3, commit=False)
+        commit(*layer_commands.encode(CutRequest(GROUP, 5, 1, 1, [0])))
+        new = b"n" * BLOCK_SIZE
+        commit(commands.WRITE_PREFIX + follower.meta(1, 1)._replace(sn=1).pack(), new)
+        commit(*layer_commands.encode(CutRequest(GROUP, 5, 2, 1, [])))
+        move = copyset.layers.next_move(80)
+        assert move is not None
+        commit(
+            *{
+                "merge": (layer_commands.move_header(move), new),
+                "retire": layer_commands.encode(RetireRequest(GROUP, 5, [80])),
+                "delete": commands.delete_volume(5, []),
+            }[end]
+        )
+        while follower.member.pool.step():
+            pass
+        (external,) = log.external_entries(0)
+        assert (await copyset.payloads.load(external))[2] == (0b010 if end == "merge" else 0b111)
+        await crash_sweep.check_resending(copyset, log.read(1, log.last_index, GiB))
 
     on_one_replica(scenario)
 

@@ -86,9 +86,9 @@ class PayloadLoader:
                 async with self._slots:
                     if not self._leads(group, message.term):
                         return False
-                    header, payload = await store.load(entry)
-                    if header != entry.header:
-                        await self._check_superseded(group, store, entry, message.term)
+                    header, payload, missing = await store.load(entry)
+                    if missing:
+                        await self._check_superseded(group, store, entry, missing, message.term)
                 entry = LogEntry(entry.index, entry.term, COMMAND, header, payload)
             loaded.append(entry)
         message.entries = loaded
@@ -98,8 +98,10 @@ class PayloadLoader:
     def _leads(self, group: Group, term: int) -> bool:
         return group.leading == term and self._host.engine.groups.get(group.id) is group
 
-    async def _check_superseded(self, group: Group, store: PayloadStore, entry: LogEntry, term: int) -> None:
-        """Raise Corruption if an incomplete payload may be the only copy, and no later entry explains its loss.
+    async def _check_superseded(
+        self, group: Group, store: PayloadStore, entry: LogEntry, missing: int, term: int
+    ) -> None:
+        """Raise Corruption if a payload may be the only copy, and later entries do not explain all `missing` parts.
 
         An applied entry is committed, so another member has it too. After a restart, however, the leader cannot know
         that of any entry after its checkpoint, and must not commit a write that nobody can read.
@@ -117,6 +119,8 @@ class PayloadLoader:
                 if self._leads(group, term) and index > group.log.base_index:
                     raise
                 return
-            if any(store.may_destroy(each, entry) for each in later):
+            for each in later:
+                missing &= ~store.may_destroy(each, entry)
+            if not missing:
                 return
             index += len(later)

@@ -25,12 +25,12 @@ from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
-from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset import commands, layer_commands
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory, chunk_file_name
 from curve_storage.block.chunkserver.copyset.deferred_writes import DeferredWrites
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
-from curve_storage.block.chunkserver.disk.block_bitmap import extents, mask_of
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, extents, mask_of
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FileHandle, block_checksums, read_blocking
 from curve_storage.block.chunkserver.disk.payload_write import ChunkPayloadWrite
 from curve_storage.consensus.api import Buffer
@@ -43,6 +43,8 @@ from curve_storage.wire.messages import ChunkMeta
 
 MIN_BYTES = 256 * KiB
 """The smallest external payload. For smaller ones, the additional sync costs more than the second write."""
+_WRITES: Final = frozenset({commands.WRITE, commands.INCOMPLETE_WRITE, commands.DISCARD, commands.DELETE})
+"""The commands whose header is a `ChunkMeta`."""
 _HARMLESS: Final = frozenset({commands.FENCE, commands.ALLOCATE, commands.ALLOCATE_UNRESTORED, commands.FACTS})
 """The commands that never change a file or the way in which a write is applied."""
 
@@ -137,8 +139,8 @@ class ExternalPayloads:
         chunk = self._replica.chunks.get(meta.chunk)
         return chunk is None or not chunk.written_mask & mask_of(meta.offset, meta.length)
 
-    def may_destroy(self, other: LogEntry, entry: LogEntry) -> bool:
-        return _may_change(other, commands.parse_chunk_meta(entry.header))
+    def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
+        return _changed_blocks(other, commands.parse_chunk_meta(entry.header))
 
     def recover(self, entries: Sequence[LogEntry]) -> None:
         chunks = self._replica.chunks
@@ -194,17 +196,18 @@ class ExternalPayloads:
 
     # ---- Sending
 
-    async def load(self, entry: LogEntry) -> tuple[bytes, Buffer]:
+    async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
         meta, expected = commands.parse_chunk_meta(entry.header), reference_of(entry)
         path, loop = self._replica.chunks.path / chunk_file_name(meta.chunk), asyncio.get_running_loop()
         data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
         if wrong and await self._replica.try_repair(entry.index, meta.chunk, wrong):
             data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
         if not wrong:
-            return entry.header, data
+            return entry.header, data, 0
         missing, view = sum(1 << block for block in wrong), memoryview(data)
         intact = extents((mask_of(meta.offset, meta.length) ^ missing) >> meta.offset // BLOCK_SIZE)
-        return commands.incomplete_write(meta, missing), b"".join([view[at : at + size] for at, size in intact])
+        payload = b"".join([view[at : at + size] for at, size in intact])
+        return commands.incomplete_write(meta, missing), payload, missing
 
 
 def _read(path: Path, meta: ChunkMeta, expected: bytes) -> tuple[Buffer, list[int]]:
@@ -234,10 +237,33 @@ def _may_change(entry: LogEntry, write: ChunkMeta) -> bool:
     if entry.kind != COMMAND and entry.kind != EXTERNAL:
         return False
     op = commands.operation(entry.header)
-    if op == commands.WRITEV:
-        ranges = commands.parse_vector(entry.header)[1]
-        return any(chunk == write.chunk and _overlaps(offset, length, write) for chunk, _, offset, length in ranges)
-    if op in (commands.WRITE, commands.INCOMPLETE_WRITE, commands.DISCARD, commands.DELETE):
-        other = commands.parse_chunk_meta(entry.header)
-        return other.chunk == write.chunk and (op == commands.DELETE or _overlaps(other.offset, other.length, write))
+    if op == commands.WRITEV or op in _WRITES:
+        return bool(_changed_blocks(entry, write) & mask_of(write.offset, write.length))
     return op not in _HARMLESS
+
+
+def _changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
+    """Return the mask of the blocks that an entry can overwrite or delete in the file to which a write goes."""
+    if entry.kind != COMMAND and entry.kind != EXTERNAL:
+        return 0
+    op = commands.operation(entry.header)
+    if op in _WRITES:
+        other = commands.parse_chunk_meta(entry.header)
+        if other.chunk != write.chunk:
+            return 0
+        return ALL_BLOCKS if op == commands.DELETE else mask_of(other.offset, other.length)
+    if op == commands.WRITEV:
+        blocks = 0
+        for chunk, _, offset, length in commands.parse_vector(entry.header)[1]:
+            if chunk == write.chunk:
+                blocks |= mask_of(offset, length)
+        return blocks
+    if op == commands.FILL:
+        _, chunk, offset, length = commands.parse_fill(entry.header)
+        return mask_of(offset, length) if chunk == write.chunk else 0
+    if op == commands.DELETE_VOLUME:
+        volume, chunks, _ = commands.parse_delete_volume(entry.header, entry.payload)
+        return ALL_BLOCKS if volume == write.volume or write.chunk in chunks else 0
+    if op in layer_commands.OPERATIONS:
+        return layer_commands.changed_blocks(op, entry.header, entry.payload, write.chunk)
+    return 0 if op in _HARMLESS else ALL_BLOCKS

@@ -18,6 +18,7 @@ from curve_storage.block.chunkserver.copyset.holds import WriteHolds
 from curve_storage.block.chunkserver.copyset.layer_table import ChunkFiles, LayerTable, Move
 from curve_storage.block.chunkserver.copyset.writer_table import DELETED, WriterTable
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap, to_mask
+from curve_storage.consensus.api import Buffer
 from curve_storage.errors import CurveError, PermissionDenied
 from curve_storage.wire.inventory import FactsRequest
 from curve_storage.wire.snapshots import CloneRequest, CutRequest, ReleaseRequest, RetireRequest, VolumeRequest
@@ -64,6 +65,16 @@ def encode(command: Command) -> tuple[bytes, bytes]:
 def move_header(move: Move) -> bytes:
     fields = _MOVE.pack(move.chunk, move.source, move.target, to_bitmap(move.blocks), to_bitmap(move.data))
     return commands.PREFIX.pack(commands.MOVE, commands.VERSION) + fields
+
+
+def changed_blocks(op: int, header: bytes, payload: Buffer, chunk: int) -> int:
+    """Return the mask of the blocks that one of OPERATIONS can overwrite or delete in a chunk's own file."""
+    if op == commands.MOVE:
+        moved, _, _, blocks, _ = _MOVE.unpack_from(header, commands.PREFIX.size)
+        return to_mask(blocks) if moved == chunk else 0
+    if op == commands.RETIRE and chunk in msgspec.msgpack.decode(payload, type=RetireRequest).chunks:
+        return ALL_BLOCKS
+    return 0
 
 
 def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) -> CurveError | None:
