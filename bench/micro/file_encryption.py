@@ -1,4 +1,4 @@
-"""Compare sizes of the unit that one tag authenticates in an encrypted file system, and places for those tags."""
+"""Compare sizes of the unit that one tag authenticates in an encrypted file system, and two ways to decrypt."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from collections.abc import Callable
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from curve_storage.fs.protocol.model import ENCRYPTION_UNIT, TAG_BYTES
+from curve_storage.fs.client.cipher import SLICE, FileCipher
+from curve_storage.fs.protocol.model import ENCRYPTION_UNIT, OBJECT_SIZE, TAG_BYTES
+from curve_storage.system import allocator
 from curve_storage.units import BLOCK_SIZE, GiB, KiB, MiB
 
 _UNITS = (4 * KiB, 16 * KiB, 64 * KiB)
 _PIB = 1 << 50
+_READ_AHEAD_OBJECTS = 5
 
 
 def _microseconds(work: Callable[[], object], rounds: int) -> float:
@@ -47,13 +50,34 @@ def _row(unit: int, rounds: int) -> str:
     )
 
 
+def _compare_buffers(rounds: int) -> str:
+    """Decrypt as many objects as a mount reads ahead, into new buffers and in place. Both include their arrival."""
+    message = FileCipher(os.urandom(32)).new_message(SLICE)
+    stored = message.encrypt(bytes(OBJECT_SIZE))
+    buffers = [memoryview(bytearray(stored)) for _ in range(_READ_AHEAD_OBJECTS)]
+
+    def measure(decrypt: Callable[[memoryview, int, int], object]) -> float:
+        def read() -> None:
+            results = []
+            for buffer in buffers:
+                buffer[:] = stored
+                results.append(decrypt(buffer, 0, OBJECT_SIZE))
+
+        return _microseconds(read, rounds) * MiB / (len(buffers) * OBJECT_SIZE)
+
+    new, in_place = measure(message.decrypt), measure(message.decrypt_in_place)
+    return f"µs/MiB to decrypt objects into new buffers: {new:.0f}, in place: {in_place:.0f}"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.micro.file_encryption", description=__doc__)
     parser.add_argument("--rounds", type=int, default=50)
     rounds = parser.parse_args().rounds
+    allocator.reuse_large_buffers()
     print("    UNIT  encrypt µs/MiB  decrypt µs/MiB  decrypt µs/unit  KiB per 4 KiB read  GiB of tags per PiB")
     for unit in _UNITS:
         print(_row(unit, rounds))
+    print(_compare_buffers(rounds))
 
 
 if __name__ == "__main__":

@@ -62,6 +62,20 @@ class MessageCipher:
         output = memoryview(bytearray(length))
         return output if self.decrypt_into(memoryview(units), offset, output) else None
 
+    def decrypt_in_place(self, units: memoryview, offset: int, length: int) -> memoryview | None:
+        """Do what `decrypt` does, but overwrite `units`. For a large buffer, that is cheaper than allocating one."""
+        if len(units) != encrypted_size(length):
+            return None
+        position = 0
+        try:
+            for at in range(0, length, ENCRYPTION_UNIT):
+                data = self._gcm.decrypt(_nonce(offset + at), units[position : position + _STORED_UNIT], None)
+                units[at : at + len(data)] = data
+                position += _STORED_UNIT
+        except self._invalid_tag:
+            return None
+        return units[:length]
+
     def decrypt_into(self, units: memoryview, offset: int, output: memoryview) -> bool:
         """Do what `decrypt` does, but fill a buffer. If this returns False, the buffer's content must not be used."""
         if len(units) != encrypted_size(len(output)):

@@ -48,6 +48,7 @@ def test_slice_has_the_documented_format(length: int) -> None:
     buffer = memoryview(bytearray(encrypted_size(length)))
     message.encrypt_into(memoryview(data), 0, buffer)
     assert message.encrypt(data) == buffer == expected
+    assert message.decrypt_in_place(buffer, 0, length) == data
     assert message.encrypt(data[ENCRYPTION_UNIT:], ENCRYPTION_UNIT) == expected[STORED_UNIT:]
     assert decrypted_size(len(expected)) == length and encrypted_size(OBJECT_SIZE) == MAX_OBJECT_SIZE
     assert CIPHER.new_message(SLICE).encrypt(data) != expected
@@ -62,6 +63,7 @@ def test_units_cannot_be_changed_moved_dropped_or_used_for_another_purpose() -> 
     )
     for forged in (second + first, first, first + first, flipped(units, 5), flipped(units, len(units) - 1), b""):
         assert message.decrypt(forged, 0, length) is None
+        assert message.decrypt_in_place(memoryview(bytearray(forged)), 0, length) is None
     for cipher, purpose in ((CIPHER, b"other"), (FileCipher(bytes(32)), SLICE)):
         assert cipher.existing_message(message.salt, purpose).decrypt(units, 0, length) is None
 

@@ -17,6 +17,8 @@ MIN_DIRECT_LENGTH = MiB
 """The length in bytes from which a slice is read directly. A shorter one is not worth a request for tickets."""
 _OBJECTS_PER_REQUEST: Final = 4
 """The number of adjacent objects of a slice whose tickets are requested together."""
+_MIN_IN_PLACE_BYTES: Final = MiB
+"""Encrypted data of at least this size is decrypted in the buffer in which it was received."""
 _Result = tuple[memoryview, int]
 """The requested bytes, and the number of bytes that were transferred for them."""
 
@@ -110,7 +112,11 @@ async def _read_encrypted(
     blocks_end = min(high + -high % BLOCK_SIZE, file_slice.object_size(start // OBJECT_SIZE))
     found = await reader.read(name, low - low % BLOCK_SIZE, blocks_end, 0, 0)
     if found is not None:
-        data = message.decrypt(found.data[low - found.offset : high - found.offset], first, last - first)
+        units = found.data[low - found.offset : high - found.offset]
+        if len(units) >= _MIN_IN_PLACE_BYTES and not units.readonly:
+            data = message.decrypt_in_place(units, first, last - first)
+        else:
+            data = message.decrypt(units, first, last - first)
         if data is not None:
             return data[start - first : end - first], len(found.data)
         reader.drop_tickets(name)
