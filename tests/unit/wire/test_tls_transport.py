@@ -108,7 +108,7 @@ async def test_server_stops_serving_a_client_that_does_not_read_and_copies_no_re
     writer.write(read_requests(80, 6000))
     await until(lambda: site.connection.paused)
     await asyncio.sleep(0.2)
-    assert site.reads < 80 and site.connection.unsent > WRITE_HIGH
+    assert site.reads < 80 and site.connection.unsent > WRITE_HIGH // 4
     assert site.connection.transport._inner.get_write_buffer_size() <= 256 * KiB  # type: ignore[union-attr]
     await expect_replies(reader, 80)
     assert site.connection.unsent == 0 and not site.connection.paused
