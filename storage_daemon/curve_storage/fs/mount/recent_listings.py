@@ -54,7 +54,8 @@ class RecentListings:
             self.forget(ino)
             self._by_ino[ino] = _Listing(since)
         listing = self._by_ino.get(ino)
-        if listing is None:
+        # Another reader's page that was requested before the first one may lack a change that has returned since.
+        if listing is None or since < listing.since:
             return
         end = listing.entries[-1][1] if listing.entries else 0
         if after <= end:

@@ -12,7 +12,7 @@ import pytest
 
 from curve_storage.fs.mount import recent_listings, replies
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory, Remove
 from curve_storage.fuse import abi
 from curve_storage.fuse.abi import Opcode
 from curve_storage.fuse.request import Request
@@ -114,3 +114,29 @@ async def test_listing_beyond_the_limit_is_not_kept(scene: Scene, monkeypatch: p
     scene.now += recent_listings.REUSE_SECONDS
     assert await scene.list() == NAMES
     assert not scene.mount.requests._listings._count
+
+
+async def test_late_page_does_not_complete_a_newer_listing(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    metadata, pages = scene.mount.files.metadata, asyncio.Queue[asyncio.Event]()
+    query = metadata.query
+
+    async def delay_later_pages(ino: int, request: Any, **options: Any) -> Any:
+        reply = await query(ino, request, **options)
+        if isinstance(request, ListDirectory) and reply.is_last:
+            pages.put_nowait(arrived := asyncio.Event())
+            await arrived.wait()
+        return reply
+
+    scene.now += recent_listings.REUSE_SECONDS
+    removed = min(NAMES - await scene.list(pages=1))
+    with monkeypatch.context() as patch:
+        patch.setattr(metadata, "query", delay_later_pages)
+        slow = asyncio.create_task(scene.list())
+        arrived = await pages.get()
+    await metadata.execute(scene.directory, Remove(scene.directory, removed, False, 1))
+    await scene.mount.requests._cache.invalidate([scene.directory], [], {scene.directory})
+    scene.now += 0.01
+    await scene.list(pages=1)
+    arrived.set()
+    await slow
+    assert await scene.list() == NAMES - {removed}
