@@ -12,7 +12,7 @@ import pytest
 
 from curve_storage.block.chunkserver import ticket_revocations
 from curve_storage.block.chunkserver.service import ChunkService
-from curve_storage.errors import InvalidArgument, NotLeader, PermissionDenied, Unavailable
+from curve_storage.errors import InvalidArgument, NotLeader, Overloaded, PermissionDenied, Unavailable
 from curve_storage.fs.client.cipher import FileCipher
 from curve_storage.fs.client.data.object_io import encode_object
 from curve_storage.fs.client.data.slice_ranges import read_directly, read_from_store
@@ -26,7 +26,7 @@ from curve_storage.objectstore.protocol import ObjectPart
 from curve_storage.proto import filesystems_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, MiB
-from curve_storage.wire import tickets
+from curve_storage.wire import reply_budget, tickets
 from curve_storage.wire.messages import CHUNK, MessageType
 from curve_storage.wire.token import Keyring
 from tests.simulation.cluster.world import KEYRING
@@ -169,6 +169,28 @@ async def attacks(scenario: Scenario) -> None:
 
 def test_ticket_allows_only_its_reader_to_read_only_its_range_for_a_limited_time() -> None:
     run(attacks)
+
+
+async def flood(scenario: Scenario) -> None:
+    """Many reads arrive in one packet, so the chunkserver handles all of them before it can send any reply."""
+    mount, count = Tenant(scenario, 1, 11), 12
+    await mount.write(PIECE_SIZE)
+    part = await mount.ticket()
+    channel, meta = mount.channels.channel(part.address), tickets.READ.pack(0, PIECE_SIZE, 0, 0) + part.ticket
+    for is_cached in (True, False):
+        with pytest.MonkeyPatch.context() as patch:
+            if not is_cached:
+                patch.setattr(ChunkService, "read_without_waiting", lambda *_: None)
+            reads = [channel.call(MessageType.TICKET_READ, meta, timeout=60) for _ in range(count)]
+            refused = sum(isinstance(each, Overloaded) for each in await asyncio.gather(*reads, return_exceptions=True))
+        assert 0 < refused < count, (is_cached, refused)
+        assert await mount.use(part, 0, PIECE_SIZE) == mount.data
+
+
+def test_chunkserver_limits_the_memory_for_the_replies_to_a_mount(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reply_budget, "GUARANTEED_BYTES", 2 * PIECE_SIZE)
+    monkeypatch.setattr(reply_budget, "MAX_BYTES", 4 * PIECE_SIZE)
+    run(flood)
 
 
 async def reuse_blocks(mount: Tenant, other: Tenant, part: ObjectPart) -> None:

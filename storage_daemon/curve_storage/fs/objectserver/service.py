@@ -44,15 +44,10 @@ from curve_storage.objectstore.protocol import ObjectPart, ObjectRequest
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire import tickets
-from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server, ServerConnection
+from curve_storage.wire.reply_budget import ReplyBudget
+from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server
 from curve_storage.wire.token import CLUSTER_SCOPE
 
-_MAX_PENDING_REPLY_BYTES: Final = 128 * MiB
-"""The limit in bytes on replies that are being read or not yet sent. Reads beyond it get the error `overloaded`."""
-_MAX_PENDING_REPLY_BYTES_PER_CONNECTION: Final = 64 * MiB
-"""The limit in bytes on replies that are being read or not yet sent, for a single connection."""
-_GUARANTEED_REPLY_BYTES: Final = 8 * MiB
-"""The reply bytes that every connection may have pending, so that slow readers cannot starve other clients."""
 _MAX_CONCURRENT_PUTS: Final = 96
 _MAX_PUT_BYTES: Final = 112 * MiB
 """The limit on the bytes of puts in progress.
@@ -95,8 +90,7 @@ class ObjectService:
         self._tasks = TaskSet()
         self._put_locks: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
         self._puts = self._put_bytes = 0
-        self._reading: dict[ServerConnection, int] = {}
-        """The bytes being read for each connection. It avoids weak references, which crash with compiled classes."""
+        self._replies = ReplyBudget("object server")
 
     def register(self, server: Server) -> None:
         routes: dict[int, Handler] = {
@@ -178,26 +172,14 @@ class ObjectService:
     async def _get(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes | memoryview:
         if object_request.name != MARKER_NAME:
             _check_name(object_request.name)
-        connection, reading = request.connection, self._reading
-        for idle in [each for each, size in reading.items() if not size and not each.unsent]:
-            del reading[idle]
-        pending_bytes = reading.setdefault(connection, 0) + connection.unsent + object_request.length
-        if pending_bytes > _GUARANTEED_REPLY_BYTES and (
-            pending_bytes > _MAX_PENDING_REPLY_BYTES_PER_CONNECTION
-            or object_request.length + sum(n + each.unsent for each, n in reading.items()) > _MAX_PENDING_REPLY_BYTES
-        ):
-            raise Overloaded(
-                "the object server is overloaded: earlier replies have not been read yet", todo="Retry in a moment"
-            )
-        reading[connection] += object_request.length
+        self._replies.reserve(request.connection, object_request.length)
         try:
             return await store.get(object_request.name, object_request.offset, object_request.length)
         except (NotFound, Unavailable):
             await _check_marker(store)
             raise
         finally:
-            # A zero-length read does not keep its entry alive, so the entry may have been removed meanwhile.
-            reading[connection] = reading.get(connection, 0) - object_request.length
+            self._replies.release(request.connection, object_request.length)
 
 
 async def _reply(request: Request, work: Awaitable[bytes | memoryview | None]) -> None:
