@@ -1,67 +1,135 @@
 """Wrap all data keys again when another master key becomes active. No data and no client is involved.
 
-A restore of the metadata prefers a volume's facts to the backup, so the old master key is needed until they are
-replaced too. Each step can be repeated by the next leader:
+A restore of the metadata may have only one copyset's copy of a volume's key, so the old master key is needed until all
+copies are replaced. Each step can be repeated by the next leader:
 
 1. Commit the new record, with the old master key as `WrappedKey.previous`.
 2. Record the facts.
-3. Commit the record without `previous`. Only then can another rotation begin.
+3. Send the key record to every copyset with a chunk of the volume. Later segments get the new record anyway.
+4. Commit the record without `previous`. Only then can another rotation begin.
 
 For a file system, partition 0 has the copy. The MDS never modifies a partition, so the maintenance worker carries out
-step 2 and reports it; see `fs.admin.lifecycle.store_key_record`.
+step 3 and reports it; see `fs.admin.lifecycle.store_key_record`.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import suppress
 
+import msgspec
 from msgspec.structs import replace
 
-from curve_storage.aio.pacing import batches
+from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.aio.tasks import gather_all
-from curve_storage.errors import Unavailable
+from curve_storage.errors import CurveError, Unavailable
 from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.master_keys import encrypted_volumes
+from curve_storage.mds.state import key_records, restore_findings
+from curve_storage.mds.state.records import EntryRecord
+from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.volumes.facts import FactRecorder
+from curve_storage.wire.inventory import KeyRecordsRequest
+from curve_storage.wire.messages import MessageType, group_id
 
 INTERVAL_SECONDS = 2.0
 _TIMEOUT_SECONDS = 1.0
-_CONCURRENT_VOLUMES = 8
+_CONCURRENCY = 8
 _VOLUMES_PER_RUN = 200
 
 
 class KeyRotation:
     """Moves the data keys to the active master key in the background."""
 
-    def __init__(self, context: MdsContext, facts: FactRecorder, filesystems: FilesystemRegistry) -> None:
+    def __init__(
+        self, context: MdsContext, caller: CopysetCaller, facts: FactRecorder, filesystems: FilesystemRegistry
+    ) -> None:
         self._context = context
+        self._caller = caller
         self._facts = facts
         self._filesystems = filesystems
 
     async def run_once(self) -> None:
         """Advance the rotation of the file systems and of some volumes."""
         context, keys = self._context, self._context.master_keys
+        if keys.is_superseded(context.tables):
+            return
+        await self.record_active_key()
         for record in list(context.tables.filesystems.values()):
             if record.data_key is not None and keys.is_outdated(record.data_key):
                 await self._filesystems.rewrap_data_key(record.id)
         due = [entry.id for entry, key in encrypted_volumes(context.tables) if key.previous or keys.is_outdated(key)]
         # A random order keeps the volumes that fail from holding up the others.
-        async for volumes in batches(context.rng.sample(due, min(len(due), _VOLUMES_PER_RUN)), _CONCURRENT_VOLUMES):
-            await gather_all([self._rotate_volume(volume) for volume in volumes])
+        chosen = context.rng.sample(due, min(len(due), _VOLUMES_PER_RUN))
+        rewrapped: list[EntryRecord] = []
+        async for volumes in batches(chosen, _CONCURRENCY):
+            rewrapped += filter(None, await gather_all([self._rewrap(volume) for volume in volumes]))
+        # A skipped copyset may have chunks of any volume, and with them the old record.
+        if not restore_findings.has_skipped(context.tables):
+            async for entries in batches(await self._replace_copies(rewrapped), _CONCURRENCY):
+                await gather_all([self._finish(entry) for entry in entries])
 
-    async def _rotate_volume(self, volume: int) -> None:
-        context, keys, entries = self._context, self._context.master_keys, self._context.tables.entries
+    async def record_active_key(self) -> None:
+        """Store which master key is active, so that a leader with an outdated keyring encrypts nothing new."""
+        if (counter := self._context.master_keys.activation(self._context.tables)) is not None:
+            await self._context.state.skip(*counter)
+
+    async def _rewrap(self, volume: int) -> EntryRecord | None:
+        """Carry out the first two steps, and return the volume if the third is due."""
+        context, keys = self._context, self._context.master_keys
         async with context.locks.hold(volume):
-            if (entry := entries.get(volume)) is None or (key := entry.data_key) is None:
-                return
-            if not key.previous and keys.is_outdated(key):
+            if (entry := context.tables.entries.get(volume)) is None or (key := entry.data_key) is None:
+                return None
+            if not key.previous:
+                if not keys.is_outdated(key):
+                    return None
                 key = keys.rewrap(key, context.tables.path(entry))
-                await context.state.commit(replace(entry, data_key=key))
+                # The version must also exceed those that a restore of etcd has forgotten.
+                entry = replace(entry, data_key=key, key_version=context.next_epoch(entry.key_version))
+                await context.state.commit(entry)
         # `curve status` reports the copysets that do not answer, and the next run tries again.
         with suppress(Unavailable):
             await self._facts.record(volume, _TIMEOUT_SECONDS)
-            async with context.locks.hold(volume):
-                if key.previous and (entry := entries.get(volume)) is not None:
-                    await context.state.commit(replace(entry, data_key=replace(key, previous="")))
-                    context.on_event("data_key_rewrapped", {"volume": volume, "master_key": key.master})
+            return entry
+        return None
+
+    async def _replace_copies(self, entries: list[EntryRecord]) -> list[EntryRecord]:
+        """Send the key records of volumes to their copysets, and return the volumes of which all have stored it.
+
+        A large volume has chunks in most copysets, so each copyset gets one request for all volumes.
+        """
+        context, tables = self._context, self._context.tables
+        now = context.clock.monotonic()
+        available = {key for key, each in tables.copysets.items() if context.monitor.is_available(each, now)}
+        records: defaultdict[CopysetKey, dict[int, bytes]] = defaultdict(dict)
+        unfinished: set[int] = set()
+        async for entry in cooperatively(entries, 5):
+            copysets, record = tables.copysets_with_layers(entry.id), key_records.encode(entry)
+            # Otherwise every run would repeat the requests to the other copysets for as long as one is down.
+            if not available.issuperset(copysets):
+                unfinished.add(entry.id)
+                continue
+            for key in copysets:
+                records[key][entry.id] = record
+        remaining = iter(records)
+
+        async def send() -> None:
+            for key in remaining:
+                request = msgspec.msgpack.encode(KeyRecordsRequest(group_id(*key), records[key]))
+                try:
+                    await self._caller.request(key, MessageType.KEY_RECORDS, request, _TIMEOUT_SECONDS)
+                except CurveError:
+                    unfinished.update(records[key])
+
+        await gather_all([send() for _ in range(_CONCURRENCY)])
+        return [entry for entry in entries if entry.id not in unfinished]
+
+    async def _finish(self, sent: EntryRecord) -> None:
+        context = self._context
+        async with context.locks.hold(sent.id):
+            entry = context.tables.entries.get(sent.id)
+            if entry is not None and (key := entry.data_key) is not None and key == sent.data_key:
+                await context.state.commit(replace(entry, data_key=replace(key, previous="")))
+                context.on_event("data_key_rewrapped", {"volume": entry.id, "master_key": key.master})

@@ -135,7 +135,7 @@ class LeaderTerm:
         self.scheduler_loop = SchedulerLoop(self.context)
         self.garbage_collector = VolumeGarbageCollector(self.context, self.namespace, self.facts)
         self.filesystems = FilesystemRegistry(self.context)
-        self.key_rotation = key_rotation.KeyRotation(self.context, self.facts, self.filesystems)
+        self.key_rotation = key_rotation.KeyRotation(self.context, caller, self.facts, self.filesystems)
         self.feature_levels = FeatureLevelManager(self.context, members)
         self.restore = RestoreProcedure(
             self.context,

@@ -21,6 +21,8 @@ from curve_storage.mds.state.tables import Tables
 from curve_storage.telemetry import logs
 
 RELOAD_SECONDS = 2.0
+_ACTIVATION = "master-key-"
+"""With a key's fingerprint, the name of a counter. The key that became active last has the highest of these."""
 log = logs.get("mds")
 
 
@@ -67,8 +69,8 @@ class MasterKeys:
         """Encrypt the data key of the new object `where` with the active master key.
 
         Raises:
-            FailedPrecondition: There is no keyring, or it lacks a key that is needed. It is then outdated or wrong, and
-                its active key may be discarded when it is corrected.
+            FailedPrecondition: There is no keyring, or it lacks a key that is needed or newer. It is then outdated or
+                wrong, and its active key may be discarded when it is corrected.
         """
         if self.error is not None:
             raise FailedPrecondition(f"cannot encrypt it: {self.error.what}", where=where, todo=self.error.todo)
@@ -79,14 +81,45 @@ class MasterKeys:
                 todo="Create one with `curve key generate`. Name its Secret in spec.encryption.secretName of the "
                 "CurveCluster, or its file as `encryption_keys` in the configuration of the MDS",
             )
-        needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
-        if missing := {key.master for key in needed if not self.wrapper.find_master(key)}:
+        if missing := self._missing(tables):
             raise FailedPrecondition(
                 f"cannot encrypt it: the keyring lacks the key {min(missing)!r}, so it may be outdated or wrong",
                 where=where,
                 todo="Add that key. If it is lost, delete what `curve status` names, and purge the trash",
             )
+        if self.is_superseded(tables):
+            raise FailedPrecondition(
+                f"cannot encrypt it: the keyring of this MDS is outdated. Its active key {self.wrapper.active!r} was "
+                "replaced by a key that it lacks",
+                where=where,
+                todo="Wait until the MDS has the current keyring. If this one is current, add a new active key to it "
+                "with `curve key generate`",
+            )
         return self.wrapper.wrap(data_key)
+
+    def activation(self, tables: Tables) -> tuple[str, int] | None:
+        """Return the name and the value of the counter that records the active key, unless there is nothing to record.
+
+        A keyring that is outdated or wrong is not recorded.
+        """
+        if self.error is not None or not self.wrapper.active:
+            return None
+        name, latest = self._counter_of(self.wrapper.active), _latest_activation(tables)
+        if tables.counters.get(name) == latest or self.is_superseded(tables) or self._missing(tables):
+            return None
+        return name, latest + 1
+
+    def _counter_of(self, name: str) -> str:
+        return _ACTIVATION + self.wrapper.fingerprint(name).hex()
+
+    def is_superseded(self, tables: Tables) -> bool:
+        """Return whether the active key was active before, and the keyring lacks the one that became active last."""
+        known = {name: tables.counters.get(self._counter_of(name), 0) for name in self.wrapper.names}
+        return bool(known.get(self.wrapper.active)) and max(known.values()) < _latest_activation(tables)
+
+    def _missing(self, tables: Tables) -> set[str]:
+        needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
+        return {key.master for key in needed if not self.wrapper.find_master(key)}
 
     def is_outdated(self, wrapped: WrappedKey) -> bool:
         """Return whether a data key can be wrapped again with a newer master key."""
@@ -100,6 +133,10 @@ class MasterKeys:
     def needed_by(self, wrapped: WrappedKey) -> set[str]:
         """Return the names of the master keys that a data key needs now, or could need after a restore."""
         return {self.wrapper.find_master(wrapped) or wrapped.master, wrapped.previous} - {""}
+
+
+def _latest_activation(tables: Tables) -> int:
+    return max((value for name, value in tables.counters.items() if name.startswith(_ACTIVATION)), default=0)
 
 
 def encrypted_volumes(tables: Tables) -> Iterator[tuple[EntryRecord, WrappedKey]]:

@@ -16,6 +16,13 @@ class FactsRequest(msgspec.Struct):
     facts: bytes
 
 
+class KeyRecordsRequest(msgspec.Struct):
+    """Stores the key records of encrypted volumes, by volume ID. Of two records, the copyset keeps the greater one."""
+
+    group: int
+    records: dict[int, bytes]
+
+
 class InventoryRequest(msgspec.Struct):
     """Requests a copyset's inventory."""
 
@@ -67,12 +74,14 @@ class Inventory(msgspec.Struct):
 
     Attributes:
         facts: The version and the facts of each volume that has them here, by volume ID.
+        key_records: The key record of each encrypted volume that has chunks here, by volume ID.
         fences: The epoch below which each volume's requests are rejected, or `DELETED`.
         cuts: The version of each volume's latest cut, and the highest sequence number that the MDS has announced.
         level: The cluster's feature level, as last seen by this server.
     """
 
     facts: dict[int, tuple[int, bytes]] = {}
+    key_records: dict[int, bytes] = {}
     fences: dict[int, int] = {}
     cuts: dict[int, tuple[int, int]] = {}
     segments: list[SegmentPart] = []

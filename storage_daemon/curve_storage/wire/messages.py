@@ -79,6 +79,8 @@ class MessageType(IntEnum):
     SNAPSHOT_BEGIN = 49
     SNAPSHOT_PIECE = 50
     SNAPSHOT_COMMIT = 51
+    # See `wire.inventory`; needs a cluster token. Replicated.
+    KEY_RECORDS = 52
 
 
 ONE_WAY: frozenset[int] = frozenset({MessageType.RAFT_BATCH})
@@ -90,6 +92,7 @@ MAX_META: dict[int, int] = {
     MessageType.CLONE: 4 * MiB,
     MessageType.RETIRE: 4 * MiB,
     MessageType.FACTS: 4 * MiB,
+    MessageType.KEY_RECORDS: 4 * MiB,
 }
 DEFAULT_MAX_META: Final = 64 * 1024
 MAX_PAYLOAD: dict[int, int] = {

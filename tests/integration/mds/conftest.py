@@ -160,6 +160,7 @@ class FakeChunkServer:
         self.server = Server(verifier=TokenVerifier(trio.keyring), tls=trio.server_tls)
         self.server.handle(MessageType.ALLOCATE, self._confirm, scope="cluster")
         self.server.handle(MessageType.FACTS, self._confirm, scope="cluster")
+        self.server.handle(MessageType.KEY_RECORDS, self._confirm, scope="cluster")
         self.server.handle(MessageType.FENCE, self._fence, scope="cluster")
         self.server.handle(MessageType.DELETE_VOLUME, self._delete, scope="cluster")
         self.uuid = uuid.uuid4().hex

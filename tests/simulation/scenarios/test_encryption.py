@@ -22,6 +22,7 @@ from curve_storage.encryption import Sealer
 from curve_storage.errors import Aborted, AlreadyExists, FailedPrecondition
 from curve_storage.keyring import Keyring
 from curve_storage.mds.master_keys import RELOAD_SECONDS
+from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.service import BackupsService
 from curve_storage.snapshotclone.tasks import TargetVolume
@@ -31,6 +32,7 @@ from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.scenarios import test_shared_volumes as shared
 from tests.simulation.scenarios.test_instant_restore import paused_restore
+from tests.simulation.scenarios.test_metadata_restores import give_up, unreachable
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -196,6 +198,69 @@ async def test_restore_of_an_older_etcd_backup_needs_only_the_newest_key(admin: 
     assert not on_disks(admin, "oabdu")
 
 
+async def create_apart_from_homes(admin: Administrator, path: str) -> tuple[int, tuple[tuple[int, int], ...]]:
+    """Create a volume whose data is in other copysets than its facts, and return its ID and its homes."""
+    await admin.create(path, "....")
+    (home,) = admin.tables.homes.values()
+    writer = await admin.open(path)
+    with unreachable(*home.copysets):
+        await writer._segment(0, allocate=True)
+    await writer.close()
+    await admin.write(path, "abc.")
+    return home.volume, home.copysets
+
+
+async def add_pool(admin: Administrator) -> None:
+    request = mds_pb2.CreatePoolRequest(name="second", copysets=2, poolset="default")
+    await admin.call(admin.mds.topology.CreatePool, request)
+
+
+@pytest.mark.parametrize("case", ["new", "clone", "rotated", "rotated after the backup"])
+def test_volume_keeps_its_key_when_the_copysets_with_its_facts_are_given_up(case: str) -> None:
+    async def scenario(admin: Administrator) -> None:
+        await add_pool(admin)
+        backup = admin.back_up_metadata()
+        volume, homes = await create_apart_from_homes(admin, "/v")
+        if case == "clone":
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(FactRecorder, "_choose", lambda *_: list(homes))
+                await admin.clone("/v", "/c")
+            volume = max(admin.tables.entries)
+            await admin.flatten("/c")
+        if case == "rotated after the backup":
+            backup = admin.back_up_metadata()
+        if case.startswith("rotated"):
+            await replace_key(admin)
+        with unreachable(*homes):
+            await give_up(admin, backup)
+            reader = await admin.open(admin.tables.path(admin.tables.entries[volume]), read_only=True)
+            assert await reader.read(0, 2 * BLOCK_SIZE) == b"a" * BLOCK_SIZE + b"b" * BLOCK_SIZE
+
+    run_scenario(scenario, encrypted=True)
+
+
+@encrypted
+async def test_old_key_is_needed_while_a_copyset_with_data_is_down(admin: Administrator) -> None:
+    async def needed() -> list[str]:
+        await asyncio.sleep(15)
+        return [each.key for each in (await admin.call(admin.mds.admin.ListKeys, mds_pb2.Empty())).keys if each.volumes]
+
+    await add_pool(admin)
+    backup = admin.back_up_metadata()
+    volume, homes = await create_apart_from_homes(admin, "/v")
+    with unreachable(admin.tables.copysets_with_layers(volume)[0]):
+        admin.world.rotate_key()
+        assert await needed() == ["k1", "k2"]
+        await admin.crash_during_request("mds")
+        assert await needed() == ["k1", "k2"]
+    assert await needed() == ["k2"]
+    await set_keyring(admin, Keyring("k2", {"k2": admin.world.master_keys.keys["k2"]}))
+    with unreachable(*homes):
+        await give_up(admin, backup)
+        reader = await admin.open(f"/lost+found/{volume}", read_only=True)
+        assert await reader.read(0, BLOCK_SIZE) == b"a" * BLOCK_SIZE
+
+
 @encrypted
 async def test_writer_reopens_its_session_and_continues_while_the_key_is_missing(admin: Administrator) -> None:
     await admin.create("/v", "a...")
@@ -251,7 +316,7 @@ async def test_pvc_gets_the_encryption_of_its_class_whatever_its_source(admin: A
 
 @encrypted
 async def test_volume_that_should_be_encrypted_is_never_published_as_plain(admin: Administrator) -> None:
-    """A restore may find a volume without its key, and a static PersistentVolume may name a plain volume."""
+    """A static PersistentVolume may name a plain volume."""
     backend = BlockBackend(admin.mds, "driver")
     controller = ControllerService(backend, SimpleNamespace(exists=AsyncMock(return_value=True)))
     capability = {"block": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}

@@ -11,9 +11,14 @@ from curve_storage.encryption import WrongKey
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition
 from curve_storage.keyring import Keyring
 from curve_storage.mds.api import convert
+from curve_storage.mds.api.filesystem_service import build_access
 from curve_storage.mds.metrics import MdsMetrics
-from curve_storage.mds.state.records import EntryRecord
+from curve_storage.mds.restore.inventory import VolumeTraces
+from curve_storage.mds.restore.volumes import with_latest_key
+from curve_storage.mds.state import key_records
+from curve_storage.mds.state.records import EntryRecord, FilesystemRecord, MountRecord
 from curve_storage.mds.volumes.facts import VolumeFacts
+from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
 from tests.unit.mds.conftest import MiniCluster
@@ -146,3 +151,68 @@ async def test_empty_etcd_does_not_make_keys_look_unused(cluster: MiniCluster) -
     assert "etcd has lost" in convert.key_uses(cluster.term.context).doubt
     await cluster.with_pool()
     assert not convert.key_uses(cluster.term.context).doubt
+
+
+async def test_rotation_sends_each_copyset_one_request_for_all_volumes(pooled: MiniCluster) -> None:
+    use_keys(pooled, "k1")
+    volumes = [await create(pooled, f"/v{number}") for number in range(10)]
+    for entry in volumes:
+        await pooled.term.segments.add(entry, 0, 1)
+    pooled.frames.clear()
+    use_keys(pooled, "k1", "k2")
+    await pooled.term.key_rotation.run_once()
+    sent = [body for kind, _, body in pooled.frames if kind == MessageType.KEY_RECORDS]
+    copies = sum(len(pooled.term.context.tables.copysets_with_layers(each.id)) for each in volumes)
+    assert len({each["group"] for each in sent}) == len(sent) < copies == sum(len(each["records"]) for each in sent)
+    assert needed(pooled) == {"k2": 10}
+
+
+async def test_restore_repeats_the_rotation_if_a_copyset_has_an_older_record(pooled: MiniCluster) -> None:
+    use_keys(pooled, "k1")
+    old = await create(pooled)
+    use_keys(pooled, "k1", "k2")
+    await pooled.term.key_rotation.run_once()
+    new = pooled.term.context.tables.entries[old.id]
+    assert with_latest_key(old, VolumeTraces(key_records={key_records.encode(new)})) == new
+    mixed = VolumeTraces(key_records={key_records.encode(old), key_records.encode(new)})
+    for entry in (old, new):
+        assert with_latest_key(entry, mixed).data_key == replace(new.data_key, previous="k1")
+
+
+async def test_leader_with_an_outdated_keyring_does_not_use_a_removed_key(pooled: MiniCluster) -> None:
+    for names in (["k1"], ["k1", "k2"], ["k2"]):
+        use_keys(pooled, *names)
+        await pooled.term.key_rotation.run_once()
+    await pooled.lead()
+    await pooled.beats(3)
+    use_keys(pooled, "k1")
+    await pooled.term.key_rotation.run_once()
+    with pytest.raises(FailedPrecondition, match="outdated"):
+        await create(pooled)
+    # A deliberate return to the old key is possible.
+    use_keys(pooled, "k2", "k1")
+    await pooled.term.key_rotation.run_once()
+    use_keys(pooled, "k1")
+    assert await create(pooled)
+
+
+async def test_recreated_mount_gets_the_key_only_on_a_published_node(pooled: MiniCluster) -> None:
+    use_keys(pooled, "k1")
+    term, context = pooled.term, pooled.term.context
+    key = context.master_keys.create_data_key(context.tables, context.rng, 32, "a")
+    record = FilesystemRecord(
+        id=9, name="a", store="s3://b", prefix="a", partitions=(), status=pb.FILESYSTEM_STATUS_READY, data_key=key
+    )
+    await context.state.commit(record, MountRecord(id=7, filesystem=9, node="", path=""))
+
+    async def renew() -> pb.Access:
+        opened = await term.filesystems.open_mount("a", pb.Mount(id=7, node="n", path="/m"), again=True, node="n")
+        return build_access(term, *opened, with_key=True)
+
+    for _ in range(2):
+        access = await renew()
+        assert access.token and not access.data_key and "not published" in access.key_error
+    await term.filesystems.publish("a", ["n"], [])
+    assert (await renew()).data_key
+    await term.filesystems.publish("a", [], ["n"])
+    assert (await renew()).data_key, "an unpublished mount may still have data to flush"

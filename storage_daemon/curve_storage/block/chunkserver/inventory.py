@@ -1,4 +1,4 @@
-"""Report a copyset's facts, segments, fences and cuts to an MDS that has been restored from a backup."""
+"""Report a copyset's facts, keys, segments, fences and cuts to an MDS that has been restored from a backup."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Invent
     layers = copyset.layers
     inventory = Inventory(
         facts=dict(copyset.facts),
+        key_records=dict(copyset.key_records),
         fences=copyset.writers.dump()["fences"],
         cuts={volume: (cuts.version, cuts.confirmed_sn) for volume, cuts in layers.volumes.items()},
     )

@@ -1,4 +1,4 @@
-"""Handle the data-plane requests for snapshots and clones (`wire.snapshots`), and for the facts of volumes."""
+"""Handle the data-plane requests for snapshots and clones (`wire.snapshots`), and for the facts and keys of volumes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from curve_storage.block.chunkserver.space import usage
 from curve_storage.consensus.api import ConsensusHost
 from curve_storage.errors import InvalidArgument
 from curve_storage.units import CHUNK_SIZE
-from curve_storage.wire.inventory import FactsRequest
+from curve_storage.wire.inventory import FactsRequest, KeyRecordsRequest
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.snapshots import (
@@ -45,7 +45,8 @@ MetaT = TypeVar(
     | ReleaseRequest
     | RetireRequest
     | VolumeRequest
-    | FactsRequest,
+    | FactsRequest
+    | KeyRecordsRequest,
 )
 
 
@@ -64,6 +65,7 @@ class SnapshotService:
             (MessageType.CLONE, self._handler(CloneRequest, self._clone)),
             (MessageType.RETIRE, self._handler(RetireRequest, self._propose)),
             (MessageType.FACTS, self._handler(FactsRequest, self._propose)),
+            (MessageType.KEY_RECORDS, self._handler(KeyRecordsRequest, self._propose)),
             (MessageType.FLATTEN, self._handler(VolumeRequest, self._flatten)),
             (MessageType.LAYER_STATUS, self._handler(VolumeRequest, self._status)),
             (MessageType.USAGE, self._handler(VolumeRequest, self._usage)),

@@ -241,7 +241,10 @@ class AdminService(Service, rpc.AdminServicer):
         )
 
     async def ListKeys(self, request: pb.Empty, context: Context[Any, Any]) -> pb.KeyUses:
-        return convert.key_uses((await self._confirmed_term(context)).context)
+        term = await self._confirmed_term(context)
+        # The caller may remove a key that is reported as unused, so no later leader must begin to use it.
+        await term.run(term.key_rotation.record_active_key())
+        return convert.key_uses(term.context)
 
     async def ListNodes(self, request: pb.ListNodesRequest, context: Context[Any, Any]) -> pb.ListNodesReply:
         term = await self._term_for_client(context)

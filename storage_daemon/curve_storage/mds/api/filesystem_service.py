@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from curve_storage.errors import Corruption, FailedPrecondition
+from curve_storage.errors import Corruption, FailedPrecondition, PermissionDenied
 from curve_storage.mds.api.base import Context, Service, calling_node
 from curve_storage.mds.filesystems.registry import check_published
 from curve_storage.mds.leader_term import LeaderTerm
@@ -46,9 +46,11 @@ def build_access(
     """Build the reply that gives access to a file system: its description, object store options, token and key."""
     data_key, key_error = b"", "" if with_key else "the data key of the file system was not requested"
     try:
+        if mount is not None and mount.unverified and record.data_key is not None:
+            check_published(record, mount.node)
         data_key = term.filesystems.data_key_of(record) if with_key else b""
     # Mounts that have the key still need tokens, and most maintenance does not need the key.
-    except (FailedPrecondition, Corruption) as error:
+    except (FailedPrecondition, PermissionDenied, Corruption) as error:
         key_error = str(error)
     return pb.Access(
         data_key=data_key,

@@ -432,7 +432,10 @@ class FilesystemRegistry:
                 # A restore recreated this record from the metaservers, which know neither the node nor the path.
                 if not (mount.node or mount.path):
                     mount = replace(mount, node=requested.node, path=requested.path, read_only=requested.read_only)
+                    mount = replace(mount, unverified=bool(node) and node not in record.nodes)
                     await self._context.state.commit(mount)
+                elif mount.unverified and mount.node in record.nodes:
+                    await self._context.state.commit(mount := replace(mount, unverified=False))
                 return record, mount
             if again or mount is not None:
                 raise NotFound(

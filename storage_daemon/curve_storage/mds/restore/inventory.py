@@ -29,6 +29,7 @@ class VolumeTraces:
         facts: Its newest encoded facts, if there are any.
         version: The version of those facts.
         homes: The copysets that have any version of its facts.
+        key_records: The different key records that the copysets have for it.
         deleted: Its permanent removal had begun.
         epoch: The highest epoch that has written to it or fenced it.
         sn: The highest snapshot number that the MDS has announced.
@@ -43,6 +44,7 @@ class VolumeTraces:
     facts: bytes = b""
     version: int = 0
     homes: list[CopysetKey] = field(default_factory=list)
+    key_records: set[bytes] = field(default_factory=set)
     deleted: bool = False
     epoch: int = 0
     sn: int = 0
@@ -103,6 +105,8 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
         traces.homes.append(key)
         if version > traces.version:
             traces.version, traces.facts = version, facts
+    for volume, record in reply.key_records.items():
+        inventory.volumes[volume].key_records.add(record)
     for volume, epoch in reply.fences.items():
         traces = inventory.volumes[volume]
         if epoch == DELETED:

@@ -299,6 +299,7 @@ class RestoreProcedure:
         context, tables, volume = self._context, self._context.tables, facts.entry.id
         traces, unreached = self._inventory.volumes[volume], self._inventory.unreached
         facts.entry = volumes.with_latest_cut(facts.entry, traces, context.next_epoch)
+        facts.entry = volumes.with_latest_key(facts.entry, traces)
         if (pending := facts.entry.pending_clone) is not None:
             # The interrupted attempt may have allocated the same chunks in copysets that are given up.
             pending = replace(pending, generation=await chunk_ids.reserve(context))

@@ -12,6 +12,7 @@ from itertools import starmap
 from msgspec.structs import replace
 
 from curve_storage.mds.restore.inventory import VolumeTraces
+from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import DELETING, ROOT_ID, EntryRecord, SnapshotRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.volumes.facts import VolumeFacts
@@ -78,6 +79,15 @@ def with_latest_cut(entry: EntryRecord, traces: VolumeTraces, next_version: Call
         return entry
     # The lost metadata is one version ahead of the copysets after a snapshot is taken.
     return replace(entry, sn=sn, cut_version=next_version(max(entry.cut_version, traces.cut_version) + 1))
+
+
+def with_latest_key(entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
+    """Return the volume with its newest key record, and with an unfinished rotation if a copyset has another one."""
+    entry = key_records.merge(entry, max(traces.key_records, default=b""))
+    outdated = traces.key_records - {key_records.encode(entry)}
+    if entry.data_key is None or not outdated:
+        return entry
+    return replace(entry, data_key=replace(entry.data_key, previous=key_records.decode(max(outdated)).master))
 
 
 def with_new_epoch(entry: EntryRecord, epoch: int) -> EntryRecord:

@@ -263,6 +263,7 @@ class Clones:
             segments, copysets = tables.segments_of(volume).copy(), tables.copysets_with_layers(volume)
             if entry.epoch > 1:
                 await self._caller.fence(volume, entry.epoch, copysets, timeout)
+            await self._facts.send_key(entry, copysets, timeout)
             await self._cuts.send(self._cuts.current(entry), copysets, timeout)
             async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
                 requests = _clone_requests(volume, pending, (sources[index] for index in indices))

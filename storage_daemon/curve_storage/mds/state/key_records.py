@@ -1,24 +1,26 @@
-"""The key record of an encrypted file system: its wrapped data key, in the form that partition 0 and dumps keep.
+"""The key record of an encrypted volume or file system: its wrapped data key, in the form that is kept outside etcd.
 
-A record is a version (u64, big-endian) followed by a `WrappedKey` as MessagePack. Metaservers only compare records.
+A volume's record is in every copyset with one of its chunks, and that of a file system in partition 0 and in dumps.
+It is a version (u64, big-endian) followed by a `WrappedKey` as MessagePack. The servers only compare records.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from curve_storage.encryption import WrappedKey
 from curve_storage.errors import Corruption
-from curve_storage.mds.state.records import FilesystemRecord
+from curve_storage.mds.state.records import EntryRecord, FilesystemRecord
 
 _VERSION_BYTES: Final = 8
+_RecordT = TypeVar("_RecordT", EntryRecord, FilesystemRecord)
 
 
-def encode(record: FilesystemRecord) -> bytes:
-    """Return the key record of a file system, or nothing if it is not encrypted."""
+def encode(record: EntryRecord | FilesystemRecord) -> bytes:
+    """Return the key record of a volume or file system, or nothing if it is not encrypted."""
     if record.data_key is None:
         return b""
     return record.key_version.to_bytes(_VERSION_BYTES) + msgspec.msgpack.encode(replace(record.data_key, previous=""))
@@ -32,8 +34,8 @@ def decode(key_record: bytes) -> WrappedKey:
         raise Corruption(f"the key record of a file system is invalid: {error}", todo="Use another dump") from error
 
 
-def merge(record: FilesystemRecord, key_record: bytes) -> FilesystemRecord:
-    """Return a file system with the data key from the metaservers, if that is newer than its own."""
+def merge(record: _RecordT, key_record: bytes) -> _RecordT:
+    """Return a volume or file system with the data key in `key_record`, if that is newer than its own."""
     if key_record <= encode(record):
         return record
     return replace(record, data_key=decode(key_record), key_version=int.from_bytes(key_record[:_VERSION_BYTES]))

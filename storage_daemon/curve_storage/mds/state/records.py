@@ -130,6 +130,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         rollback_id: The ID of the last rollback request, which is used to recognize a retry.
         pending_restore: The instant restore that is filling the volume; see `volumes.instant_restores`.
         data_key: The key with which clients encrypt the volume, if they do. A clone has that of its source.
+        key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
     """
 
     id: int
@@ -167,6 +168,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     rollback_id: str = ""
     pending_restore: PendingRestore | None = None
     data_key: WrappedKey | None = None
+    key_version: int = 0
 
     @property
     def nodes(self) -> list[str]:
@@ -476,7 +478,12 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
 
 
 class MountRecord(EtcdRecord, frozen=True, kw_only=True):
-    """One mount of a file system on a node. The client chooses the ID."""
+    """One mount of a file system on a node. The client chooses the ID.
+
+    Attributes:
+        unverified: A restore has recreated the record, and `node` has claimed it by its ID, which is not secret. The
+            file system has not been published to that node since, so the mount does not get the data key.
+    """
 
     id: int
     filesystem: int
@@ -484,6 +491,7 @@ class MountRecord(EtcdRecord, frozen=True, kw_only=True):
     path: str
     read_only: bool = False
     mounted_ms: int = 0
+    unverified: bool = False
 
     @property
     def key(self) -> str:

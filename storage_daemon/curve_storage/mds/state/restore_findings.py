@@ -56,8 +56,8 @@ def volume_found(volume: int, path: str) -> FindingRecord:
     """Report a volume that was placed at `path` in /lost+found."""
     text = (
         f"volume {volume} is now {path}, because its path is taken, or was recorded only in copysets that were "
-        "skipped. In that case the key of an encrypted volume is there too, and its contents look random. To keep it: "
-        f"curve metadata adopt {volume} PATH --size SIZE. To remove it: curve volume delete {volume}"
+        f"skipped. To keep it: curve metadata adopt {volume} PATH --size SIZE. To remove it: curve volume delete "
+        f"{volume}"
     )
     return FindingRecord(kind=VOLUME, id=volume, message=text)
 

@@ -7,6 +7,9 @@ if neither answers. A restore asks all copysets and takes the highest version.
 The facts are recorded after the change in etcd, but before anything relies on it: before a cut or a clone reaches a
 copyset, and before a client is told that it may write. The newest facts therefore always describe a state in which the
 MDS could have crashed, and a restore continues from there.
+
+The data of an encrypted volume is useless without its key, so that must outlast the homes. Every copyset gets the key
+record before its first chunk of the volume, and again in a rotation; see `mds.key_rotation`.
 """
 
 from __future__ import annotations
@@ -27,11 +30,11 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.state import records, restore_findings
+from curve_storage.mds.state import key_records, records, restore_findings
 from curve_storage.mds.state.locks import KeyedLocks
 from curve_storage.mds.state.records import EntryRecord, HomeRecord, SessionRecord, SnapshotRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
-from curve_storage.wire.inventory import FactsRequest
+from curve_storage.wire.inventory import FactsRequest, KeyRecordsRequest
 from curve_storage.wire.messages import MessageType, group_id
 
 VERSION = "facts"
@@ -122,6 +125,16 @@ class FactRecorder:
         """Record a change on which no data depends. If no copyset answers, `run_once` records it later."""
         with suppress(CurveError):
             await self._attempt(volume, _TIMEOUT_SECONDS, set())
+
+    async def send_key(self, entry: EntryRecord, copysets: Collection[CopysetKey], timeout: float) -> None:
+        """Store the key record of a volume, if it is encrypted, in the copysets that are about to get its chunks.
+
+        The caller must hold the volume's lock until the segments are committed, so that a rotation finds the copysets.
+        Raises Unavailable.
+        """
+        if record := key_records.encode(entry):
+            requests = {key: KeyRecordsRequest(group_id(*key), {entry.id: record}) for key in copysets}
+            await self._caller.request_all(MessageType.KEY_RECORDS, requests, timeout)
 
     async def run_once(self) -> None:
         """Record the changes that no request has recorded, such as those of background work or of an earlier leader."""

@@ -96,6 +96,7 @@ class Segments:
         pool, copysets = self.choose(entry)
         with self._context.allocating_in(pool.id):
             await self._fence_new(entry, sorted(set(copysets)), timeout)
+            await self._facts.send_key(entry, sorted(set(copysets)), limit)
             if entry.sn:
                 await self._facts.record(volume, limit)
                 await self._cuts.send(self._cuts.current(entry), sorted(set(copysets)), limit)

@@ -408,3 +408,15 @@ async def test_chunk_show_decodes_a_layer_and_reports_a_corrupt_header(port: Por
     assert show(base).exit_code == 8
     assert isinstance(show(base.with_name("meta")).exception, InvalidArgument)
     assert isinstance(show(base.with_name("absent")).exception, NotFound)
+
+
+async def test_copyset_keeps_the_newest_key_record_until_its_volume_is_deleted(port: Port) -> None:
+    for record in (b"1", b"3", b"2"):
+        await port.send(MessageType.KEY_RECORDS, records={VOLUME: record})
+    machine = port.node.machine
+    await machine.checkpoint()
+    machine.load()
+    assert (await build_inventory(machine, InventoryRequest(0))).key_records == {VOLUME: b"3"}
+    await port.send(MessageType.DELETE_VOLUME, chunks=[])
+    await port.send(MessageType.KEY_RECORDS, records={VOLUME: b"4", VOLUME + 1: b"1"})
+    assert machine.key_records == {VOLUME + 1: b"1"}

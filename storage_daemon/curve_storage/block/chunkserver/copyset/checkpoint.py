@@ -40,6 +40,7 @@ class CopysetMeta:
         allocations: The result of `AllocationTable.dump`.
         layers: The result of `LayerTable.dump`.
         facts: The version and the facts of each volume that has them in this copyset.
+        key_records: The key record of each encrypted volume that has chunks in this copyset.
     """
 
     group: int
@@ -55,6 +56,7 @@ class CopysetMeta:
     allocations: dict[str, Any] = field(default_factory=lambda: {"chunks": b"", "volumes": b""})
     layers: dict[str, Any] = field(default_factory=dict)
     facts: dict[int, tuple[int, bytes]] = field(default_factory=dict)
+    key_records: dict[int, bytes] = field(default_factory=dict)
 
 
 def encode(meta: CopysetMeta) -> bytes:
@@ -73,6 +75,7 @@ def encode(meta: CopysetMeta) -> bytes:
         "allocations": meta.allocations,
         "layers": meta.layers,
         "facts": meta.facts,
+        "key_records": meta.key_records,
     }
     return seal(MAGIC, msgspec.msgpack.encode(body))
 
@@ -104,6 +107,7 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
             allocations=state["allocations"],
             layers=state["layers"],
             facts=msgspec.convert(state["facts"], dict[int, tuple[int, bytes]]),
+            key_records=msgspec.convert(state.get("key_records", {}), dict[int, bytes]),
         )
     except (KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
         raise Corruption(

@@ -48,6 +48,7 @@ FACTS: Final = 15
 ALLOCATE_UNRESTORED: Final = 16
 FILL: Final = 17
 INCOMPLETE_WRITE: Final = 18
+KEY_RECORDS: Final = 19
 
 PREFIX: Final = Struct("<BB")
 _PREFIX_SIZE: Final = PREFIX.size

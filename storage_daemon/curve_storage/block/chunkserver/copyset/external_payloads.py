@@ -45,7 +45,9 @@ MIN_BYTES = 256 * KiB
 """The smallest external payload. For smaller ones, the additional sync costs more than the second write."""
 _WRITES: Final = frozenset({commands.WRITE, commands.INCOMPLETE_WRITE, commands.DISCARD, commands.DELETE})
 """The commands whose header is a `ChunkMeta`."""
-_HARMLESS: Final = frozenset({commands.FENCE, commands.ALLOCATE, commands.ALLOCATE_UNRESTORED, commands.FACTS})
+_HARMLESS: Final = frozenset(
+    {commands.FENCE, commands.ALLOCATE, commands.ALLOCATE_UNRESTORED, commands.FACTS, commands.KEY_RECORDS}
+)
 """The commands that never change a file or the way in which a write is applied."""
 
 

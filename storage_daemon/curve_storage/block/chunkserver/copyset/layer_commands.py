@@ -1,4 +1,4 @@
-"""Encode and apply the Raft commands for snapshots, clones and the facts of volumes.
+"""Encode and apply the Raft commands for snapshots, clones and the facts and keys of volumes.
 
 After the usual prefix (see `commands`), the header of MOVE holds the chunk, the source file and the target file (u64
 each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The other commands
@@ -20,7 +20,7 @@ from curve_storage.block.chunkserver.copyset.writer_table import DELETED, Writer
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap, to_mask
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import CurveError, PermissionDenied
-from curve_storage.wire.inventory import FactsRequest
+from curve_storage.wire.inventory import FactsRequest, KeyRecordsRequest
 from curve_storage.wire.snapshots import CloneRequest, CutRequest, ReleaseRequest, RetireRequest, VolumeRequest
 
 
@@ -32,6 +32,7 @@ class LayeredCopyset(ChunkFiles, Protocol):
     allocations: AllocationTable
     holds: WriteHolds
     facts: dict[int, tuple[int, bytes]]
+    key_records: dict[int, bytes]
 
 
 class Survey(msgspec.Struct):
@@ -41,7 +42,16 @@ class Survey(msgspec.Struct):
     chunks: list[int]
 
 
-Command = CutRequest | ReleaseRequest | CloneRequest | RetireRequest | VolumeRequest | Survey | FactsRequest
+Command = (
+    CutRequest
+    | ReleaseRequest
+    | CloneRequest
+    | RetireRequest
+    | VolumeRequest
+    | Survey
+    | FactsRequest
+    | KeyRecordsRequest
+)
 
 _TYPES: Final[dict[int, type[Command]]] = {
     commands.CUT: CutRequest,
@@ -51,6 +61,7 @@ _TYPES: Final[dict[int, type[Command]]] = {
     commands.FLATTEN: VolumeRequest,
     commands.SURVEY: Survey,
     commands.FACTS: FactsRequest,
+    commands.KEY_RECORDS: KeyRecordsRequest,
 }
 _CODES: Final = {kind: op for op, kind in _TYPES.items()}
 _MOVE: Final = Struct("<QQQ512s512s")
@@ -85,6 +96,11 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
         layers.move(copyset, Move(chunk, source, target, to_mask(blocks), to_mask(data)), payload)
         return None
     command: Command = msgspec.msgpack.decode(payload, type=_TYPES[op])
+    if isinstance(command, KeyRecordsRequest):
+        for volume, record in command.records.items():
+            if copyset.writers.epoch(volume) != DELETED:
+                copyset.key_records[volume] = max(record, copyset.key_records.get(volume, b""))
+        return None
     volume = command.volume
     if copyset.writers.epoch(volume) == DELETED:
         # A request that was delayed past the deletion of its volume must not leave entries behind.

@@ -124,6 +124,8 @@ class Copyset:
         self.layers = LayerTable()
         self.facts: dict[int, tuple[int, bytes]] = {}
         """What the MDS has recorded about volumes for a restore of its metadata, as (version, facts) by volume ID."""
+        self.key_records: dict[int, bytes] = {}
+        """The wrapped key of each encrypted volume that has chunks here, also for a restore of the metadata."""
         self.holds = WriteHolds()
         self.membership = Membership(voters=())
         self.leader = False
@@ -167,6 +169,7 @@ class Copyset:
         self.allocations.restore(meta.allocations)
         self.layers.restore(meta.layers)
         self.facts = dict(meta.facts)
+        self.key_records = dict(meta.key_records)
         for volume, cuts in self.layers.volumes.items():
             self.holds.set(volume, cuts.hold_ms)
         self.changes = change_index.load(self.path, self.group, meta.index, meta.term)
@@ -387,6 +390,7 @@ class Copyset:
             self.writers.delete(volume, expired)
             self.allocations.remove_volume(volume)
             self.facts.pop(volume, None)
+            self.key_records.pop(volume, None)
             return None
         if op == commands.FILL:
             volume, chunk, offset, length = commands.parse_fill(header)
@@ -657,6 +661,7 @@ class Copyset:
             allocations=self.allocations.dump(),
             layers=self.layers.dump(),
             facts=dict(self.facts),
+            key_records=dict(self.key_records),
         )
 
     def checkpoint_policy(self) -> CheckpointPolicy | None:
