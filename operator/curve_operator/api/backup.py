@@ -1,4 +1,4 @@
-"""The models of `spec.backup`, the target of all backups, and of `spec.encryption`, the keys of backups and volumes."""
+"""The models of `spec.backup`, the target of all backups, and of `spec.encryption`, the keyring."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ Subpackages:
 - `restore`: restoring the metadata from a backup.
 - `api`: the gRPC services.
 
-`master_keys` has the keyring, and `key_rotation` moves the data keys of encrypted volumes to its active key.
+`master_keys` has the keyring, and `key_rotation` moves the data keys of volumes and file systems to its active key.
 
 Invariants:
 

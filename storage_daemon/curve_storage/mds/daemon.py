@@ -157,7 +157,7 @@ class MdsDaemon:
             disable_core_dumps()
             await self._master_keys.reload(config.encryption_keys)
             if config.tls is None:
-                log.warning("without TLS, anybody who can reach the MDS can get the keys of encrypted volumes")
+                log.warning("without TLS, anybody who can reach the MDS can get the data keys; configure `tls`")
         endpoint = HttpEndpoint(
             *split_address(config.http), metrics.registry(), lambda: None, self.ready, self._metrics
         )

@@ -100,10 +100,12 @@ class DirectReader:
         return self._failures > _TOLERATED_FAILURES and self._loop.time() < self._paused_until
 
     def record_success(self, size: int) -> None:
+        """Count a verified read of `size` bytes, and end any pause."""
         self._failures = 0
         self.read_bytes += size
 
     def record_failure(self) -> None:
+        """Count a read that is left to the object server. Repeated failures pause direct reads."""
         self.fallbacks += 1
         if not self.is_paused:
             self._failures += 1
@@ -111,10 +113,12 @@ class DirectReader:
             self._paused_until = self._loop.time() + min(_MAX_PAUSE, _MIN_PAUSE * 2.0**doublings)
 
     def needs_tickets(self, name: str) -> bool:
+        """Return whether `request_tickets` must be called before this object is read."""
         known = self._tickets.get(name)
         return known is None or known[0] <= self._loop.time()
 
     def drop_tickets(self, name: str) -> None:
+        """Forget an object's tickets, so that its next read requests new ones."""
         self._tickets.pop(name, None)
 
     async def request_tickets(self, names: list[str]) -> None:

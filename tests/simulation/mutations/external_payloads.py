@@ -93,7 +93,7 @@ def restarts_recycle_payload_files(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("Writes to volumes with snapshots get external payloads", LAYERS)
 def payloads_ignore_snapshots(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ExternalPayloads, "_is_plain", lambda self, meta: True)
+    patch.setattr(ExternalPayloads, "_goes_to_chunk_file", lambda self, meta: True)
 
 
 @mutation("The file of an emptied chunk is recycled with an unapplied external payload", PAYLOAD_SCENARIOS, "emptied")

@@ -60,6 +60,7 @@ class TicketService:
         server.handle(MessageType.TICKET_READ, self.read, scope=ANY)
 
     def read(self, request: Request) -> None:
+        """Answer a TICKET_READ. Raises PermissionDenied if its ticket is forged, expired, revoked or too narrow."""
         read = self._authorize(request)
         copyset = self._chunks.leading_copyset(read.ticket.group)
         if self._is_up_to_date(copyset):

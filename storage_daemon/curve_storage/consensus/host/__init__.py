@@ -6,6 +6,7 @@
 - `ticker`: the single timer.
 - `checkpointer`, `relocator` and `segment_preallocator`: keep space available in the write-ahead log (WAL).
 - `snapshot_sender` and `snapshot_receiver`: Raft snapshot transfer.
+- `payload_loader`: reads external payloads back for followers that lag.
 - `disk_watchdog` and `metrics`: monitoring.
 
 The engine is used only from the event loop's thread; other threads only perform file I/O. A failed WAL write or state

@@ -46,7 +46,7 @@ class Ticker:
             self._timer.cancel()
 
     def is_late_for(self, deadline: float, now: float) -> bool:
-        """Return whether `reschedule` would set the timer earlier for `deadline`. It is much cheaper to ask."""
+        """Return whether the timer would fire too late for `deadline`. This is much cheaper than `reschedule`."""
         return max(now + self._min_interval, deadline + _TIMER_ERROR) < self.next_tick_at
 
     def reschedule(self, now: float) -> None:

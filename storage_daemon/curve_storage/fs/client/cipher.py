@@ -1,8 +1,8 @@
 """Encrypt and authenticate file contents with AES-256-GCM. See docs/development/formats.md.
 
-Each slice, staged write and cached piece is one message. It has a random salt, from which HKDF derives a key that
-encrypts nothing else. A message is cut into units of ENCRYPTION_UNIT bytes, each with its number as the nonce and
-followed by its tag, so that a small read needs only one unit and the metadata holds only the salt.
+Each slice, staged write, cached piece and saved FUSE request is one message. It has a random salt, from which HKDF
+derives a key that encrypts nothing else. A message is cut into units of ENCRYPTION_UNIT bytes, each with its number as
+the nonce and followed by its tag, so that a small read needs only one unit and the metadata holds only the salt.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ class StoreSet:
     Args:
         connect: Returns a client for a `StoreEntry.location`. Raises Unavailable if its options are unknown.
         connect_directly: Returns a reader that bypasses a store's object server, or None for other kinds of store.
-        get_cipher: Returns None unless the file system is encrypted. Raises FailedPrecondition if its key is missing.
+        get_cipher: Returns the cipher, or None in a plain file system. Raises FailedPrecondition if its key is missing.
 
     Attributes:
         table: The newest store table that this process knows.

@@ -64,7 +64,7 @@ _STAMPS_PER_MS = 1 << 12
 
 The result exceeds any version that a cluster can have reached, even with a `STAMP_JUMP` in every leadership term.
 """
-_STAMPS_PER_SERIAL = 1000 * _STAMPS_PER_MS >> 5
+_STAMPS_PER_SERIAL = 1000 * _STAMPS_PER_MS >> 5  # Serial numbers advance by 32 a second; see `chunk_ids`.
 """The factor between the metadata version after a restore and the serial number of segments at which it continues.
 
 Each restore takes the serial numbers further ahead of the wall time, and only skipped copysets may have the highest

@@ -2,7 +2,9 @@
 
 The exiting process writes them to a file next to its control socket, exactly as the kernel sent them. The file is not
 synced, because the requests do not outlive the kernel. Each starts with its own length and is followed by a
-checksum, because a write with corrupt data would be acknowledged. Encrypted data stays encrypted here.
+checksum, because a write with corrupt data would be acknowledged.
+
+The requests of an encrypted volume or file system hold plaintext, so they are encrypted before they are saved.
 
 A process that crashes saves nothing, and its successor can only fail the requests. A second file gives it the IDs that
 are too old to guess. That file needs no checksum, because the kernel ignores a reply to an ID that it does not know.

@@ -329,7 +329,7 @@ class ChunkDirectory:
     def hold_file(self, chunk: int) -> bool:
         """Ensure that a file has the chunk's name until `release_file`, without creating the chunk.
 
-        Return False if the pool has no file to spare. May raise NoSpace, Unavailable or OSError.
+        Return False if the pool has too few free files. May raise NoSpace, Unavailable or OSError.
         """
         self.check_not_removed()
         if chunk not in self._chunks and chunk not in self._spare:

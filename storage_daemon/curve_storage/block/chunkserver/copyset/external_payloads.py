@@ -102,7 +102,7 @@ class ExternalPayloads:
             return None
         meta, replica = commands.parse_chunk_meta(entry.header), self._replica
         chunks = replica.chunks
-        if not self._is_plain(meta) or self._is_reserved(meta):
+        if not self._goes_to_chunk_file(meta) or self._is_reserved(meta):
             return None
         try:
             if not self._is_unwritten(meta) or any(_may_change(other, meta) for other in unapplied):
@@ -122,7 +122,7 @@ class ExternalPayloads:
         self._add(entry, meta, write.reference)
         return write
 
-    def _is_plain(self, meta: ChunkMeta) -> bool:
+    def _goes_to_chunk_file(self, meta: ChunkMeta) -> bool:
         """Return whether a write, unless it is refused, goes to the chunk's own file without waiting for space."""
         replica = self._replica
         return (
@@ -213,7 +213,7 @@ class ExternalPayloads:
 
 
 def _read(path: Path, meta: ChunkMeta, expected: bytes) -> tuple[Buffer, list[int]]:
-    """Read a write's range, and return the data and the blocks that do not have the `expected` checksums. Blocks."""
+    """Read a write's range with blocking I/O. Return the data, and the blocks that lack the `expected` checksums."""
     first, count = meta.offset // BLOCK_SIZE, meta.length // BLOCK_SIZE
     try:
         handle = FileHandle(path)

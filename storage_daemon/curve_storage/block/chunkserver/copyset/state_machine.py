@@ -451,7 +451,11 @@ class Copyset:
                 self._apply_external(meta, checksums)
                 self.payloads.on_applied(meta.chunk, index, term)
             elif not payload:
-                raise Corruption(f"the external payload of entry {index} is unknown", where=str(self.path))
+                raise Corruption(
+                    f"cannot apply entry {index}: no chunk file is known to have its external payload",
+                    where=str(self.path),
+                    todo="The replica must be rebuilt from its peers",
+                )
             elif layered:
                 self.layers.write(self, meta.chunk, meta.volume, meta.offset, payload)
             else:

@@ -1,7 +1,7 @@
 """The data path of a mount, between the node's disk and the object store.
 
 - `staging`: uncommitted writes on the node's disk, plain or encrypted.
-- `object_io`: uploads and downloads the objects of slices, with checksums.
+- `object_io`: uploads and downloads the objects of slices, with checksums or encryption.
 - `slice_ranges`: fetches and verifies one range, if possible directly from the chunkservers.
 - `reader`, `extents`: resolve a file's overlapping slices into bytes.
 """

@@ -88,7 +88,10 @@ def encode_object(data: bytes, message: MessageCipher | None, offset: int) -> tu
 def _read_and_encrypt(
     read_into: ReadInto, start: int, size: int, message: MessageCipher, offset: int, output: memoryview
 ) -> bytes:
-    """Fill a buffer with the object for `size` bytes at the file offset `start`, which is `offset` in their slice."""
+    """Fill a buffer with the object for `size` bytes at the file offset `start`, which is `offset` in their slice.
+
+    Returns no bytes, because an encrypted object has no checksums.
+    """
     scratch = memoryview(bytearray(_ENCRYPTION_STEP))
     for at in range(0, size, _ENCRYPTION_STEP):
         part = scratch[: size - at]

@@ -46,7 +46,7 @@ async def read_from_store(stores: StoreSet, ino: int, file_slice: Slice, start: 
         raise Corruption(
             f"an object in the object store is corrupt: {cause}",
             where=f"{stores.client(stores.table.resolve(objects.store)).where}/{name}",
-            todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
+            todo="Restore the object from a backup; `curve fs fsck --data` lists the affected files",
         )
     return data[start - first : end - first]
 

@@ -76,7 +76,7 @@ class AccessGrant:
             self._data_key = access.data_key
 
     def get_cipher(self) -> FileCipher | None:
-        """Return None unless the file system is encrypted. Raise FailedPrecondition while its master key is missing."""
+        """Return the cipher, or None in a plain file system. Raises FailedPrecondition while its key is missing."""
         if self._cipher is None and self._data_key:
             self._cipher = FileCipher(self._data_key)
         if self._cipher is None and self.filesystem.encrypted:
