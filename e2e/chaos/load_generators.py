@@ -16,10 +16,10 @@ from typing import Protocol
 from curve_storage.block.attach.nbd_client import NbdClient
 from curve_storage.errors import Aborted, CurveError
 from curve_storage.units import BLOCK_SIZE
-from e2e.chaos.shadow import Shadow, Span
+from e2e.chaos.shadow import LARGE_BLOCKS, Shadow, Span
 from e2e.chaos.stalls import StallTracker
 
-_MAX_REQUEST_BYTES = 64 * BLOCK_SIZE
+_MAX_REQUEST_BYTES = LARGE_BLOCKS * BLOCK_SIZE
 
 
 class Access(Protocol):

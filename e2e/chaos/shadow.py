@@ -18,6 +18,9 @@ from curve_storage.units import BLOCK_SIZE
 _HEAD = struct.Struct("<QQQQ")
 _REPEAT = BLOCK_SIZE // _HEAD.size
 _MASK = 2**64 - 1
+LARGE_BLOCKS = 64
+"""The size of a write to unwritten space. It is large enough to bypass the WAL."""
+_REQUESTS_PER_LARGE_WRITE = 50
 
 
 def content(salt: int, block: int, version: int) -> bytes:
@@ -43,11 +46,14 @@ class Span:
 class Shadow:
     """A thread-safe model of a target's contents, which hands each block to one worker at a time.
 
-    `areas` lists the tested ranges as (first block, number of blocks).
+    `areas` lists the tested ranges as (first block, number of blocks). Some requests are large writes that fill the
+    blocks in `unwritten` from their start. The filled part becomes another area.
     """
 
-    def __init__(self, areas: list[tuple[int, int]], seed: int, where: str) -> None:
-        self.areas = areas
+    def __init__(self, areas: list[tuple[int, int]], seed: int, where: str, unwritten: range = range(0)) -> None:
+        self.areas = list(areas)
+        self._unwritten = unwritten
+        self._filled = 0
         self.salt = seed & _MASK
         self.where = where
         # The number of acknowledged writes.
@@ -62,21 +68,39 @@ class Shadow:
     def take(self) -> Span:
         """Choose a random read or write, and reserve its blocks until `acknowledge` or `check` is called."""
         with self._lock:
-            while True:
-                first, count = self._rng.choice(self.areas)
-                length = min(self._rng.choice((1, 1, 1, 1, 2, 4, 16)), count)
-                start = first + self._rng.randrange(count - length + 1)
-                blocks = range(start, start + length)
-                if self._busy.isdisjoint(blocks):
-                    break
+            large = self._take_unwritten()
+            blocks = large or self._choose_blocks()
+            start, length = blocks.start, len(blocks)
             self._busy.update(blocks)
-            if self._rng.random() < 0.25:
+            if not large and self._rng.random() < 0.25:
                 return Span(start, length, None)
             version = self._next
             self._next += 1
             for block in blocks:
                 self._possible.setdefault(block, set()).add(version)
             return Span(start, length, version)
+
+    def _take_unwritten(self) -> range | None:
+        blocks = self._unwritten[self._filled : self._filled + LARGE_BLOCKS]
+        if not blocks or self._rng.randrange(_REQUESTS_PER_LARGE_WRITE):
+            return None
+        if self._filled:
+            self.areas.pop()
+        self._filled += len(blocks)
+        self.areas.append((self._unwritten.start, self._filled))
+        return blocks
+
+    def _choose_blocks(self) -> range:
+        while True:
+            first, count = self._rng.choice(self.areas)
+            if first == self._unwritten.start and self._filled and self._rng.random() < 0.5:
+                # A lagging replica may still need the latest large writes, so overwriting them is a special case.
+                recent = min(count, 4 * LARGE_BLOCKS)
+                first, count = first + count - recent, recent
+            length = min(self._rng.choice((1, 1, 1, 1, 2, 4, 16)), count)
+            start = first + self._rng.randrange(count - length + 1)
+            if self._busy.isdisjoint(blocks := range(start, start + length)):
+                return blocks
 
     def data(self, span: Span) -> bytes:
         assert span.version is not None

@@ -27,6 +27,8 @@ _REQUEST_INTERVAL = 0.05
 _PER_CHUNK = CHUNK_SIZE // BLOCK_SIZE
 # The areas span several chunks and thus several copysets. The last one crosses a chunk boundary.
 _AREAS = [(n * _PER_CHUNK + 100, 256) for n in (8, 15, 30, 63)] + [(40 * _PER_CHUNK - 64, 128)]
+_VOLUME_GIB = 2
+_UNWRITTEN = range(64 * _PER_CHUNK, 128 * _PER_CHUNK)
 _FILE_BLOCKS = 4096
 _WRITE_BACK = 120.0
 _SETUP = 180.0
@@ -65,8 +67,8 @@ async def create(world: ChaosEnvironment, seed: int) -> Workloads:
     def job(name: str, *target: str) -> FioJob:
         return FioJob(list(target), work / name, _FIO_SIZE, _FIO_RATE)
 
-    def shadow(name: str, number: int, areas: list[tuple[int, int]]) -> Shadow:
-        return Shadow(areas, seed * 16 + number, name)
+    def shadow(name: str, number: int, areas: list[tuple[int, int]], unwritten: range = range(0)) -> Shadow:
+        return Shadow(areas, seed * 16 + number, name, unwritten)
 
     socket = attached[NBD_FIO]["nbd_socket"]
     loads: list[Load] = [
@@ -74,7 +76,7 @@ async def create(world: ChaosEnvironment, seed: int) -> Workloads:
         FioLoad("fio files", FILES, job("files", f"--filename={directory / 'fio'}", "--ioengine=libaio"), fio),
         FioLoad("fio nbd", NBD_FIO, job("nbd", "--ioengine=nbd", f"--uri=nbd+unix:///nbd-fio?socket={socket}"), fio),
         ShadowLoad(
-            "shadow raw", RAW, direct_access(Path(attached[RAW]["device"])), shadow("raw", 1, _AREAS),
+            "shadow raw", RAW, direct_access(Path(attached[RAW]["device"])), shadow("raw", 1, _AREAS, _UNWRITTEN),
             workers=_WORKERS, pace=_REQUEST_INTERVAL,
         ),
         ShadowLoad(
@@ -82,7 +84,7 @@ async def create(world: ChaosEnvironment, seed: int) -> Workloads:
             workers=_WORKERS, pace=_REQUEST_INTERVAL,
         ),
         ShadowLoad(
-            "shadow nbd", NBD, nbd_access(Path(attached[NBD]["nbd_socket"]), "nbd"), shadow("nbd", 3, _AREAS),
+            "shadow nbd", NBD, nbd_access(Path(attached[NBD]["nbd_socket"]), "nbd"), shadow("nbd", 3, _AREAS, _UNWRITTEN),
             workers=_WORKERS, pace=_REQUEST_INTERVAL,
         ),
     ]  # fmt: skip
@@ -114,7 +116,8 @@ async def _attach(world: ChaosEnvironment, volume: str) -> dict[str, str]:
 
     async def created() -> str | None:
         """Create the volume. This is idempotent, so it can be retried."""
-        await world.curve("volume", "create", volume, "--size", "1Gi", *(["--encrypted"] if world.keys else []))
+        size = f"{_VOLUME_GIB if volume in (RAW, NBD) else 1}Gi"
+        await world.curve("volume", "create", volume, "--size", size, *(["--encrypted"] if world.keys else []))
         return None
 
     async def attached() -> str | None:

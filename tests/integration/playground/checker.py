@@ -116,6 +116,22 @@ class Checker:
             if not self._busy.intersection(chosen):
                 return chosen
 
+    async def write_unwritten(self, volume: BlockVolume, first: int, count: int) -> None:
+        """Fill a new area with one write, which bypasses the WAL if it is large. The workload then uses the area."""
+        blocks, version = range(first, first + count), self._next
+        self._next += 1
+        self._busy.update(blocks)
+        self.blocks += blocks
+        self._areas = [*self._areas, (first, count)]
+        self.under_way |= {block: {version} for block in blocks}
+        try:
+            await volume.write(first * BLOCK_SIZE, b"".join(content(block, version) for block in blocks))
+            for block in blocks:
+                self.acknowledged[block] = version
+                del self.under_way[block]
+        finally:
+            self._busy.difference_update(blocks)
+
     async def _work(self, volume: BlockVolume, stop: asyncio.Event) -> None:
         while not stop.is_set():
             chosen = self._pick()

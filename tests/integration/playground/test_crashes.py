@@ -20,6 +20,7 @@ from tests.support.waiting import WaitTimeout
 
 ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "10"))
 UP_TIMEOUT = 180.0
+LARGE_BLOCKS = 64
 
 
 @pytest.mark.etcd
@@ -42,13 +43,20 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
         checker.start(volume)
         await checker.progress(20, 60)
         await asyncio.sleep(rng.uniform(0.3, 3.0))
+        # One large write to unwritten space is acknowledged just before the crash, and another is under way.
+        unwritten = 80 * per_chunk + crash * 2 * LARGE_BLOCKS
+        await checker.write_unwritten(volume, unwritten, LARGE_BLOCKS)
+        large = asyncio.ensure_future(checker.write_unwritten(volume, unwritten + LARGE_BLOCKS, LARGE_BLOCKS))
+        await asyncio.sleep(rng.uniform(0.0, 0.01))
         killed = playground.kill_all()
         acknowledged += checker.stalls.count
         started = time.monotonic()
         keep_client = rng.random() < 0.5
         if not keep_client:
             # The client crashes too, so its in-flight writes may or may not have been applied.
+            large.cancel()
             await checker.abandon()
+            await asyncio.gather(large, return_exceptions=True)
             await volume.close()
             await cluster.close()
         await playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT)
@@ -56,6 +64,7 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
         if keep_client:
             await checker.progress(50, 120)
             await checker.stop(120)
+            await asyncio.wait_for(large, 120)
         else:
             cluster = Cluster(config)
             volume = await BlockVolume.open(cluster, path="/crash")
