@@ -84,8 +84,8 @@ async def create(world: ChaosEnvironment, seed: int) -> Workloads:
             workers=_WORKERS, pace=_REQUEST_INTERVAL,
         ),
         ShadowLoad(
-            "shadow nbd", NBD, nbd_access(Path(attached[NBD]["nbd_socket"]), "nbd"), shadow("nbd", 3, _AREAS, _UNWRITTEN),
-            workers=_WORKERS, pace=_REQUEST_INTERVAL,
+            "shadow nbd", NBD, nbd_access(Path(attached[NBD]["nbd_socket"]), "nbd"),
+            shadow("nbd", 3, _AREAS, _UNWRITTEN), workers=_WORKERS, pace=_REQUEST_INTERVAL,
         ),
     ]  # fmt: skip
     if world.keys:
