@@ -5,6 +5,7 @@ Run it with `python -m bench.micro.consensus`.
 
 from __future__ import annotations
 
+import argparse
 import random
 import sys
 import time
@@ -100,6 +101,7 @@ def ticking(count: int, rounds: int, interval: float) -> tuple[float, float]:
 
 
 def main() -> int:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     print("raft core, three members in one process (target)")
     for batch, total in ((1, 20_000), (8, 80_000), (64, 320_000)):
         best = min(proposals(batch, total) for _ in range(3))
