@@ -16,7 +16,7 @@ from curve_kubectl import bench, dashboard, options, preflight, probe_pod, resto
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import open_collector
 from curve_operator import inventory
-from curve_storage.cli import diagnosis, exits
+from curve_storage.cli import diagnosis, exits, key_generation
 from curve_storage.cli.diagnosis import BundleOption, SecondsOption
 from curve_storage.cli.output import Format
 from curve_storage.diagnosis import bundle, render
@@ -190,6 +190,10 @@ def save_support_bundle(
 app.command("dashboard")(dashboard.open_dashboard)
 app.command("restore")(restore.restore_claims)
 app.add_typer(trash.app, name="trash")
+# An encrypted default file system needs its keyring before Curve is installed, when there is no pod to forward to.
+_key_app = typer.Typer(help="Create a keyring on this computer. The other `key` commands run in the pod.")
+_key_app.command()(key_generation.generate)
+app.add_typer(_key_app, name="key")
 
 
 def find_forwarded(invocation: options.Invocation) -> list[str] | None:
@@ -200,6 +204,7 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
     if first == "status" and any(word.startswith(("--wait", "--watch", "-w")) for word in rest):
         return invocation.arguments
     is_own = first in ("-h", "--help", "trash", *(command.name for command in app.registered_commands))
+    is_own = is_own or invocation.arguments[:2] == ["key", "generate"]
     return None if is_own and not invocation.node else invocation.arguments
 
 

@@ -3,6 +3,7 @@
 `main` assembles the command groups of `commands` and maps errors to exit statuses. `connect` provides the shared
 options and the connections to the MDS and the volume host. `output` prints results as tables, JSON or YAML.
 `lookup` resolves names and IDs in arguments. `backup_file` reads and writes metadata backups as files.
+`key_generation` is the command `key generate`, which the kubectl plugin has too.
 
 Commands raise `CurveError` for expected failures and leave the reporting to `main`. They import large libraries only
 when they run, so that the tool starts quickly.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -16,6 +17,7 @@ from curve_kubectl import main, options, preflight, probe, status
 from curve_kubectl.client import Kubectl
 from curve_kubectl.redaction import Redactor
 from curve_operator import inventory
+from curve_storage import keyring
 from curve_storage.cli.main import app as curve
 from curve_storage.diagnosis import kube, samples
 from curve_storage.diagnosis.model import ClusterState
@@ -34,7 +36,17 @@ for module, names in {
 import curve_kubectl.main
 print(*sys.modules)
 """
-PORTABLE = ("cli", "diagnosis", "errors", "programs", "system.headroom", "system.kernel", "telemetry.claims", "units")
+PORTABLE = (
+    "cli",
+    "diagnosis",
+    "errors",
+    "keyring",
+    "programs",
+    "system.headroom",
+    "system.kernel",
+    "telemetry.claims",
+    "units",
+)
 
 
 def test_plugin_imports_nothing_that_needs_linux() -> None:
@@ -51,6 +63,7 @@ def test_plugin_imports_nothing_that_needs_linux() -> None:
         ("trash restore pvc/x -n shop --curve-namespace a --context b", None),
         ("restore -n shop --to copy --curve-namespace a --context b", None),
         ("volume release /v --node n1 -n a --context=b", "volume release /v --node n1"),
+        ("key list -n a --context b", "key list"),
         ("metadata restore - -na --context b", "metadata restore -"),
         ("status --wait 5 -n a --context b", "status --wait 5"),
         ("-n a --context b -- status -n c", "status -n c"),
@@ -60,6 +73,13 @@ def test_common_options_are_taken_from_anywhere(line: str, forwarded: str | None
     invocation = options.parse(line.split())
     assert invocation.kubectl.command() == ["kubectl", "--context=b", "--namespace=a"]
     assert main.find_forwarded(invocation) == (forwarded and forwarded.split())
+
+
+def test_keyring_is_generated_before_curve_is_installed() -> None:
+    command = [sys.executable, "-m", "curve_kubectl.main", "key", "generate"]
+    # Without a PATH, kubectl cannot run.
+    first = subprocess.check_output(command, env=os.environ | {"PATH": ""})
+    assert keyring.parse(first, "output").active == "k1"
 
 
 def test_common_options_hide_no_option_of_a_command() -> None:

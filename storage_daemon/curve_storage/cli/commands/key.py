@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import secrets
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import typer
 
-from curve_storage import keyring
+from curve_storage.cli import key_generation
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
 from curve_storage.cli.output import Column, Format, message_to_dict, show_rows
 from curve_storage.client.backups import BackupClient
@@ -21,6 +20,7 @@ from curve_storage.proto import mds_pb2
 app = typer.Typer(
     help="Create and rotate the keys that encrypt volumes, file systems and backups.", no_args_is_help=True
 )
+app.command()(key_generation.generate)
 
 _COUNTS = ("volumes", "deleted_volumes", "snapshots", "filesystems", "backups", "metadata_backups")
 
@@ -34,21 +34,6 @@ COLUMNS = (
     Column("STATE", lambda r: r["state"]),
     *map(_count_column, _COUNTS),
 )
-
-
-@app.command()
-def generate(
-    file: Annotated[
-        str, typer.Argument(help="A keyring whose keys to keep, or - for the standard input. It is not changed.")
-    ] = "",
-) -> None:
-    """Print a keyring with a new active key. Keep a copy outside the cluster: encrypted data is lost without it."""
-    old = None
-    if file == "-":
-        old = keyring.parse(sys.stdin.buffer.read(), "the standard input")
-    elif file:
-        old = keyring.load(Path(file))
-    print(keyring.with_new_key(old, secrets.token_bytes(keyring.KEY_BYTES)).encode())
 
 
 @app.command("list")
