@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import mmap
+import multiprocessing
 import os
 import subprocess
 import threading
@@ -51,6 +53,39 @@ class DirectFile:
 
     def close(self) -> None:
         os.close(self._descriptor)
+
+
+class ChildFile:
+    """A `DirectFile` that only a child process has open, for files on a Curve mount.
+
+    Every program that this process starts closes the descriptors that it inherits. On a mount without a data process,
+    that waits for the volume host, which could therefore never be started again.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._child = multiprocessing.get_context("spawn").Pool(1)
+
+    def read(self, offset: int, length: int) -> bytes:
+        return self._child.apply(_read_file, (self._path, offset, length))
+
+    def write(self, offset: int, data: bytes) -> None:
+        self._child.apply(_write_file, (self._path, offset, data))
+
+    def close(self) -> None:
+        self._child.close()
+        self._child.join()
+
+
+_open_once = functools.cache(DirectFile)
+
+
+def _read_file(path: Path, offset: int, length: int) -> bytes:
+    return _open_once(path).read(offset, length)
+
+
+def _write_file(path: Path, offset: int, data: bytes) -> None:
+    _open_once(path).write(offset, data)
 
 
 @dataclass
@@ -271,3 +306,7 @@ def nbd_access(path: Path, export: str) -> Callable[[threading.Event], Access]:
 
 def direct_access(path: Path) -> Callable[[threading.Event], Access]:
     return lambda _stop: DirectFile(path)
+
+
+def child_access(path: Path) -> Callable[[threading.Event], Access]:
+    return lambda _stop: ChildFile(path)

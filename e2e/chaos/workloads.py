@@ -11,7 +11,7 @@ from pathlib import Path
 
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 from e2e.chaos.environment import FILESYSTEM, ChaosEnvironment
-from e2e.chaos.load_generators import FioJob, FioLoad, Load, ShadowLoad, direct_access, nbd_access
+from e2e.chaos.load_generators import FioJob, FioLoad, Load, ShadowLoad, child_access, direct_access, nbd_access
 from e2e.chaos.shadow import Shadow
 from e2e.testcluster.command import run
 
@@ -89,7 +89,7 @@ async def create(world: ChaosEnvironment, seed: int) -> Workloads:
         ),
     ]  # fmt: skip
     if world.keys:
-        access = direct_access(await _mount_encrypted_files(world))
+        access = child_access(await _mount_encrypted_files(world))
         written = shadow(FILESYSTEM, 4, [(0, _FILE_BLOCKS)])
         loads.append(
             ShadowLoad("shadow encrypted", FILESYSTEM, access, written, workers=_WORKERS, pace=_REQUEST_INTERVAL)
