@@ -24,7 +24,7 @@ LARGE_BLOCKS = 64
 
 
 @pytest.mark.etcd
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(120 * max(ROUNDS, 10))
 @pytest.mark.parametrize("rounds", [3, pytest.param(ROUNDS, marks=pytest.mark.slow)])
 async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: Playground, rounds: int) -> None:
     seed = int(os.environ.get("CURVE_TEST_SEED", str(random.randrange(2**32))))
