@@ -53,21 +53,19 @@ class KeyRotation:
 
     async def run_once(self) -> None:
         """Advance the rotation of the file systems and of some volumes."""
-        context, keys = self._context, self._context.master_keys
-        if keys.is_superseded(context.tables):
-            return
+        context, tables, keys = self._context, self._context.tables, self._context.master_keys
         await self.record_active_key()
-        for record in list(context.tables.filesystems.values()):
-            if record.data_key is not None and keys.is_outdated(record.data_key):
+        for record in list(tables.filesystems.values()):
+            if record.data_key is not None and keys.is_outdated(tables, record.data_key):
                 await self._filesystems.rewrap_data_key(record.id)
-        due = [entry.id for entry, key in encrypted_volumes(context.tables) if key.previous or keys.is_outdated(key)]
+        due = [entry.id for entry, key in encrypted_volumes(tables) if key.previous or keys.is_outdated(tables, key)]
         # A random order keeps the volumes that fail from holding up the others.
         chosen = context.rng.sample(due, min(len(due), _VOLUMES_PER_RUN))
         rewrapped: list[EntryRecord] = []
         async for volumes in batches(chosen, _CONCURRENCY):
             rewrapped += filter(None, await gather_all([self._rewrap(volume) for volume in volumes]))
         # A skipped copyset may have chunks of any volume, and with them the old record.
-        if not restore_findings.has_skipped(context.tables):
+        if not restore_findings.has_skipped(tables):
             async for entries in batches(await self._replace_copies(rewrapped), _CONCURRENCY):
                 await gather_all([self._finish(entry) for entry in entries])
 
@@ -83,7 +81,7 @@ class KeyRotation:
             if (entry := context.tables.entries.get(volume)) is None or (key := entry.data_key) is None:
                 return None
             if not key.previous:
-                if not keys.is_outdated(key):
+                if not keys.is_outdated(context.tables, key):
                     return None
                 key = keys.rewrap(key, context.tables.path(entry))
                 # The version must also exceed those that a restore of etcd has forgotten.

@@ -121,9 +121,14 @@ class MasterKeys:
         needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
         return {key.master for key in needed if not self.wrapper.find_master(key)}
 
-    def is_outdated(self, wrapped: WrappedKey) -> bool:
-        """Return whether a data key can be wrapped again with a newer master key."""
-        return self.error is None and self.wrapper.find_master(wrapped) not in ("", self.wrapper.active)
+    def is_outdated(self, tables: Tables, wrapped: WrappedKey) -> bool:
+        """Return whether a data key can be wrapped again with a newer master key.
+
+        That key must be recorded as the active one. The key of a wrong keyring is not, and may be discarded.
+        """
+        if self.error is not None or self.wrapper.find_master(wrapped) in ("", self.wrapper.active):
+            return False
+        return tables.counters.get(self._counter_of(self.wrapper.active)) == _latest_activation(tables)
 
     def rewrap(self, wrapped: WrappedKey, where: str) -> WrappedKey:
         """Return the same data key under the active master key, with the present one as its `previous`."""

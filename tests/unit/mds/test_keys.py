@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -216,3 +217,27 @@ async def test_recreated_mount_gets_the_key_only_on_a_published_node(pooled: Min
     assert (await renew()).data_key
     await term.filesystems.publish("a", [], ["n"])
     assert (await renew()).data_key, "an unpublished mount may still have data to flush"
+
+
+@pytest.mark.parametrize("arrives_during_run", [False, True])
+async def test_wrong_keyring_does_not_take_over_a_rotation(pooled: MiniCluster, arrives_during_run: bool) -> None:
+    """A keyring that was generated from an outdated copy is replaced again, and its active key is then gone."""
+    use_keys(pooled, "k1")
+    entry = await create(pooled)
+    key, context = await open_key(pooled), pooled.term.context
+    wrapped = context.master_keys.create_data_key(context.tables, context.rng, 32, "a")
+    await context.state.commit(
+        FilesystemRecord(id=9, name="a", store="s3://b", prefix="a", partitions=(), data_key=wrapped)
+    )
+    use_keys(pooled, "k1", "k2")
+    await create(pooled, "/w")
+    async with context.locks.hold(entry.id):
+        run = asyncio.create_task(pooled.term.key_rotation.run_once())
+        if arrives_during_run:
+            await asyncio.sleep(0.01)
+        use_keys(pooled, "k1", "k3")
+    await run
+    use_keys(pooled, "k1", "k2")
+    assert await open_key(pooled) == key and pooled.term.filesystems.data_key_of(context.tables.filesystems[9])
+    await pooled.term.key_rotation.run_once()
+    assert needed(pooled) == {"k2": 2}

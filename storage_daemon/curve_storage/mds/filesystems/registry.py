@@ -176,7 +176,7 @@ class FilesystemRegistry:
         context, keys = self._context, self._context.master_keys
         async with self._lock:
             record = context.tables.filesystems.get(filesystem_id)
-            if record is not None and (key := record.data_key) and not key.previous and keys.is_outdated(key):
+            if record and (key := record.data_key) and not key.previous and keys.is_outdated(context.tables, key):
                 # The version must also exceed those that a restore of etcd has forgotten.
                 version = context.next_epoch(record.key_version)
                 await context.state.commit(replace(record, data_key=keys.rewrap(key, record.name), key_version=version))
