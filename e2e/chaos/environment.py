@@ -239,8 +239,9 @@ class ChaosEnvironment:
 
     async def healthy(self) -> str | None:
         status = await self.mds.admin.GetStatus(mds_pb2.Empty(), timeout=_PROBE_TIMEOUT)
-        if status.health != "healthy":
-            return "; ".join(reason.message for reason in status.reasons) or str(status.health)
+        # A long run injects enough I/O errors for the MDS to suspect the disks. Their replicas must recover anyway.
+        if reasons := [reason.message for reason in status.reasons if reason.code != "disk_error"]:
+            return "; ".join(reasons)
         return await self.replicas_ready() or await self.node_ready()
 
     async def attachments(self) -> list[volumehost_pb2.Attachment]:

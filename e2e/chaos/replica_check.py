@@ -38,7 +38,7 @@ async def compare(mds: MdsClient, keyring: Path, volumes: list[str], *, timeout:
     pool = ChannelPool(token=ClusterToken(Keyring.load(keyring), SystemClock()), client="chaos")
     try:
         reply = await mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=_RPC_TIMEOUT)
-        addresses = {one.server: one.address for one in reply.chunkservers}
+        addresses = {one.server: one.address for one in reply.chunkservers if one.kind == mds_pb2.POOL_KIND_BLOCK}
         chunks = [chunk for path in volumes for chunk in await chunks_of(mds, path)]
         deadline = asyncio.get_running_loop().time() + timeout
         open_ones, reasons = chunks, dict[tuple[int, int], str]()
