@@ -18,6 +18,7 @@ _MARGIN = 0.2
 """Seconds of the caller's deadline that are reserved for returning the reply."""
 _SERVICES = (
     *(f"/curve.mds.v1.{name}/" for name in ("Namespace", "Topology", "Heartbeat", "Schedule", "Admin")),
+    *(f"/curve.backups.v1.{name}/" for name in ("BackupLocator", "Restores")),
     "/curve.filesystems.v1.Filesystems/",
     "/curve.metadata.v1.Metadata/",
     "/curve.snapshots.v1.Snapshots/",
