@@ -1,7 +1,7 @@
 """Compare an encrypted volume with a plain one in the same cluster. Requires root.
 
-The two take turns, and each figure is a median. The goals apply to the rates. The CPU time is that of all Curve
-processes, and is the better guide on a busy machine. The exit status is 1 if a goal is missed.
+The two are measured alternately, and each figure is a median. The goals apply to the rates. The CPU time is that of all
+Curve processes, and is the better guide on a busy machine. The exit status is 1 if a goal is missed.
 """
 
 from __future__ import annotations

@@ -24,8 +24,8 @@ from curve_storage.units import GiB, KiB
 
 _METASERVERS = 3
 _REPORT_SECONDS = 1.5
-"""Seconds after which the volume host's metrics include all requests of its mounts."""
-_MIN_SHOWN = 0.0005
+"""How long to wait, in seconds, until the mounts have reported their request counts to the volume host."""
+_MIN_PRINTED = 0.0005
 _CPU_KINDS = ("application", "data process", "metaservers")
 
 
@@ -52,11 +52,11 @@ def _measure(cluster: BenchmarkCluster, meter: Meter, step: Step) -> str:
     cpu = meter.measure(step)
     written = sum(map(proc_stats.bytes_written, mounts)) - written
     fuse, remote = (now - earlier for now, earlier in zip(_count_requests(cluster), before, strict=True))
-    shown = [(name, count / step.amount) for name, count in fuse.most_common()]
+    requests_per_unit = [(name, count / step.amount) for name, count in fuse.most_common()]
     return (
         f"{step.title}\n"
         f"  FUSE: {fuse.total() / step.amount:.3f} requests"
-        f" ({', '.join(f'{name} {count:.3f}' for name, count in shown if count >= _MIN_SHOWN)})\n"
+        f" ({', '.join(f'{name} {count:.3f}' for name, count in requests_per_unit if count >= _MIN_PRINTED)})\n"
         f"  Metaservers: {remote['command'] / step.amount:.3f} commands, {remote['query'] / step.amount:.3f} queries\n"
         f"  CPU time in ms: {', '.join(f'{kind} {cpu[kind]:.4f}' for kind in _CPU_KINDS)}\n"
         f"  Disk writes of the mounts: {written / KiB / step.amount:.1f} KiB"

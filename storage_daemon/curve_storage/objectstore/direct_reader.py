@@ -100,7 +100,7 @@ class DirectReader:
         return self._failures > _TOLERATED_FAILURES and self._loop.time() < self._paused_until
 
     def record_success(self, size: int) -> None:
-        """Count a verified read of `size` bytes, and end any pause."""
+        """Record a successful direct read of `size` bytes. Direct reads resume if failures had suspended them."""
         self._failures = 0
         self.read_bytes += size
 

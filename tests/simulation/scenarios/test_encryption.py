@@ -199,7 +199,7 @@ async def test_restore_of_an_older_etcd_backup_needs_only_the_newest_key(admin: 
 
 
 async def create_apart_from_homes(admin: Administrator, path: str) -> tuple[int, tuple[tuple[int, int], ...]]:
-    """Create a volume whose data is in other copysets than its facts, and return its ID and its homes."""
+    """Create a volume with data and metadata in different copysets. Return its ID and the metadata's copysets."""
     await admin.create(path, "....")
     (home,) = admin.tables.homes.values()
     writer = await admin.open(path)

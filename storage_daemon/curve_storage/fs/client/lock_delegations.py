@@ -93,7 +93,7 @@ class _Delegation:
 
 
 class _Activity:
-    """The monotonic times of the last lock requests on an open file, and the time before which it is not delegated."""
+    """Tracks how often an open file is locked, to decide when to request a delegation. Times are monotonic."""
 
     def __init__(self) -> None:
         self.requests: deque[float] = deque(maxlen=MIN_REQUESTS_PER_SECOND)

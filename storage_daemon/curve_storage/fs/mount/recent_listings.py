@@ -35,7 +35,7 @@ class _Listing:
         self.entries: list[ListingEntry] = []
         self.is_complete = False
         self.names: set[bytes] = set()
-        """The names of the entries, once a lookup has needed them."""
+        """The names in `entries`, for fast lookups. The set is filled by the first lookup that needs it."""
 
 
 class RecentListings:

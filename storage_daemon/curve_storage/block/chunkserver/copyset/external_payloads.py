@@ -42,7 +42,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
 from curve_storage.wire.messages import ChunkMeta
 
 MIN_BYTES = 256 * KiB
-"""The smallest external payload. For smaller ones, the additional sync costs more than the second write."""
+"""The size from which a write bypasses the WAL. Below it, the additional sync costs more than writing twice."""
 _WRITES: Final = frozenset({commands.WRITE, commands.INCOMPLETE_WRITE, commands.DISCARD, commands.DELETE})
 """The commands whose header is a `ChunkMeta`."""
 _HARMLESS: Final = frozenset(

@@ -62,7 +62,7 @@ class ContentStamp(NamedTuple):
 
 
 class CacheOwner(NamedTuple):
-    """The file system (see `retained.filesystem_identity`) and the mount that a cache belongs to, and its key."""
+    """Identifies a disk cache's file system (see `retained.filesystem_identity`), mount and encryption key."""
 
     filesystem: str = ""
     mount: int = 0
