@@ -49,7 +49,7 @@ HOT = {
     "replica_server": "cluster_token",
     "replica_server.disk": "address_book",
     "telemetry": "latencies",
-    "wire": "channel connection frame messages reply_budget server tickets",
+    "wire": "channel connection frame messages server tickets",
 }
 MEMORY_PER_COMPILER = 1 << 30
 

@@ -2,7 +2,8 @@
 
 A handler is called synchronously on the event loop, and must reply to its request exactly once, immediately or later.
 The number and total size of requests in progress are limited across all connections. Beyond those limits, a request is
-rejected with Overloaded before memory is allocated for its payload.
+rejected with Overloaded before memory is allocated for its payload. Handlers of reads limit their replies in the same
+way with `Request.reserve_reply`.
 """
 
 from __future__ import annotations
@@ -52,6 +53,11 @@ _MAX_HANDSHAKES: Final = 1024
 _SWEEP_INTERVAL: Final = 2.5
 _REVERIFY_INTERVAL_SECONDS: Final = 1.0
 """Minimum seconds between attempts to verify a rejected token again."""
+MAX_REPLY_BYTES = 128 * MiB
+"""The limit on a server's pending replies, which are those that are being prepared or not yet sent."""
+_MAX_REPLY_BYTES_PER_CONNECTION: Final = 64 * MiB
+GUARANTEED_REPLY_BYTES = 8 * MiB
+"""The pending replies that every connection may have, so that slow readers cannot starve other clients."""
 
 log: Final = logs.get("wire.server")
 
@@ -59,7 +65,9 @@ log: Final = logs.get("wire.server")
 class Request:
     """One received request. `payload` stays valid for as long as it, or a view of it, is referenced."""
 
-    __slots__ = ("_answered", "_connection", "_counted", "_id", "_oneway", "identity", "meta", "payload", "type")
+    __slots__ = (
+        "_answered", "_connection", "_counted", "_id", "_oneway", "_reply_size", "identity", "meta", "payload", "type",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -75,6 +83,7 @@ class Request:
         self._counted = not oneway
         self._id = request_id
         self._oneway = oneway
+        self._reply_size = 0
         self.type = kind
         self.meta = meta
         self.payload = payload
@@ -92,6 +101,14 @@ class Request:
     def answered(self) -> bool:
         return self._answered
 
+    def reserve_reply(self, size: int) -> None:
+        """Reserve `size` bytes for the reply until it has been sent, or raise Overloaded.
+
+        A client can request a large reply with a few bytes and leave it unread, so call this before reading any data.
+        """
+        self._connection.reserve_reply(size)
+        self._reply_size += size
+
     def reply(self, meta: Buffer = b"", payload: Buffer = b"", *, flush: bool = False) -> None:
         """Answer the request.
 
@@ -104,6 +121,8 @@ class Request:
         if self._oneway:
             return
         connection = self._connection
+        if self._reply_size:
+            connection.release_reply(self._reply_size)
         if self._counted:
             server = connection.server
             server.inflight -= 1
@@ -126,6 +145,7 @@ class Request:
         self._answered = True
         if not self._oneway:
             self.stop_counting()
+            self._connection.release_reply(self._reply_size)
             self._connection.refuse(self.type, self._id, error)
 
     def stop_counting(self) -> None:
@@ -167,6 +187,9 @@ class ServerConnection(FrameConnection):
         self.is_receiving = self.flush_after_frames = False
         self._authorized = server.verifier is None
         self._reserved = 0
+        self._preparing_bytes = 0
+        self._pending_bound = 0
+        """An upper bound on the bytes of pending replies, which saves most reads from asking the transport."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -187,6 +210,36 @@ class ServerConnection(FrameConnection):
     def unsent(self) -> int:
         """The bytes of flushed replies that are buffered because the peer has not read them yet."""
         return 0 if self.transport is None else self.transport.get_write_buffer_size()
+
+    def reserve_reply(self, size: int) -> None:
+        """Count `size` bytes for a reply that is being prepared, or raise Overloaded."""
+        if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
+            self._measure_unsent()
+            pending = self._pending_bound + size
+            if pending > GUARANTEED_REPLY_BYTES and (
+                pending > _MAX_REPLY_BYTES_PER_CONNECTION or self.server.pending_reply_bytes() + size > MAX_REPLY_BYTES
+            ):
+                self.server.refused += 1
+                raise Overloaded(
+                    "the server is overloaded: too many replies to earlier reads are pending", todo="Retry in a moment"
+                )
+        self._pending_bound += size
+        self._preparing_bytes += size
+        self.server.preparing_bytes += size
+
+    def release_reply(self, size: int) -> None:
+        """Undo `reserve_reply` for an answered request, whose reply counts as unsent from now on."""
+        self._preparing_bytes -= size
+        self.server.preparing_bytes -= size
+
+    def _measure_unsent(self) -> int:
+        """Flush the replies, make `_pending_bound` exact, and return the bytes that are still unsent."""
+        if self._pending_bound == self._preparing_bytes:
+            return 0
+        self.flush()
+        unsent = self.unsent
+        self._pending_bound = self._preparing_bytes + unsent
+        return unsent
 
     def pause_writing(self) -> None:
         # The peer is not reading its replies, so stop reading its requests.
@@ -401,6 +454,8 @@ class Server:
         self.max_inflight_bytes = max_inflight_bytes
         self.inflight = 0
         self.inflight_bytes = 0
+        self.preparing_bytes = 0
+        """The bytes that are reserved for the replies to unanswered requests, even on closed connections."""
         self.refused = 0
         self.violations = 0
         self.routes: dict[int, _Route] = {}
@@ -492,6 +547,10 @@ class Server:
         if self._server is not None:
             await self._server.wait_closed()
             self._server = None
+
+    def pending_reply_bytes(self) -> int:
+        """Return the size of the replies to reads that are being prepared or not yet sent."""
+        return self.preparing_bytes + sum([each._measure_unsent() for each in list(self._connections)])
 
     def release(self, cost: int) -> None:
         self.inflight -= 1

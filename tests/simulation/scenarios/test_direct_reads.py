@@ -8,6 +8,7 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any
 
+import msgspec
 import pytest
 
 from curve_storage.block.chunkserver import ticket_revocations
@@ -26,14 +27,16 @@ from curve_storage.objectstore.protocol import ObjectPart
 from curve_storage.proto import filesystems_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, MiB
-from curve_storage.wire import reply_budget, tickets
-from curve_storage.wire.messages import CHUNK, MessageType
+from curve_storage.wire import server, tickets
+from curve_storage.wire.messages import CHUNK, EXTENT, VECTOR, MessageType
 from curve_storage.wire.token import Keyring
 from tests.simulation.cluster.world import KEYRING
 from tests.simulation.fs.object_servers import CHUNKSERVERS, MDS_MEMBERS, SERVERS, SERVICE, Scenario, retry, run
 
 INO = 9
 SIZE = 3 * BLOCK_SIZE + 100
+FLOOD_SIZE = 4 * BLOCK_SIZE
+"""The size of each reply in `flood`, which is also that of a checksum table."""
 
 
 @pytest.fixture(autouse=True)
@@ -171,26 +174,50 @@ def test_ticket_allows_only_its_reader_to_read_only_its_range_for_a_limited_time
     run(attacks)
 
 
-async def flood(scenario: Scenario) -> None:
+async def flood(kind: MessageType, monkeypatch: pytest.MonkeyPatch, scenario: Scenario) -> None:
     """Many reads arrive in one packet, so the chunkserver handles all of them before it can send any reply."""
     mount, count = Tenant(scenario, 1, 11), 12
-    await mount.write(PIECE_SIZE)
+    await mount.write(FLOOD_SIZE)
     part = await mount.ticket()
-    channel, meta = mount.channels.channel(part.address), tickets.READ.pack(0, PIECE_SIZE, 0, 0) + part.ticket
-    for is_cached in (True, False):
+    ticket, channels = tickets.verify(part.ticket, None, None), mount.channels
+    writer = (ticket.volume, ticket.epoch, ticket.generation)
+    meta = {
+        MessageType.TICKET_READ: tickets.READ.pack(0, FLOOD_SIZE, 0, 0) + part.ticket,
+        MessageType.CHUNK_READ: CHUNK.pack(ticket.group, ticket.chunk, *writer, ticket.offset, FLOOD_SIZE, 0, 0, 0),
+        MessageType.CHUNK_READV: VECTOR.pack(ticket.group, *writer, 0, 0)
+        + EXTENT.pack(ticket.chunk, 0, ticket.offset, FLOOD_SIZE),
+        MessageType.CHUNK_CHECKSUMS: msgspec.msgpack.encode({"group": ticket.group, "chunk": ticket.chunk}),
+    }[kind]
+    if kind != MessageType.TICKET_READ:
+        token = Keyring.load(KEYRING).sign(
+            f"volume:{ticket.volume}", epoch=ticket.epoch, rights="rw", expires=ticket.expires
+        )
+        channels = scenario.cluster.channels(lambda: token)
+    read = partial(channels.channel(part.address).call, kind, meta, timeout=60)
+
+    async def failing_read(*_: Any) -> None:
+        raise Unavailable("the read has failed")
+
+    monkeypatch.setattr(server, "GUARANTEED_REPLY_BYTES", 2 * FLOOD_SIZE)
+    monkeypatch.setattr(server, "MAX_REPLY_BYTES", 4 * FLOOD_SIZE)
+    for case in ("cached", "on disk", "failing"):
+        # These fail if earlier requests still count.
+        for _ in range(count):
+            assert len((await read()).payload) == FLOOD_SIZE
         with pytest.MonkeyPatch.context() as patch:
-            if not is_cached:
+            if case != "cached":
                 patch.setattr(ChunkService, "read_without_waiting", lambda *_: None)
-            reads = [channel.call(MessageType.TICKET_READ, meta, timeout=60) for _ in range(count)]
-            refused = sum(isinstance(each, Overloaded) for each in await asyncio.gather(*reads, return_exceptions=True))
-        assert 0 < refused < count, (is_cached, refused)
-        assert await mount.use(part, 0, PIECE_SIZE) == mount.data
+                patch.setattr(ChunkService, "_read_into", lambda *_: False)
+            if case == "failing":
+                patch.setattr(ChunkService, "read_range", failing_read)
+            results = await asyncio.gather(*[read() for _ in range(count)], return_exceptions=True)
+        assert 0 < sum(isinstance(each, Overloaded) for each in results) < count, case
+    await read()
 
 
-def test_chunkserver_limits_the_memory_for_the_replies_to_a_mount(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reply_budget, "GUARANTEED_BYTES", 2 * PIECE_SIZE)
-    monkeypatch.setattr(reply_budget, "MAX_BYTES", 4 * PIECE_SIZE)
-    run(flood)
+@pytest.mark.parametrize("kind", ["TICKET_READ", "CHUNK_READ", "CHUNK_READV", "CHUNK_CHECKSUMS"])
+def test_chunkserver_limits_the_memory_for_replies(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    run(partial(flood, MessageType[kind], monkeypatch))
 
 
 async def reuse_blocks(mount: Tenant, other: Tenant, part: ObjectPart) -> None:

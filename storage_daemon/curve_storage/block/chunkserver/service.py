@@ -28,7 +28,7 @@ from curve_storage.block.chunkserver.copyset.volume_cuts import (
 )
 from curve_storage.block.chunkserver.copyset.writer_table import MAX_WINDOW
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of, to_bitmap
-from curve_storage.block.chunkserver.disk.chunk_file import read_buffer
+from curve_storage.block.chunkserver.disk.chunk_file import TABLE_SIZE, read_buffer
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, locate, read_view, read_view_into
@@ -461,6 +461,7 @@ class ChunkService:
         meta = unpack_chunk(request.meta)
         _check_extent(meta.offset, meta.length, _MAX_READ_LENGTH)
         copyset = self._check_reader(request, meta)
+        request.reserve_reply(meta.length)
         leased = self._host.lease_valid(meta.group)
         if leased:
             data = self.read_without_waiting(copyset, meta)
@@ -514,6 +515,7 @@ class ChunkService:
         leased = self._host.lease_valid(meta.group)
         if not leased and not copyset.leader:
             raise self._not_leader(meta.group)
+        request.reserve_reply(total)
         target = memoryview(read_buffer(total))
         remaining: list[tuple[Extent, int]] = []
         start = 0
@@ -608,6 +610,7 @@ class ChunkService:
         chunk = copyset.chunks.get(meta.chunk)
         if chunk is None:
             raise ChunkNotExist("there is no such chunk on this chunkserver", where=f"chunk {meta.chunk}")
+        request.reserve_reply(TABLE_SIZE)
         request.reply(b"", chunk.entries(0, _TABLE_ENTRIES))
 
     def _check_owner(self, request: Request, copyset: Copyset, chunk: int) -> None:

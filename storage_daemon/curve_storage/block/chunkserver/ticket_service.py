@@ -19,7 +19,6 @@ from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire import tickets
 from curve_storage.wire.connection import LARGE_PAYLOAD
 from curve_storage.wire.messages import ChunkMeta, MessageType
-from curve_storage.wire.reply_budget import ReplyBudget
 from curve_storage.wire.server import ANY, Request, Server
 from curve_storage.wire.tickets import MARGIN_CHECKSUMS, READ, Ticket
 
@@ -56,31 +55,20 @@ class TicketService:
         self._statistics = statistics
         self._keyring = None if server.verifier is None else server.verifier.keyring
         self._clock = server.clock
-        self._replies = ReplyBudget("chunkserver")
         server.handle(MessageType.TICKET_READ, self.read, scope=ANY)
 
     def read(self, request: Request) -> None:
         """Answer a TICKET_READ. Raises PermissionDenied if its ticket is forged, expired, revoked or too narrow."""
         read = self._authorize(request)
         copyset = self._chunks.leading_copyset(read.ticket.group)
+        request.reserve_reply(read.meta.length)
         if self._is_up_to_date(copyset):
             self._check_not_revoked(copyset, read.ticket)
-            self._replies.reserve(request.connection, read.length)
-            try:
-                data = self._chunks.read_without_waiting(copyset, read.meta)
-            finally:
-                self._replies.release(request.connection, read.length)
+            data = self._chunks.read_without_waiting(copyset, read.meta)
             if data is not None:
                 self._reply(request, copyset, read, data)
                 return
-        self._chunks.spawn(request, self._read_within_budget(request, copyset, read))
-
-    async def _read_within_budget(self, request: Request, copyset: Copyset, read: _Read) -> None:
-        self._replies.reserve(request.connection, read.length)
-        try:
-            await self._read_slow_path(request, copyset, read)
-        finally:
-            self._replies.release(request.connection, read.length)
+        self._chunks.spawn(request, self._read_slow_path(request, copyset, read))
 
     async def _read_slow_path(self, request: Request, copyset: Copyset, read: _Read) -> None:
         meta = read.meta
@@ -128,7 +116,7 @@ class TicketService:
         checksums = _margin_checksums(copyset, read) if read.before or read.after else _NO_CHECKSUMS
         # The rest of the last block is not part of the ticket's range.
         request.reply(checksums, data if len(data) == read.length else memoryview(data)[: read.length], flush=True)
-        # The budget counts a reply only once it is flushed. Small ones may wait for the rest of the received requests.
+        # Sending a large reply now frees its buffer for the next read.
         if read.length >= LARGE_PAYLOAD:
             request.flush()
         self._statistics.record_read(read.length, perf_counter() - read.started, 1)

@@ -44,7 +44,6 @@ from curve_storage.objectstore.protocol import ObjectPart, ObjectRequest
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire import tickets
-from curve_storage.wire.reply_budget import ReplyBudget
 from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server
 from curve_storage.wire.token import CLUSTER_SCOPE
 
@@ -90,7 +89,6 @@ class ObjectService:
         self._tasks = TaskSet()
         self._put_locks: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
         self._puts = self._put_bytes = 0
-        self._replies = ReplyBudget("object server")
 
     def register(self, server: Server) -> None:
         routes: dict[int, Handler] = {
@@ -172,14 +170,12 @@ class ObjectService:
     async def _get(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes | memoryview:
         if object_request.name != MARKER_NAME:
             _check_name(object_request.name)
-        self._replies.reserve(request.connection, object_request.length)
+        request.reserve_reply(object_request.length)
         try:
             return await store.get(object_request.name, object_request.offset, object_request.length)
         except (NotFound, Unavailable):
             await _check_marker(store)
             raise
-        finally:
-            self._replies.release(request.connection, object_request.length)
 
 
 async def _reply(request: Request, work: Awaitable[bytes | memoryview | None]) -> None:
