@@ -29,7 +29,7 @@ def write_chunk(directory: Path, data: memoryview, direct: bool) -> float:
         os.posix_fallocate(file.fileno(), 0, FILE_SIZE)
     started = time.process_time()
     for offset in OFFSETS:
-        write = ChunkPayloadWrite(path, offset, data, direct=direct, allocate=False)
+        write = ChunkPayloadWrite(path, offset, data, direct=direct)
         write.write()
         write.sync()
     taken = time.process_time() - started

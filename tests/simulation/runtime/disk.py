@@ -262,7 +262,7 @@ class SimPath(PurePosixPath):
     def stat(self) -> Any:
         found = self._disk().get(self)
         size = found.size if isinstance(found, File) else 0
-        return real_os.stat_result((0, 0, 0, 0, 0, 0, size, 0, 0, 0))
+        return real_os.stat_result((0, 0, 0, 0, 0, 0, size, 0, 0, 0), {"st_blocks": size // 512})
 
     def unlink(self, missing_ok: bool = False) -> None:
         disk = self._disk()

@@ -81,14 +81,12 @@ class ExternalPayloads:
 
     Args:
         io: Runs blocking reads.
-        sparse: Whether chunk files have no preallocated space.
     """
 
-    def __init__(self, replica: Replica, io: Executor, sparse: bool) -> None:
+    def __init__(self, replica: Replica, io: Executor) -> None:
         self.min_bytes = MIN_BYTES
         self._replica = replica
         self._io = io
-        self._sparse = sparse
         self.placed: dict[int, list[_Reservation]] = {}
         """For each chunk, the payloads in its file whose entries have not taken effect."""
         self._discarded: dict[int, list[_Reservation]] = {}
@@ -111,9 +109,8 @@ class ExternalPayloads:
                 return None
             # Only the leader serves reads, so only its page cache is worth filling.
             write = ChunkPayloadWrite(
-                chunks.path / chunk_file_name(meta.chunk), meta.offset, entry.payload,
-                direct=not replica.leader, allocate=self._sparse,
-            )  # fmt: skip
+                chunks.path / chunk_file_name(meta.chunk), meta.offset, entry.payload, direct=not replica.leader
+            )
         except (CurveError, OSError):
             # Applying the entry deals with a full or failed disk.
             self._release_if_unused(meta.chunk)

@@ -144,7 +144,7 @@ class Copyset:
         """How often blocks were fetched from a peer, which may have applied more of the log than this replica."""
         self.confirmed_fetches = 0
         """How many of those fetches a read barrier has followed. See `layered_read.read_view`."""
-        self.payloads = ExternalPayloads(self, context.io, context.pool.is_sparse)
+        self.payloads = ExternalPayloads(self, context.io)
         self._checkpointing = asyncio.Lock()
         self.load()
 

@@ -150,11 +150,6 @@ class ChunkPool:
         return self._size
 
     @property
-    def is_sparse(self) -> bool:
-        """Whether chunk files get their disk space only when they are written."""
-        return self._config.sparse
-
-    @property
     def _target(self) -> int:
         return self._size - self.layer_share
 

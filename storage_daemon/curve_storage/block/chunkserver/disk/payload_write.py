@@ -6,11 +6,22 @@ import errno
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
-from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FileHandle, block_checksums, write_buffered
+from curve_storage.block.chunkserver.disk.chunk_file import (
+    DATA_START,
+    FILE_SIZE,
+    FileHandle,
+    block_checksums,
+    write_buffered,
+)
 from curve_storage.consensus.api import Buffer
 from curve_storage.replica_server.disk.errors import data_lost
 from curve_storage.system.atomic_file import fsync_directory
+from curve_storage.units import MiB
+
+_MIN_FREE_BYTES: Final = 256 * MiB
+"""The free space that a write requires, or 0.5% of a small file system. That is a quarter of the pool's margin."""
 
 
 class ChunkPayloadWrite:
@@ -18,7 +29,6 @@ class ChunkPayloadWrite:
 
     Args:
         direct: Whether to bypass the page cache if the file system and the alignment of `data` allow it.
-        allocate: Whether the file is sparse. The space is then allocated now, because `write` must not run out of it.
 
     Attributes:
         reference: The checksum of each block, as in the file's table.
@@ -28,19 +38,29 @@ class ChunkPayloadWrite:
         OSError: The file cannot be opened, or there is no space.
     """
 
-    def __init__(self, file: Path, offset: int, data: Buffer, *, direct: bool, allocate: bool) -> None:
+    def __init__(self, file: Path, offset: int, data: Buffer, *, direct: bool) -> None:
         self.file = file
         self.sync_directory = False
         self._position = DATA_START + offset
         self._data = data
         self._handle = FileHandle(file)
         self._direct: FileHandle | None = None
-        if allocate:
-            os.posix_fallocate(self._handle.fd, self._position, len(data))
+        self._ensure_space()
         if direct:
             with suppress(OSError):
                 self._direct = FileHandle(file, os.O_DIRECT)
         self.reference = block_checksums(data)
+
+    def _ensure_space(self) -> None:
+        """Raise OSError if `write` could run out of space, which is fatal because the log record lacks the payload."""
+        # Even allocated blocks need free space if they are shared with a reflink copy or a file system's snapshot.
+        fs = os.statvfs(self.file)
+        if fs.f_bavail * fs.f_frsize < len(self._data) + min(_MIN_FREE_BYTES, fs.f_blocks * fs.f_frsize // 200):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.file))
+        # A file has holes if `pool.sparse` was ever set, or if it was copied. Other files skip the allocation, because
+        # it would make the event loop wait for their direct writes in progress.
+        if self.file.stat().st_blocks * 512 < FILE_SIZE:
+            os.posix_fallocate(self._handle.fd, self._position, len(self._data))
 
     def write(self) -> None:
         try:
