@@ -20,6 +20,8 @@ CHUNK_SIZE: Final = 16 * MiB
 SEGMENT_SIZE: Final = GiB
 """The unit in which the MDS allocates chunks to a volume."""
 CHUNKS_PER_SEGMENT: Final = SEGMENT_SIZE // CHUNK_SIZE
+MAX_OBJECT_SIZE: Final = 4 * MiB + 4 * KiB
+"""The size of a file system's largest object: 4 MiB of a file, and their authentication tags if it is encrypted."""
 MAX_SEGMENTS: Final = 1 << 18
 """The most segments that a volume can have, because a chunk ID encodes the index of its segment."""
 

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from curve_storage.objectstore.api import StoreSpace
-from curve_storage.units import MiB
+from curve_storage.units import MAX_OBJECT_SIZE
 from curve_storage.wire import frame
 
 PUT: Final = 80
@@ -42,8 +42,6 @@ The reply's payload has a list of `ObjectPart` for each name. It is empty if the
 GET. Only the active server of a volume implements this request.
 """
 
-MAX_OBJECT_SIZE: Final = 4 * MiB + 4096
-"""Room for 4 MiB of a file, and for their authentication tags if the file system is encrypted."""
 MAX_DELETE_NAMES: Final = 1000
 """The maximum number of names in one DELETE request."""
 MAX_TICKET_NAMES: Final = 16

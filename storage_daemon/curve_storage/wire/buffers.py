@@ -10,11 +10,10 @@ from __future__ import annotations
 import mmap
 from sys import getrefcount
 
-from curve_storage.units import KiB, MiB
+from curve_storage.units import MAX_OBJECT_SIZE, KiB, MiB
 
 _MIN_BUFFER_SIZE = 64 * KiB
-_MAX_BUFFER_SIZE = 4 * MiB + 4 * KiB
-"""The size of the largest object of an encrypted file system."""
+_MAX_BUFFER_SIZE = MAX_OBJECT_SIZE
 # An unused buffer has two references: the pool's list and the argument of getrefcount.
 _UNUSED_REFCOUNT = 2
 

@@ -10,7 +10,7 @@ from struct import Struct
 from struct import error as StructError
 from typing import Final, NamedTuple
 
-from curve_storage.units import MiB
+from curve_storage.units import MAX_OBJECT_SIZE, MiB
 
 OTHER_SERVICES: Final = 64
 """The first message type number available to services other than the chunkserver (see `frame.declare`)."""
@@ -104,7 +104,7 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.CHUNK_READV: 4 * MiB,
     MessageType.CHUNK_FILL: MiB,
     MessageType.UNRESTORED: MiB,
-    MessageType.TICKET_READ: 4 * MiB + 4096,  # A whole object of an encrypted file system.
+    MessageType.TICKET_READ: MAX_OBJECT_SIZE,
     MessageType.RAFT_BATCH: 64 * MiB,
     MessageType.SNAPSHOT_PIECE: 4 * MiB,
     MessageType.INVENTORY: 64 * MiB,

@@ -14,8 +14,7 @@ from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
 from curve_storage.fs.client.cipher import SLICE, FileCipher, decrypted_size
 from curve_storage.fs.client.data import staging
 from curve_storage.fs.protocol.model import ENCRYPTION_UNIT, OBJECT_SIZE, PIECE_SIZE, Inode, encrypted_size
-from curve_storage.objectstore.protocol import MAX_OBJECT_SIZE
-from curve_storage.units import MiB
+from curve_storage.units import MAX_OBJECT_SIZE, MiB
 from curve_storage.volumehost.worker import saved_requests
 
 KEY = bytes(range(32))

@@ -21,7 +21,7 @@ from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import mds_pb2 as pb
-from curve_storage.units import BLOCK_SIZE, GiB
+from curve_storage.units import BLOCK_SIZE, MAX_OBJECT_SIZE, GiB
 from curve_storage.wire.channel import ChannelPool
 from tests.support.memory_blocks import MemoryBlocks
 from tests.support.ports import free_ports
@@ -158,7 +158,7 @@ async def test_busy_object_server_keeps_the_volume(rig: Rig) -> None:
     assert set(await reads) == {b"old"}
 
 
-@pytest.mark.parametrize("size", [1, protocol.MAX_OBJECT_SIZE])
+@pytest.mark.parametrize("size", [1, MAX_OBJECT_SIZE])
 async def test_reads_and_deletes_work_while_puts_wait_for_full_pool(rig: Rig, size: int) -> None:
     stall, store, data = rig.stall("write"), rig.store(rig.first), bytes(size)
     puts: list[asyncio.Task[None]] = []
