@@ -58,6 +58,8 @@ MAX_REPLY_BYTES = 128 * MiB
 _MAX_REPLY_BYTES_PER_CONNECTION: Final = 64 * MiB
 GUARANTEED_REPLY_BYTES = 8 * MiB
 """The pending replies that every connection may have, so that slow readers cannot starve other clients."""
+_HARD_MAX_REPLY_BYTES: Final = 512 * MiB
+"""The pending replies of a server at which that guarantee ends, because one client can open many connections."""
 
 log: Final = logs.get("wire.server")
 
@@ -213,19 +215,20 @@ class ServerConnection(FrameConnection):
 
     def reserve_reply(self, size: int) -> None:
         """Count `size` bytes for a reply that is being prepared, or raise Overloaded."""
+        server, limit = self.server, _HARD_MAX_REPLY_BYTES
         if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
             self._measure_unsent()
-            pending = self._pending_bound + size
-            if pending > GUARANTEED_REPLY_BYTES and (
-                pending > _MAX_REPLY_BYTES_PER_CONNECTION or self.server.pending_reply_bytes() + size > MAX_REPLY_BYTES
-            ):
-                self.server.refused += 1
-                raise Overloaded(
-                    "the server is overloaded: too many replies to earlier reads are pending", todo="Retry in a moment"
-                )
+            if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
+                limit = MAX_REPLY_BYTES
+        if self._pending_bound + size > _MAX_REPLY_BYTES_PER_CONNECTION or server.has_more_pending_than(limit - size):
+            server.refused += 1
+            raise Overloaded(
+                "the server is overloaded: too many replies to earlier reads are pending", todo="Retry in a moment"
+            )
         self._pending_bound += size
         self._preparing_bytes += size
-        self.server.preparing_bytes += size
+        server.pending_bound += size
+        server.preparing_bytes += size
 
     def release_reply(self, size: int) -> None:
         """Undo `reserve_reply` for an answered request, whose reply counts as unsent from now on."""
@@ -456,6 +459,8 @@ class Server:
         self.inflight_bytes = 0
         self.preparing_bytes = 0
         """The bytes that are reserved for the replies to unanswered requests, even on closed connections."""
+        self.pending_bound = 0
+        """An upper bound on the bytes of pending replies on all connections."""
         self.refused = 0
         self.violations = 0
         self.routes: dict[int, _Route] = {}
@@ -548,9 +553,12 @@ class Server:
             await self._server.wait_closed()
             self._server = None
 
-    def pending_reply_bytes(self) -> int:
-        """Return the size of the replies to reads that are being prepared or not yet sent."""
-        return self.preparing_bytes + sum([each._measure_unsent() for each in list(self._connections)])
+    def has_more_pending_than(self, limit: int) -> bool:
+        """Return whether the replies to reads that are being prepared or not yet sent exceed `limit` bytes."""
+        if self.pending_bound > limit:
+            unsent = sum([each._measure_unsent() for each in list(self._connections)])
+            self.pending_bound = self.preparing_bytes + unsent
+        return self.pending_bound > limit
 
     def release(self, cost: int) -> None:
         self.inflight -= 1

@@ -115,6 +115,27 @@ async def test_server_stops_serving_a_client_that_does_not_read_and_copies_no_re
     writer.close()
 
 
+async def test_many_connections_cannot_multiply_the_memory_for_replies(site: Site) -> None:
+    def read(request: Request) -> None:
+        request.reserve_reply(4 * MiB)
+        accepted.append(request)
+
+    accepted: list[Request] = []
+    site.server.handle(READ, read, scope="any")
+    for _ in range(80):
+        _, writer = await site.connect()
+        writer.write(read_requests(2))
+        writer.close()
+    await until(lambda: site.server.requests()[READ] == 160)
+    assert len(accepted) * 4 * MiB == 512 * MiB
+    while accepted:
+        accepted.pop().reply()
+    call = site.channel.call(READ, b"", timeout=30)
+    await until(lambda: bool(accepted))
+    accepted[0].reply()
+    await call
+
+
 async def test_request_that_was_received_before_a_pause_is_served_after_it(site: Site) -> None:
     def flood(request: Request) -> None:
         for number in range(32):
