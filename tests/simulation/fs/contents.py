@@ -158,9 +158,9 @@ class SharedFile:
         history = self.history
         for hold in self.holds:
             call, others = hold.call, [other for other in self.holds if other is not hold and other.meets(hold)]
-            if call.error == errno.EAGAIN and not any(
-                other.call.begun < call.done and call.begun < other.ended for other in others
-            ):
+            locked = [(other.call.begun, other.ended) for other in others]
+            locked += [(each.begun, each.done) for each in history.overdue_recalls if each.mount == call.mount]
+            if call.error == errno.EAGAIN and not any(start < call.done and call.begun < end for start, end in locked):
                 raise call.broken("a lock is refused that nobody has")
             for other in others if call.succeeded else ():
                 if not (other.call.succeeded and other.call.done < call.done < other.ending):

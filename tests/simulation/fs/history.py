@@ -84,6 +84,8 @@ class FileHistory:
         """For each mount, the moment at which its last command took effect."""
         self.lost: dict[int, int] = {}
         """For each lost mount, the moment at which its node was lost."""
+        self.overdue_recalls: list[Call] = []
+        """The periods in which a mount had been waiting for another's lock delegation for about two seconds or more."""
         self._moment = 0
 
     def now(self) -> int:

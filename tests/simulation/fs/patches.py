@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import io
 import mmap
@@ -36,6 +37,7 @@ from curve_storage.fs.protocol.requests import read_leases as read_requests
 from curve_storage.fuse import threads
 from curve_storage.system import headroom
 from tests.simulation.fs import database
+from tests.simulation.fs.history import Call
 from tests.simulation.fs.object_servers import patch_servers
 from tests.simulation.fs.store import RecordedRemoteStore
 from tests.simulation.fs.workers import patch_maintenance
@@ -166,6 +168,24 @@ def simulated_files(world: Any) -> Iterator[None]:
         world.counts["delegated lock requests"] += 1
         return store_locks(self, held)
 
+    recall_locks = lock_delegations.LockDelegations._recall
+
+    def recalled_locks(self: Any, ino: int) -> Any:
+        history, period = world.history, Call(self._metadata.session, "recall", (ino,), 0)
+
+        def become_overdue() -> None:
+            period.begun = history.now()
+            history.overdue_recalls.append(period)
+
+        async def recall() -> None:
+            await recall_locks(self, ino)
+            timer.cancel()
+            period.done = history.now()
+
+        # The timer starts outside the task, which a pause of the process can delay.
+        timer = asyncio.get_running_loop().call_later(1.9, become_overdue)
+        return recall()
+
     def cpu_time_if_runnable(thread: int) -> float | None:
         return 0.0 if any(device.is_runnable(thread) for device in world.devices.values()) else None
 
@@ -200,6 +220,7 @@ def simulated_files(world: Any) -> Iterator[None]:
         _override(patch, world.read_lease_settings, read_cache, read_lease, read_policy, read_leases, read_requests)
         _override(patch, world.delegation_settings, lock_delegations)
         patch.setattr(lock_delegations._Delegation, "store", stored_locks)
+        patch.setattr(lock_delegations.LockDelegations, "_recall", recalled_locks)
         patch.setattr(read_cache.ReadCache, "answer", answered)
         patch.setattr(read_cache.ReadCache, "_prefetch_listings", prefetched_listings)
         yield

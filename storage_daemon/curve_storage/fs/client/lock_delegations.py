@@ -50,6 +50,8 @@ MIN_REQUESTS_PER_SECOND = 16
 """The number of lock requests on one file within a second from which a delegation is worthwhile."""
 CONTENDED_SECONDS = 30.0
 """Seconds without a delegation after another mount has needed the file's locks."""
+_RECALL_WAIT_SECONDS: Final = 2.0
+"""Seconds after the start of a recall from which requests no longer wait for it, and fail as if the file was locked."""
 _RETRY_SECONDS: Final = 1.0
 _DELEGATED: Final = (errno.EBUSY, errno.EALREADY)
 _HEADER: Final = Struct("<II")
@@ -111,7 +113,8 @@ class LockDelegations:
         self._directory = filesystem.directory / "locks"
         self._by_ino: dict[int, _Delegation] = {}
         self._activities: dict[int, _Activity] = {}
-        self._recalls: dict[int, asyncio.Task[None]] = {}
+        self._recalls: dict[int, tuple[asyncio.Task[None], float]] = {}
+        """The recalls in progress, each with the event loop's time until which requests wait for it."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         for ino in sorted(map(int, os.listdir(self._directory))):
             self._start_return(_read_inherited(self._directory / str(ino), ino))
@@ -119,7 +122,8 @@ class LockDelegations:
     async def execute(self, command: SetLock | CloseLocks, *, wait: bool = True) -> Inode | None:
         """Change a file's locks, and return its inode if a metaserver has sent it.
 
-        Raises EAGAIN if another owner has a conflicting lock or, without `wait`, if another mount has the delegation.
+        Raises EAGAIN if another owner has a conflicting lock, or if another mount has the delegation. With `wait`, that
+        mount first gets a short time to return it.
         """
         ino = command.ino
         while True:
@@ -141,7 +145,7 @@ class LockDelegations:
     async def find_conflict(self, ino: int, requested: FileLock, *, wait: bool) -> FileLock | None:
         """Return a lock that conflicts with the requested one, or None.
 
-        Without `wait`, another mount's delegation counts as a lock on the whole file.
+        Another mount's delegation counts as a lock on the whole file. See `execute` for `wait`.
         """
         requested = replace(requested, session=self._metadata.session)
         while (delegation := await self._find(ino)) is None:
@@ -208,15 +212,17 @@ class LockDelegations:
                 self._start_return(ReturnLocks(ino, lost=True))
             return True
         self._pause(ino)
-        recall = self._recalls.get(ino)
-        if recall is None:
-            recall = self._recalls[ino] = self._filesystem.start(self._recall(ino))
+        now = asyncio.get_running_loop().time()
+        if ino not in self._recalls:
+            recall = self._filesystem.start(self._recall(ino))
             recall.add_done_callback(ignore_exception)
-        if wait:
-            await asyncio.wait([recall])
-            if self._metadata.calls.fatal_error is None:
-                recall.result()
-        return wait
+            self._recalls[ino] = (recall, now + _RECALL_WAIT_SECONDS)
+        recall, deadline = self._recalls[ino]
+        if wait and now < deadline:
+            await asyncio.wait([recall], timeout=deadline - now)
+        if recall.done() and self._metadata.calls.fatal_error is None:
+            recall.result()
+        return recall.done()
 
     async def _recall(self, ino: int) -> None:
         backoff = Backoff(0.01, 0.25)

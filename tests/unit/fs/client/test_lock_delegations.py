@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from curve_storage.fs.client import lock_delegations
 from curve_storage.fs.protocol.model import FileLock
@@ -103,6 +104,23 @@ async def test_other_mount_waits_for_the_delegation_and_then_sees_its_locks(worl
     for each in (busy, other):
         await each.be_busy()
         assert not any(isinstance(command, DelegateLocks) for command in each.sent)
+
+
+@pytest.mark.parametrize("is_flock", [False, True])
+async def test_non_blocking_calls_do_not_wait_for_a_failed_node(world: Any, busy: Locker, is_flock: bool) -> None:
+    other, lock = Locker(world, 2), replace(byte(0), is_flock=is_flock)
+    locking, handle = other.mount.locking, await other.mount.open()
+    blocking = asyncio.create_task(locking.acquire_blocking(world.node, handle, lock))
+    # All calls together wait only once.
+    async with asyncio.timeout(5):
+        for _ in range(3):
+            with pytest.raises(BlockingIOError):
+                await locking.acquire_nonblocking(world.node, handle, lock)
+            assert await locking.find_conflict(world.node, lock) is not None
+    assert not blocking.done()
+    busy.end_delegation()
+    await asyncio.wait_for(blocking, 20)
+    other.mount.files.stop()
 
 
 async def test_delegation_ends_by_itself(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
