@@ -187,7 +187,7 @@ def random_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
 
 
 def many_random_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
-    """Read the same file as `random_reads`, but for long enough that caching or prefetching can have an effect."""
+    """Read the same file as `random_reads`, but for long enough that caching can have an effect."""
     size, count, path = scaled(128, scale), scaled(3000, scale), second / "random"
     _write_large(first / path.name, size)
     yield Step("3,000 random reads of 4 KiB, cold (1/s)", count, lambda: _read_randomly(path, size, count))

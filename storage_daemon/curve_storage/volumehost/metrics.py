@@ -55,9 +55,6 @@ _FS_CONDITION = scraped.gauge(
 _CACHE_BYTES = scraped.gauge("curve_fs_cache_bytes", "Size of a mount's disk cache", _MOUNT)
 _CACHE_HITS = scraped.counter("curve_fs_cache_hits", "Reads that the disk cache has served", _MOUNT)
 _CACHE_MISSES = scraped.counter("curve_fs_cache_misses", "Cacheable reads that the disk cache could not serve", _MOUNT)
-_CACHE_PREFETCHED = scraped.counter(
-    "curve_fs_cache_prefetched_bytes", "Bytes that a mount has downloaded ahead of random reads", _MOUNT
-)
 _METADATA_HITS = scraped.counter(
     "curve_fs_metadata_cache_hits", "Metadata queries that a mount has answered under a read lease", _MOUNT
 )
@@ -183,7 +180,6 @@ def _sample_mount(mount: FileMount) -> Iterator[Sample]:
         yield _CACHE_BYTES.sample(cache["used"], *labels)
         yield _CACHE_HITS.sample(cache["hits"], *labels)
         yield _CACHE_MISSES.sample(cache["misses"], *labels)
-        yield _CACHE_PREFETCHED.sample(cache.get("prefetched", 0), *labels)
     if metadata_cache := report.get("metadata_cache"):
         yield _METADATA_HITS.sample(metadata_cache["hits"], *labels)
         yield _METADATA_MISSES.sample(metadata_cache["misses"], *labels)

@@ -31,7 +31,6 @@ from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, NoSpace
 from curve_storage.fs.client.admission import StagingAdmission
 from curve_storage.fs.client.cache.disk_cache import DiskCache
-from curve_storage.fs.client.cache.prefetch import RandomReadPrefetcher
 from curve_storage.fs.client.data import staging
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.handles import HandleTable
@@ -104,8 +103,6 @@ class OpenFileGuard:
         if not (file.users or file.staging_files or file.ino in self._filesystem.handles.by_inode):
             del self._filesystem.files[file.ino]
             self._filesystem.objects.cancel_read_ahead(file.ino)
-            if self._filesystem.prefetcher is not None:
-                self._filesystem.prefetcher.on_closed(file.ino)
 
 
 class Filesystem:
@@ -126,7 +123,6 @@ class Filesystem:
         cache: DiskCache | None = None,
     ) -> None:
         self.cache = cache
-        self.prefetcher = None if cache is None else RandomReadPrefetcher(cache, clock)
         self.directory = directory
         self.metadata = metadata
         self.objects = objects
@@ -651,8 +647,6 @@ class Filesystem:
         self._tasks.cancel()
         for file in self.files.values():
             file.stop()
-        if self.prefetcher is not None:
-            self.prefetcher.stop()
         if self.cache is not None:
             self.cache.stop()
 
@@ -672,7 +666,6 @@ class Filesystem:
                 self._on_inode_changed,
                 self._on_writes_dropped,
                 self.cache,
-                self.prefetcher,
             )
         return file
 

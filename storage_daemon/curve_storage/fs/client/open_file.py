@@ -27,7 +27,6 @@ from curve_storage.aio import eager
 from curve_storage.errors import CurveError, NoSpace
 from curve_storage.fs.client.cache.cached_file import ReadRange, align_down, align_up
 from curve_storage.fs.client.cache.disk_cache import DiskCache
-from curve_storage.fs.client.cache.prefetch import RandomReadPrefetcher
 from curve_storage.fs.client.data.object_io import ReadInto, SliceStore, gather_or_undo
 from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.data.staging import StagingFile, open_staging_file
@@ -76,7 +75,6 @@ class OpenFile:
         on_changed: Callable[[Inode], None],
         on_dropped: Callable[[OpenFile, Exception], None],
         cache: DiskCache | None,
-        prefetcher: RandomReadPrefetcher | None,
     ) -> None:
         self.ino = ino
         self.content = ContentReader(ino, metadata, objects)
@@ -102,7 +100,6 @@ class OpenFile:
         self._on_changed = on_changed
         self._on_dropped = on_dropped
         self._cache = cache
-        self._prefetcher = prefetcher
         self._current: StagingFile | None = None
         self._uploads: dict[StagingFile, asyncio.Task[list[Slice]]] = {}
         """The running upload of the first batch of each full staging file. Empty after writes were dropped."""
@@ -205,14 +202,10 @@ class OpenFile:
             return await self.content.read(offset, size)
         start = align_down(offset)
         length = align_up(offset + size) - start
-        is_random = not self.content.continues_last_read(start, length)
-        started = self._metadata.clock.monotonic()
         data = await self.content.read(start, length)
         # If the version changed during the read, the data may be a mixture of both versions and must not be cached.
         if self.content.update_inode(None).version == inode.version:
             cache.fill(inode, start, data)
-            if self._prefetcher is not None and is_random:
-                self._prefetcher.on_miss(self.content, inode, offset, size, started)
         return data[offset - start : offset - start + size]
 
     async def flush(self, up_to: StagingFile | None = None) -> None:

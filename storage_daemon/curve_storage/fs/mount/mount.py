@@ -105,9 +105,8 @@ class FilesystemMount:
             return {}
         staged = [each for file in filesystem.files.values() for each in file.staging_files]
         now = filesystem.now()
-        prefetched = 0 if filesystem.prefetcher is None else filesystem.prefetcher.downloaded_bytes
         return {
-            "cache": {"used": cache.used, "hits": cache.hits, "misses": cache.misses, "prefetched": prefetched},
+            "cache": {"used": cache.used, "hits": cache.hits, "misses": cache.misses},
             "metadata_cache": {"hits": self._metadata.read_cache.hits, "misses": self._metadata.read_cache.misses},
             "delegated_lock_requests": filesystem.delegated_lock_requests,
             "unsent": {

@@ -107,20 +107,12 @@ class ContentReader:
         """Return the known inode, fetching it if there is none yet."""
         return self.inode or await self.refresh()
 
-    def continues_last_read(self, offset: int, size: int) -> bool:
-        """Return whether a read of this range would be sequential."""
-        # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
-        return abs(offset - self._next) <= size
-
     async def read(self, offset: int, size: int) -> Buffer:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
-        is_sequential = self.continues_last_read(offset, size)
+        # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
+        is_sequential = abs(offset - self._next) <= size
         self._next, self._sequential_bytes = offset + size, self._sequential_bytes + size if is_sequential else size
         ahead = min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if self._sequential_bytes > size else 0
-        return await self.read_range(offset, size, ahead)
-
-    async def read_range(self, offset: int, size: int, ahead: int = 0) -> Buffer:
-        """Read as `read` does, but without detecting sequential access. `ahead` is the read-ahead in bytes."""
         while True:
             before = await self.get_inode()
             try:
