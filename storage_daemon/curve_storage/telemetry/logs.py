@@ -66,9 +66,23 @@ class RateLimiter:
         return event
 
 
+class _Processors:
+    """The processors of Curve's loggers: those of the process, which never get to see a secret.
+
+    A program that embeds Curve may not call `configure`. By default, structlog then prints the local variables of a
+    traceback, which include keys. The program's own loggers are not affected.
+    """
+
+    def __iter__(self) -> Iterator[structlog.typing.Processor]:
+        configured = structlog.get_config()["processors"]
+        if _hide_secrets not in configured:
+            yield from (_hide_secrets, structlog.processors.format_exc_info)
+        yield from configured
+
+
 def get(name: str) -> FilteringBoundLogger:
     """Return a logger that sets `source` to `name`. It may be created at import time, before `configure` runs."""
-    logger: FilteringBoundLogger = structlog.get_logger(source=name)
+    logger: FilteringBoundLogger = structlog.wrap_logger(None, _Processors(), source=name)
     return logger
 
 

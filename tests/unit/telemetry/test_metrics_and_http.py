@@ -7,6 +7,8 @@ import contextlib
 import io
 import json
 import logging
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -238,3 +240,25 @@ def test_log_output_of_a_process_is_rate_limited() -> None:
     for _ in range(5000):
         log.warning("request failed")
     assert len(out.getvalue().splitlines()) == logs.RateLimiter.BURST
+
+
+EMBEDDING_PROGRAM = """
+import structlog
+from curve_storage.telemetry import logs
+
+def fail(data_key):
+    raise ValueError("the cause")
+
+for processors in (None, [structlog.processors.dict_tracebacks, structlog.processors.JSONRenderer()]):
+    structlog.configure(processors=processors)
+    try:
+        fail("key" * 3)
+    except ValueError:
+        logs.get("client").exception("failed", token="token" * 3)
+"""
+
+
+def test_secrets_stay_hidden_in_a_program_that_does_not_use_our_log_configuration() -> None:
+    output = subprocess.check_output([sys.executable, "-c", EMBEDDING_PROGRAM], text=True, timeout=60)
+    assert "keykeykey" not in output and "tokentoken" not in output
+    assert output.count("ValueError: the cause") == 2
