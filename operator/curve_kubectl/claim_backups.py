@@ -68,6 +68,7 @@ class _Row(msgspec.Struct, frozen=True):
     filesystem: str
     size: _Size
     used_bytes: _Size
+    source_encrypted: bool
 
 
 @dataclass(frozen=True)
@@ -82,6 +83,7 @@ class ClaimBackup:
     size: int
     namespace_uid: str
     claim: _Claim
+    source_encrypted: bool
 
     @property
     def name(self) -> str:
@@ -130,7 +132,17 @@ def _parse_row(raw: Mapping[str, Any]) -> ClaimBackup:
     claim = msgspec.convert(json.loads(raw["labels"][MANIFEST_LABEL]), _Claim)
     # A shared volume may have no quota, or may exceed it.
     size, uid = max(row.size, row.used_bytes), raw["labels"].get(NAMESPACE_UID_LABEL, "")
-    return ClaimBackup(row.id, row.cluster_id, row.created, row.volume_path, bool(row.filesystem), size, uid, claim)
+    return ClaimBackup(
+        row.id,
+        row.cluster_id,
+        row.created,
+        row.volume_path,
+        bool(row.filesystem),
+        size,
+        uid,
+        claim,
+        row.source_encrypted,
+    )
 
 
 def choose(backups: Sequence[ClaimBackup]) -> tuple[list[ClaimBackup], list[str]]:

@@ -160,6 +160,24 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
     )
 
 
+def check_encryption(curve: Curve, restores: Sequence[Restore], request: Request) -> None:
+    """Fail the restores of encrypted PVCs into plain classes. If the request names the class, only warn."""
+    encrypted = [each for each in restores if each.result == "planned" and each.backup.source_encrypted]
+    filesystems = curve("fs", "list") if any(each.backup.shared for each in encrypted) else []
+    encrypted_filesystems = {each["name"] for each in filesystems if each["encrypted"]}
+    for each in encrypted:
+        name, parameters = each.storage_class["metadata"]["name"], each.storage_class.get("parameters", {})
+        if parameters.get("encrypted") == "true" or parameters.get("filesystem") in encrypted_filesystems:
+            continue
+        problem = f"it was encrypted, but the StorageClass {name!r} " + (
+            "has no encrypted file system" if each.backup.shared else "does not encrypt"
+        )
+        if each.backup.storage_class in request.classes:
+            _warn([f"{each.namespace}/{each.backup.name}: {problem}"])
+        else:
+            each.fail(f"{problem}. Choose another with --class {name}=NAME, or accept this with --class {name}={name}")
+
+
 def _clients(kubectl: Kubectl, restores: Sequence[Restore]) -> dict[str, Kubectl]:
     return {each.namespace: Kubectl(kubectl.options, each.namespace) for each in restores}
 
@@ -253,6 +271,7 @@ def run(
     """Restore PVCs, waiting at most `seconds` for their data, and return the result for each."""
     restores = select(curve, request)
     check(kubectl, restores, drivers, request)
+    check_encryption(curve, restores, request)
     if not dry_run:
         create(kubectl, restores)
         wait(kubectl, restores, seconds)

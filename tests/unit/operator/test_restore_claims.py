@@ -166,3 +166,24 @@ def test_repeated_command_warns_before_it_mixes_two_runs(phase: str, monkeypatch
     for time, is_mixed in ((None, True), (at(1), False)):
         restore.run(kubectl, lambda *_: rows, {"block": False}, restore.Request("a", "copy", at=time), 0, dry_run=True)
         assert ("--at 1970-01-01T00:00:01Z" in capsys.readouterr().err) == is_mixed
+
+
+@pytest.mark.parametrize(
+    ("parameters", "is_plain"),
+    [({}, True), ({"encrypted": "true"}, False), ({"filesystem": "open"}, True), ({"filesystem": "secret"}, False)],
+)
+def test_encrypted_claim_is_restored_into_a_plain_class_only_on_request(
+    parameters: dict[str, str], is_plain: bool, monkeypatch: Any, capsys: Any
+) -> None:
+    shared = "filesystem" in parameters
+    replies = {
+        "backup": [backup("a/db", 1, source_encrypted=True, filesystem="old" if shared else "")],
+        "fs": [{"name": "open", "encrypted": False}, {"name": "secret", "encrypted": True}],
+    }
+    monkeypatch.setattr(restore, "_list_claims", lambda _: {})
+    fast = {"metadata": {"name": "fast"}, "provisioner": "curve", "parameters": parameters}
+    kubectl: Any = SimpleNamespace(options=(), get=lambda _: [fast])
+    for classes, result in (({}, "failed" if is_plain else "planned"), ({"fast": "fast"}, "planned")):
+        request = restore.Request("a", classes=classes)
+        (found,) = restore.run(kubectl, lambda kind, *_: replies[kind], {"curve": shared}, request, 0, dry_run=True)
+        assert (found.result, "was encrypted" in capsys.readouterr().err) == (result, is_plain)
