@@ -19,7 +19,8 @@ from e2e.testcluster.cluster import KubeCluster
 from e2e.tests import test_databases as databases
 from tests.support.guides import Guides
 
-pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(2400)]
+# The limit includes the start of the test cluster and the builds of its images, if this file runs alone.
+pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(5400)]
 CLASS, SECRET = "curve-block-encrypted", "curve-keys"
 
 
@@ -44,19 +45,21 @@ def await_rollout(box: KubeCluster, installation: Installation, *, with_keys: bo
             and status.get("updatedReplicas") == status.get("readyReplicas") == spec["replicas"]
         )
 
-    box.wait("daemons restarted", lambda: is_done("mds") and is_done("snapshotclone"), HEALTHY_TIMEOUT, every=2)
-    box.wait("Curve healthy", installation.healthy, HEALTHY_TIMEOUT, every=2)
+    box.wait("daemons restarted", lambda: is_done("mds") and is_done("snapshotclone"), HEALTHY_TIMEOUT, 2, extend=True)
+    box.wait("Curve healthy", installation.healthy, HEALTHY_TIMEOUT, 2, extend=True)
 
 
 @pytest.fixture
 def guides(box: KubeCluster, installation: Installation, tmp_path: Path) -> Iterator[Guides]:
-    """Add a keyring by its guide, and an encrypted class. Remove both afterwards."""
+    """Add a keyring by its guide, and an encrypted class. Remove both from the release afterwards.
+
+    The Secret stays for the next run, because the MDS would refuse a new keyring as outdated.
+    """
     found, cluster = Guides(box.paths.bin / "kubectl", box.kubeconfig, tmp_path), installation.values["cluster"]
     encrypted = storage_class(CLASS, "xfs")
     encrypted["parameters"]["encrypted"] = "true"
-    delete_secret = ("delete", "secret", SECRET, "-n", NAMESPACE, "--ignore-not-found")
-    box.kubectl(*delete_secret)
-    found.follow("encrypt-data", "Create the keyring")
+    if not box.kubectl("get", "secret", SECRET, "-n", NAMESPACE, "--ignore-not-found").strip():
+        found.follow("encrypt-data", "Create the keyring")
     cluster["spec"]["encryption"] = {"secretName": SECRET}
     cluster["storageClasses"].append(encrypted)
     try:
@@ -69,7 +72,6 @@ def guides(box: KubeCluster, installation: Installation, tmp_path: Path) -> Iter
         Workload(box).remove_all()
         installation.release()
         await_rollout(box, installation, with_keys=False)
-        box.kubectl(*delete_secret)
 
 
 def test_no_commit_is_lost_through_a_key_rotation_and_the_loss_of_a_node(
@@ -82,12 +84,14 @@ def test_no_commit_is_lost_through_a_key_rotation_and_the_loss_of_a_node(
         """Rotate the key and remove the old one, so that the volumes can move to other nodes only with the new one."""
         servers = {**mysql.servers(), **postgres.servers()}
         guides.follow("encrypt-data", "Rotate the key")
-        box.wait("old key unused", lambda: key_states(box) == {"k1": "unused", "k2": "active"}, 300, every=5)
         keys = json.loads((tmp_path / "keys.json").read_text())
-        del keys["keys"]["k1"]
+        new = keys["active"]
+        rotated = dict.fromkeys(keys["keys"], "unused") | {new: "active"}
+        box.wait("old key unused", lambda: key_states(box) == rotated, 300, every=5)
+        keys["keys"] = {new: keys["keys"][new]}
         patch = json.dumps({"stringData": {SECRET_KEY: json.dumps(keys)}})
         box.kubectl("patch", "secret", SECRET, "-n", NAMESPACE, "--type=merge", "-p", patch)
-        box.wait("old key removed", lambda: key_states(box) == {"k2": "active"}, 300, every=5)
+        box.wait("old key removed", lambda: key_states(box) == {new: "active"}, 300, every=5)
         assert lives({**mysql.servers(), **postgres.servers()}) == lives(servers), "the rotation has stopped a pod"
 
     def lives(pods: dict[str, Any]) -> dict[str, list[int]]:
@@ -102,5 +106,6 @@ def test_no_commit_is_lost_through_a_key_rotation_and_the_loss_of_a_node(
     ):
         claims = [box.get("pvc", f"data-{server}") for server in (*mysql.servers(), *postgres.servers())]
         volumes = {each["path"]: each["master_key"] for each in curve(box, "volume", "list", "/csi")}
-        assert [volumes[f"/csi/{each['spec']['volumeName']}"] for each in claims] == ["k1"] * 5
+        (active,) = [name for name, state in key_states(box).items() if state == "active"]
+        assert [volumes[f"/csi/{each['spec']['volumeName']}"] for each in claims] == [active] * 5
         databases.cut_power_under_load(installation, guides, mysql, postgres, replace_key)
