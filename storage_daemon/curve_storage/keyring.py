@@ -26,25 +26,32 @@ _NAME: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
 class _File(msgspec.Struct):
     active: str
     keys: dict[str, bytes]
+    lost: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class Keyring:
-    """Master keys by name. New data is encrypted with the key `active`, and all keys decrypt."""
+    """Master keys by name. New data is encrypted with the key `active`, and all keys decrypt.
+
+    Attributes:
+        lost: The hexadecimal fingerprints of keys that the administrator cannot put back. Their absence does not make
+            the keyring count as outdated.
+    """
 
     active: str
     keys: dict[str, bytes] = field(repr=False)
+    lost: tuple[str, ...] = ()
 
     def encode(self) -> str:
         keys = {name: base64.b64encode(key).decode() for name, key in self.keys.items()}
-        return json.dumps({"active": self.active, "keys": keys}, indent=2)
+        return json.dumps({"active": self.active, "keys": keys} | ({"lost": self.lost} if self.lost else {}), indent=2)
 
 
 def with_new_key(keyring: Keyring | None, key: bytes) -> Keyring:
     """Return a keyring in which `key` is active, and which keeps all keys of `keyring`."""
     keys = keyring.keys if keyring else {}
     number = max((int(name[1:]) for name in keys if re.fullmatch(r"k[0-9]+", name)), default=0) + 1
-    return Keyring(f"k{number}", keys | {f"k{number}": key})
+    return Keyring(f"k{number}", keys | {f"k{number}": key}, keyring.lost if keyring else ())
 
 
 def parse(data: bytes, where: str) -> Keyring:
@@ -52,7 +59,7 @@ def parse(data: bytes, where: str) -> Keyring:
     try:
         file = msgspec.json.decode(data, type=_File)
     except (msgspec.MsgspecError, UnicodeError):
-        cause = 'it does not have the form {"active": NAME, "keys": {NAME: BASE64}}'
+        cause = 'it does not have the form {"active": NAME, "keys": {NAME: BASE64}}, with an optional list "lost"'
     else:
         if not all(map(_NAME.fullmatch, file.keys)):
             cause = f"a key's name must have 1 to {MAX_NAME_LENGTH} letters, digits, dots, dashes or underscores"
@@ -61,7 +68,7 @@ def parse(data: bytes, where: str) -> Keyring:
         elif file.active not in file.keys:
             cause = "it does not contain its active key"
         else:
-            return Keyring(file.active, file.keys)
+            return Keyring(file.active, file.keys, file.lost)
     raise ConfigError(
         f"cannot use the keyring: {cause}",
         where=where,

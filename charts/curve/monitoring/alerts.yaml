@@ -262,7 +262,7 @@ groups:
         }}.
       runbook_url: docs/troubleshooting/runbooks.md#curvecertificateexpiring
   - alert: CurveKeyMissing
-    expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"key_missing|keyring_unreadable"})
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"key_missing|keyring_unreadable|keyring_outdated"})
     for: 5m
     labels:
       severity: critical

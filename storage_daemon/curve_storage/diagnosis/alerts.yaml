@@ -416,11 +416,11 @@ CurveCertificateExpiring:
   diagnosis: Check that the operator runs, and read its log and that of the node plugin.
 
 CurveKeyMissing:
-  expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"key_missing|keyring_unreadable"})
+  expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"key_missing|keyring_unreadable|keyring_outdated"})
   for: 5m
   severity: critical
   summary: A key for encrypted volumes or file systems is missing.
-  meaning: The MDS cannot read its keyring, or the keyring lacks a key that volumes or file systems need.
+  meaning: The MDS cannot read its keyring, or the keyring lacks its last active key or one that volumes or file systems need.
   impact: >-
     They cannot be mounted, copied or backed up. Mounted ones continue until their data process restarts, and
     then wait for the key. Nothing encrypted can be created. No data is lost as long as you have a copy of the key.

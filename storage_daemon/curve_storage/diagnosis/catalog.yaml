@@ -364,6 +364,11 @@ keyring_unreadable:
   detail: Nothing encrypted can be created, or mounted after the next restart of the MDS.
   remedy: Put the keyring back from your copy.
   runbook: CurveKeyMissing
+keyring_outdated:
+  summary: The keyring lacks a key that is needed or was active last.
+  detail: Nothing encrypted can be created, and no rotation begins.
+  remedy: Add the key again, and do not restart the MDS until then. `curve status` says what to do if no copy is left.
+  runbook: CurveKeyMissing
 clock_wrong:
   summary: The clock of a node is wrong.
   detail: It differs from most others by more than {skew_seconds:g} seconds. I/O is not affected.

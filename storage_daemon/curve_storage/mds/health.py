@@ -352,6 +352,8 @@ def _check_keys(context: MdsContext) -> Iterable[HealthReason]:
             f"different key of that name, so {join_truncated(paths)} cannot be opened. {remedy('key_missing')}",
             volume_ids=tuple(entry.id for entry, _ in volumes),
         )
+    if problem := keys.check_keyring(tables):
+        yield HealthReason("keyring_outdated", str(problem))
 
 
 def _check_clocks(context: MdsContext) -> Iterable[HealthReason]:

@@ -2,11 +2,16 @@
 
 Each encrypted volume and file system has a random data key, which is stored only in wrapped form. The MDS unwraps it
 for the clients that may use it. A missing master key affects nothing else, so the MDS also starts without its keyring.
+
+A keyring is outdated if it lacks a key that is needed, or the one that was active last. Nothing is wrapped with its
+active key, which is discarded when the right keyring is put back. If there is none to put back, the administrator
+lists the absent keys in `Keyring.lost`. An MDS that has read them earlier then moves their data keys to the active key.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +22,7 @@ from curve_storage.errors import ConfigError, FailedPrecondition
 from curve_storage.keyring import Keyring
 from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import EntryRecord
-from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.state.tables import ClusterState, Tables
 from curve_storage.telemetry import logs
 
 RELOAD_SECONDS = 2.0
@@ -39,11 +44,14 @@ class MasterKeys:
         self.wrapper = KeyWrapper(None)
         self.error: ConfigError | None = None
         self._keyring: Keyring | None = None
+        self._ever_read: dict[bytes, KeyWrapper] = {}
+        """A wrapper for each master key that this process has read, by fingerprint. Only `rewrap` uses them."""
 
     def update(self, loaded: Keyring) -> None:
         """Use these keys from now on."""
         if loaded != self._keyring or self.error is not None:
             self._keyring, self.wrapper, self.error = loaded, KeyWrapper(loaded), None
+            self._ever_read |= {self.wrapper.fingerprint(name): self.wrapper for name in loaded.keys}
             log.info("loaded the keyring", active=loaded.active, names=self.wrapper.names)
 
     async def reload(self, path: Path) -> None:
@@ -69,8 +77,7 @@ class MasterKeys:
         """Encrypt the data key of the new object `where` with the active master key.
 
         Raises:
-            FailedPrecondition: There is no keyring, or it lacks a key that is needed or newer. It is then outdated or
-                wrong, and its active key may be discarded when it is corrected.
+            FailedPrecondition: The keyring is absent, unreadable or outdated.
         """
         if self.error is not None:
             raise FailedPrecondition(f"cannot encrypt it: {self.error.what}", where=where, todo=self.error.todo)
@@ -81,59 +88,55 @@ class MasterKeys:
                 todo="Create one with `curve key generate`. Name its Secret in spec.encryption.secretName of the "
                 "CurveCluster, or its file as `encryption_keys` in the configuration of the MDS",
             )
-        if missing := self._missing(tables):
-            raise FailedPrecondition(
-                f"cannot encrypt it: the keyring lacks the key {min(missing)!r}, so it may be outdated or wrong",
-                where=where,
-                todo="Add that key. If it is lost, delete what `curve status` names, and purge the trash",
-            )
-        if self.is_superseded(tables):
-            raise FailedPrecondition(
-                f"cannot encrypt it: the keyring of this MDS is outdated. Its active key {self.wrapper.active!r} was "
-                "replaced by a key that it lacks",
-                where=where,
-                todo="Wait until the MDS has the current keyring. If this one is current, add a new active key to it "
-                "with `curve key generate`",
-            )
+        if problem := self.check_keyring(tables):
+            raise FailedPrecondition(f"cannot encrypt it: {problem.what}", where=where, todo=problem.todo)
         return self.wrapper.wrap(data_key)
+
+    def check_keyring(self, tables: Tables) -> FailedPrecondition | None:
+        """Return the cause and the remedy if the keyring is outdated."""
+        if self._keyring is None:
+            return None
+        needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
+        required = dict.fromkeys(_last_active(tables), "that was active last")
+        required |= {key.fingerprint.hex(): repr(key.master) for key in needed}
+        absent = required.keys() - {*map(self._fingerprint, self.wrapper.names), *self._keyring.lost}
+        if not absent:
+            return None
+        return FailedPrecondition(
+            f"the keyring lacks the key {min(required[each] for each in absent)}, so it is outdated or wrong",
+            todo="Add that key again, and do not restart the MDS until then. Only if no copy of the key is left, add "
+            f'"lost": {json.dumps(sorted({*absent, *self._keyring.lost}))} to the keyring',
+        )
 
     def activation(self, tables: Tables) -> tuple[str, int] | None:
         """Return the name and the value of the counter that records the active key, unless there is nothing to record.
 
-        A keyring that is outdated or wrong is not recorded.
+        An outdated keyring is not recorded.
         """
-        if self.error is not None or not self.wrapper.active:
+        if self.error is not None or not self.wrapper.active or self._is_recorded(tables) or self.check_keyring(tables):
             return None
-        name, latest = self._counter_of(self.wrapper.active), _latest_activation(tables)
-        if tables.counters.get(name) == latest or self.is_superseded(tables) or self._missing(tables):
-            return None
-        return name, latest + 1
+        return _ACTIVATION + self._fingerprint(self.wrapper.active), _latest_activation(tables) + 1
 
-    def _counter_of(self, name: str) -> str:
-        return _ACTIVATION + self.wrapper.fingerprint(name).hex()
+    def _fingerprint(self, name: str) -> str:
+        return self.wrapper.fingerprint(name).hex()
 
-    def is_superseded(self, tables: Tables) -> bool:
-        """Return whether the active key was active before, and the keyring lacks the one that became active last."""
-        known = {name: tables.counters.get(self._counter_of(name), 0) for name in self.wrapper.names}
-        return bool(known.get(self.wrapper.active)) and max(known.values()) < _latest_activation(tables)
-
-    def _missing(self, tables: Tables) -> set[str]:
-        needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
-        return {key.master for key in needed if not self.wrapper.find_master(key)}
+    def _is_recorded(self, tables: Tables) -> bool:
+        return _last_active(tables) == {self._fingerprint(self.wrapper.active)}
 
     def is_outdated(self, tables: Tables, wrapped: WrappedKey) -> bool:
         """Return whether a data key can be wrapped again with a newer master key.
 
-        That key must be recorded as the active one. The key of a wrong keyring is not, and may be discarded.
+        That key must be recorded as the active one. The key of an outdated keyring is not, and may be discarded.
         """
-        if self.error is not None or self.wrapper.find_master(wrapped) in ("", self.wrapper.active):
+        if self.error is not None or self.wrapper.find_master(wrapped) == self.wrapper.active:
             return False
-        return tables.counters.get(self._counter_of(self.wrapper.active)) == _latest_activation(tables)
+        return wrapped.fingerprint in self._ever_read and self._is_recorded(tables)
 
     def rewrap(self, wrapped: WrappedKey, where: str) -> WrappedKey:
         """Return the same data key under the active master key, with the present one as its `previous`."""
-        new = self.wrapper.wrap(self.wrapper.unwrap(wrapped, where))
-        return WrappedKey(new.master, new.fingerprint, new.ciphertext, self.wrapper.find_master(wrapped))
+        old = self._ever_read[wrapped.fingerprint]
+        new = self.wrapper.wrap(old.unwrap(wrapped, where))
+        return WrappedKey(new.master, new.fingerprint, new.ciphertext, old.find_master(wrapped))
 
     def needed_by(self, wrapped: WrappedKey) -> set[str]:
         """Return the names of the master keys that a data key needs now, or could need after a restore."""
@@ -142,6 +145,19 @@ class MasterKeys:
 
 def _latest_activation(tables: Tables) -> int:
     return max((value for name, value in tables.counters.items() if name.startswith(_ACTIVATION)), default=0)
+
+
+def _last_active(tables: Tables) -> set[str]:
+    """Return the fingerprint of the key that became active last, if it is known. Concurrent records can tie."""
+    latest = _latest_activation(tables)
+    names = (name for name, value in tables.counters.items() if value == latest and name.startswith(_ACTIVATION))
+    return {name.removeprefix(_ACTIVATION) for name in names} - {""}
+
+
+async def forget_active_key(state: ClusterState) -> None:
+    """Record that it is unknown which key was active last, because restored metadata may predate a rotation."""
+    if latest := _latest_activation(state.tables):
+        await state.skip(_ACTIVATION, latest + 1)
 
 
 def encrypted_volumes(tables: Tables) -> Iterator[tuple[EntryRecord, WrappedKey]]:

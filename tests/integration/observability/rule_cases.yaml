@@ -206,6 +206,7 @@ CurveKeyMissing:
   firing:
   - curve_cluster_health_reason{reason="key_missing"}: 1
   - curve_cluster_health_reason{reason="keyring_unreadable"}: 1
+  - curve_cluster_health_reason{reason="keyring_outdated"}: 1
   quiet:
   - curve_cluster_health_reason{reason="key_missing"}: 1x2 stale
 CurveClockSkew:

@@ -22,6 +22,7 @@ from curve_storage.encryption import Sealer
 from curve_storage.errors import Aborted, AlreadyExists, FailedPrecondition
 from curve_storage.keyring import Keyring
 from curve_storage.mds.master_keys import RELOAD_SECONDS
+from curve_storage.mds.restore import load_backup
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.service import BackupsService
@@ -196,6 +197,20 @@ async def test_restore_of_an_older_etcd_backup_needs_only_the_newest_key(admin: 
     await writer.close()
     await admin.expect({"/old": "o...", "/new": "ab.d", "/flat": "ab.d", "/unwritten": "u..."})
     assert not on_disks(admin, "oabdu")
+
+
+@encrypted
+async def test_keyring_is_accepted_after_a_restore_has_forgotten_its_activation(admin: Administrator) -> None:
+    await admin.create("/old", "o...")
+    await admin.call(admin.mds.admin.ListKeys, mds_pb2.Empty())
+    backup = admin.back_up_metadata()
+    await replace_key(admin)
+    with pytest.MonkeyPatch.context() as patch:
+        # No counter survives the loss of etcd.
+        patch.setattr(load_backup, "_records_to_keep", lambda *_: [])
+        await admin.restore_metadata(backup)
+    await admin.create("/new", "n...")
+    await admin.expect({"/old": "o...", "/new": "n..."})
 
 
 async def create_apart_from_homes(admin: Administrator, path: str) -> tuple[int, tuple[tuple[int, int], ...]]:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from curve_storage import keyring
 from curve_storage.encryption import WrongKey
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition
 from curve_storage.keyring import Keyring
@@ -115,7 +117,7 @@ async def test_wrong_keyring_is_reported_and_changes_nothing(pooled: MiniCluster
         await pooled.term.attachments.open("/v", 0, epoch=0, write=True, client="", timeout=1, with_key=True)
     with pytest.raises(WrongKey, match="'k1'"):
         await pooled.term.attachments.attach_shared("/v", 0, node="a", explicit=True, read_only=False, timeout=1)
-    assert pooled.pairs == before and pooled.words() == ("degraded", ["key_missing"])
+    assert pooled.pairs == before and pooled.words() == ("degraded", ["key_missing", "keyring_outdated"])
     assert [each.key for each in convert.key_uses(pooled.term.context).keys if each.missing] == ["k1"]
 
     with pytest.raises(FailedPrecondition, match="lacks the key 'k1'"):
@@ -241,3 +243,68 @@ async def test_wrong_keyring_does_not_take_over_a_rotation(pooled: MiniCluster, 
     assert await open_key(pooled) == key and pooled.term.filesystems.data_key_of(context.tables.filesystems[9])
     await pooled.term.key_rotation.run_once()
     assert needed(pooled) == {"k2": 2}
+
+
+@pytest.mark.parametrize("name", ["k2", "k3"])
+async def test_keyring_from_an_outdated_copy_is_refused_although_nothing_needs_the_omitted_key(
+    pooled: MiniCluster, name: str
+) -> None:
+    use_keys(pooled, "k1")
+    await create(pooled)
+    key = await open_key(pooled)
+    use_keys(pooled, "k1", "k2")
+    await pooled.term.key_rotation.record_active_key()
+    pooled.term.context.master_keys.update(Keyring(name, {"k1": KEYS["k1"], name: KEYS["k3"]}))
+    await pooled.term.key_rotation.run_once()
+    health, doubt = pooled.words(), convert.key_uses(pooled.term.context).doubt
+    use_keys(pooled, "k1", "k2")
+    assert await open_key(pooled) == key
+    assert health == ("degraded", ["keyring_outdated"]) and doubt and pooled.words() == ("healthy", [])
+
+
+async def declare_lost(cluster: MiniCluster, active: str) -> None:
+    """Edit a keyring that has only the key `active` as the error message says."""
+    with pytest.raises(FailedPrecondition) as refusal:
+        await create(cluster, "/refused")
+    (field,) = re.findall(r'"lost": \[.*?\]', str(refusal.value))
+    text = Keyring(active, {active: KEYS[active]}).encode().replace("{", "{" + field + ",", 1)
+    cluster.term.context.master_keys.update(keyring.parse(text.encode(), "keys.json"))
+    await cluster.term.key_rotation.run_once()
+
+
+@pytest.mark.parametrize("edits", [[["k1"], ["k2"]], [["k2"], ["k2", "k1"], ["k2"]]], ids=["replaced", "reverted"])
+async def test_data_keys_are_recovered_without_a_copy_of_the_removed_key(
+    pooled: MiniCluster, edits: list[list[str]]
+) -> None:
+    use_keys(pooled, *edits[0])
+    await create(pooled)
+    key, context = await open_key(pooled), pooled.term.context
+    wrapped = context.master_keys.wrap(context.tables, b"f" * 32, "a")
+    await context.state.commit(
+        FilesystemRecord(id=9, name="a", store="s3://b", prefix="a", partitions=(), data_key=wrapped)
+    )
+    for names in edits:
+        use_keys(pooled, *names)
+        await pooled.term.key_rotation.run_once()
+        await pooled.term.filesystems.confirm_key_record(9, key_records.encode(context.tables.filesystems[9]))
+    assert (needed(pooled), pooled.words()[1]) == ({"k1": 1}, ["key_missing", "keyring_outdated"])
+    await declare_lost(pooled, "k2")
+    assert (await open_key(pooled), needed(pooled), master_in_facts(pooled)) == (key, {"k2": 1}, "k2")
+    assert pooled.term.filesystems.data_key_of(context.tables.filesystems[9]) == b"f" * 32
+    use_keys(pooled, "k2")
+    assert pooled.words() == ("healthy", [])
+
+
+async def test_new_keyring_is_usable_once_the_old_key_is_declared_lost(pooled: MiniCluster) -> None:
+    use_keys(pooled, "k1")
+    await create(pooled)
+    await pooled.term.key_rotation.run_once()
+    key = await open_key(pooled)
+    # This MDS has never had the old key.
+    await pooled.lead()
+    await pooled.beats(3)
+    use_keys(pooled, "k2")
+    await declare_lost(pooled, "k2")
+    assert await create(pooled, "/w") and pooled.words()[1] == ["key_missing"]
+    use_keys(pooled, "k1", "k2")
+    assert await open_key(pooled) == key

@@ -125,6 +125,8 @@ def key_uses(context: MdsContext) -> pb.KeyUses:
         reply.doubt = "the MDS has no pool: either the cluster is new, or etcd has lost the volumes that need keys"
     elif restore_findings.has_skipped(tables) or any(each.lacks_key for each in tables.findings.values()):
         reply.doubt = "a restore has skipped copysets, whose data may need any key. See `curve metadata status`"
+    elif problem := keys.check_keyring(tables):
+        reply.doubt = str(problem)
     return reply
 
 

@@ -26,7 +26,7 @@ from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, InvalidArgument, NotLeader, Unavailable
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds import health
+from curve_storage.mds import health, master_keys
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.restore import filesystems, inventory, pools, volumes
@@ -125,6 +125,7 @@ class RestoreProcedure:
         context.restore_status = "restoring the volumes"
         restored = await self._read_facts()
         await self._raise_counters(restored)
+        await master_keys.forget_active_key(context.state)
         await self._raise_level()
         await self._vacate_paths(restored)
         async for batch in batches(restored.values(), _CONCURRENT_VOLUMES):
