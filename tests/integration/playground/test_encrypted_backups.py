@@ -10,7 +10,10 @@ from typing import Any
 
 import pytest
 
+from curve_storage import keyring
+from curve_storage.encryption import Sealer
 from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.snapshotclone import format
 from tests.integration.playground.backup_harness import Site, image, until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600), pytest.mark.slow]
@@ -48,16 +51,28 @@ async def test_rotation_and_a_new_cluster_with_the_wrong_and_the_right_keyring(
     assert found["k2"] == (True, 1, 1) and found["k1"][:2] == (False, 1) and found["k1"][2] >= 1
     stored = b"".join(file.read_bytes() for file in store.rglob("*") if file.is_file())
     assert not any(text in stored for text in (b"secret-name", content[0][:32], b"\x28\xb5\x2f\xfd\x60"))
+    forged = {
+        name: json.loads((await run("backup", "create", "/secret-name", "--name", name, "-o", "json")).stdout)["id"]
+        for name in ("changed", "exchanged", "plain")
+    }
     await site.cluster.close()
 
     playground.kill_all()
     await playground.down(delete=True)
+    changed, exchanged, plain = (site.objects / "index" / each for each in forged.values())
+    exchanged.write_bytes(data := changed.read_bytes())
+    changed.write_bytes(data[:100] + bytes([data[100] ^ 1]) + data[101:])
+    index = format.decode_index(plain.read_bytes(), plain.name, Sealer(keyring.load(keys)))
+    plain.write_bytes(format.encode_index(index, Sealer()))
     both = json.loads(keys.read_text())["keys"]
     keys.write_text(json.dumps({"active": "k2", "keys": {"k2": both["k2"]}}))
     await playground.up(options, timeout=180)
     site = Site(playground, store)
     listing = (await run("backup", "list")).stdout
     assert "the key 'k1', which is not in the keyring" in listing and "monday" not in listing
+    for name, cause in (("changed", "checksum"), ("exchanged", "authentication"), ("plain", "not encrypted")):
+        refused = await run("backup", "restore", forged[name], f"/{name}", check=False)
+        assert refused.returncode and cause in refused.stderr, refused.stderr
     await run("backup", "restore", "/secret-name@tuesday", "/restored")
     await site.check("/restored", content)
     await site.cluster.close()
