@@ -78,7 +78,7 @@ class Copysets(Generic[MachineT]):
         self._retention = trash_retention
         self.by_group: dict[int, MachineT] = {}
         self.damaged: dict[int, str] = {}
-        self.sealed: set[int] = set()
+        self.newer: set[int] = set()
         """The IDs of the Raft groups whose files a newer version wrote. They are left untouched and serve no requests.
         """
         self._removing: set[int] = set()
@@ -131,7 +131,7 @@ class Copysets(Generic[MachineT]):
                     group=group,
                     what=str(error),
                 )
-                self.sealed.add(group)
+                self.newer.add(group)
                 host.add_group(group, UnreadableStateMachine(error))
                 continue
             host.add_group(group, machine)
@@ -160,7 +160,7 @@ class Copysets(Generic[MachineT]):
                     path=str(directory),
                     what=str(error),
                 )
-                self.sealed.add(group)
+                self.newer.add(group)
                 continue
             if index:
                 await self._mark_damaged(group, "the write-ahead log has no record of this replica", None)
@@ -211,7 +211,7 @@ class Copysets(Generic[MachineT]):
 
     def create(self, group: int, membership: Membership, host: ConsensusHost) -> bool:
         """Durably create and start an empty replica. Returns False if the group already has one in any state."""
-        if group in self.by_group or group in self.damaged or group in self.sealed or group in self._removing:
+        if group in self.by_group or group in self.damaged or group in self.newer or group in self._removing:
             return False
         path = self.path(group)
         try:
@@ -234,7 +234,7 @@ class Copysets(Generic[MachineT]):
             await host.remove_group(group)
             machine = self.by_group.pop(group, None)
             self.damaged.pop(group, None)
-            self.sealed.discard(group)
+            self.newer.discard(group)
             path = self.path(group)
             if machine is not None:
                 await self._machines.end(machine, lambda: self._to_trash(path))

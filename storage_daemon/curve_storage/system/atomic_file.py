@@ -1,6 +1,6 @@
 """Write small files atomically: write a temporary file, fsync it, rename it, and fsync the directory.
 
-A file can also be sealed, so that corruption is detected. A sealed file consists of an 8-byte magic value, the body's
+A file can also have a checksum, which detects corruption. Such a file consists of an 8-byte magic value, the body's
 length and CRC32C (little-endian u32 each), and the body.
 """
 
@@ -16,7 +16,7 @@ from crc32c import crc32c
 from curve_storage.errors import Corruption
 
 TEMPORARY: Final = ".tmp"
-_SEAL = Struct("<8sII")
+_HEADER = Struct("<8sII")
 
 
 def fsync_directory(path: Path | str) -> None:
@@ -46,20 +46,20 @@ def write_atomic(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     fsync_directory(path.parent)
 
 
-def seal(magic: bytes, body: bytes) -> bytes:
+def add_checksum(magic: bytes, body: bytes) -> bytes:
     """Return `body` prefixed with the magic value, its length and its checksum."""
-    return _SEAL.pack(magic, len(body), crc32c(body)) + body
+    return _HEADER.pack(magic, len(body), crc32c(body)) + body
 
 
-def unseal(magic: bytes, data: bytes, *, where: str) -> bytes:
-    """Verify the magic value, length and checksum that `seal` put in front of a file's body, and return the body.
+def verify_checksum(magic: bytes, data: bytes, *, where: str) -> bytes:
+    """Verify the header that `add_checksum` put in front of a file's body, and return the body.
 
     Raises Corruption, with `where` as the location.
     """
-    if len(data) < _SEAL.size:
+    if len(data) < _HEADER.size:
         raise Corruption("the file is too short", where=where, todo="The replica must be rebuilt")
-    found, length, checksum = _SEAL.unpack_from(data)
-    body = data[_SEAL.size : _SEAL.size + length]
+    found, length, checksum = _HEADER.unpack_from(data)
+    body = data[_HEADER.size : _HEADER.size + length]
     if found != magic:
         raise Corruption(
             f"the file header has the wrong magic {found!r}, expected {magic!r}",

@@ -43,7 +43,7 @@ def promise(log: SharedLog, group: int) -> Promise:
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Write two segments with every kind of record, sealed at the end like an idle WAL."""
+    """Write two segments with every kind of record, marked at the end like an idle WAL."""
     path = tmp_path_factory.mktemp("log")
     log = opened(path)
     for group in GROUPS:
@@ -69,9 +69,11 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     commit(log)
     log.save(six, HardState(9, 3), [], None)
     commit(log)
-    assert not log.seal_idle() and log.seal_idle(), "the WAL must be sealed only after a whole idle interval"
+    assert not log.mark_end_if_idle() and log.mark_end_if_idle(), (
+        "the WAL must be marked only after a whole idle interval"
+    )
     commit(log)
-    assert not log.seal_idle(), "a sealed WAL must not be sealed again"
+    assert not log.mark_end_if_idle(), "a marked WAL must not be marked again"
     assert not log.stalled, "the fixture must fit into the WAL"
     log.close()
     return path
@@ -146,10 +148,10 @@ def test_bit_flip_in_any_wal_structure_leaves_each_group_intact_or_marked_corrup
                 before = file.read_bytes()
                 stream.seek(offset + place)
                 stream.write(bytes([before[offset + place] ^ bit]))
-            seal = (file, offset, record) == last
-            outcome = check(work, good, f"{kind} at {file.name} {offset}, byte {place}", named=not seal)
+            mark = (file, offset, record) == last
+            outcome = check(work, good, f"{kind} at {file.name} {offset}, byte {place}", named=not mark)
             if "condemned" in outcome:
-                assert not seal, "the seal holds no data, so its corruption must not affect any group"
+                assert not mark, "the end mark holds no data, so its corruption must not affect any group"
                 condemned[kind] = condemned.get(kind, 0) + 1
             flips += 1
             file.write_bytes(before)
@@ -160,19 +162,19 @@ def test_bit_flip_in_any_wal_structure_leaves_each_group_intact_or_marked_corrup
     print(f"{flips} flipped bits, all found; those that condemned a replica, by kind of record: {condemned}")
 
 
-def test_corrupt_last_batch_without_a_seal_is_treated_as_a_torn_write(original: Path, tmp_path: Path) -> None:
-    """This shows why the seal exists. The test fails if recovery ever stops needing it."""
+def test_corrupt_last_batch_without_an_end_mark_is_treated_as_a_torn_write(original: Path, tmp_path: Path) -> None:
+    """This shows why the end mark exists. The test fails if recovery ever stops needing it."""
     work = tmp_path / "log"
     shutil.copytree(original, work)
-    *_, (hard_file, hard, _), (file, offset, seal) = records(work)
-    assert seal.type == log_record.BATCH and not seal.data_length
+    *_, (hard_file, hard, _), (file, offset, mark) = records(work)
+    assert mark.type == log_record.BATCH and not mark.data_length
     data = bytearray(file.read_bytes())
-    data[offset : offset + seal.length] = bytes(seal.length)
+    data[offset : offset + mark.length] = bytes(mark.length)
     data[hard + 20] ^= 1
     assert hard_file == file
     file.write_bytes(data)
     log = opened(work)
-    assert not log.damage and log.groups[6].vote == 0, "without the seal, the vote is expected to be lost silently"
+    assert not log.damage and log.groups[6].vote == 0, "without the end mark, the vote is expected to be lost silently"
     log.close()
 
 
@@ -206,7 +208,7 @@ def test_recreated_replica_is_not_lost_when_its_predecessors_removal_record_is_c
     commit(log)
     log.save(log.groups[5], HardState(4, 2), [LogEntry(1, 4, COMMAND, b"h", b"p")], None)
     commit(log)
-    log.seal_end()
+    log.mark_end()
     good = {group: promise(log, group) for group in (5, 6)}
     log.close()
     file, offset, _ = next(found for found in records(tmp_path) if found[2].type == log_record.REMOVE)

@@ -16,14 +16,14 @@ from tests.support.memory_store import MemoryStore
 ENTRY = EntryRecord(id=16, parent=1, name="v", size=1 << 30)
 
 
-def sealed(key: str, body: bytes, version: int = 1) -> bytes:
+def encoded(key: str, body: bytes, version: int = 1) -> bytes:
     seed = crc32c.crc32c(key.encode(), crc32c.crc32c(bytes((version,))))
     return bytes((0xC5, version)) + crc32c.crc32c(body, seed).to_bytes(4, "little") + body
 
 
 def newer_entry(**more: object) -> bytes:
     fields = msgspec.msgpack.decode(encode(ENTRY)[6:])
-    return sealed(ENTRY.key, msgspec.msgpack.encode({**fields, **more}))
+    return encoded(ENTRY.key, msgspec.msgpack.encode({**fields, **more}))
 
 
 async def test_unknown_fields_are_preserved_when_record_is_updated() -> None:
@@ -39,14 +39,14 @@ async def test_unknown_fields_are_preserved_when_record_is_updated() -> None:
 
 async def test_unknown_record_type_or_format_prevents_loading_state() -> None:
     body = msgspec.msgpack.encode({"id": 1})
-    for key, value in (("state/mirror/1", sealed("state/mirror/1", body)), (ENTRY.key, sealed(ENTRY.key, body, 2))):
+    for key, value in (("state/mirror/1", encoded("state/mirror/1", body)), (ENTRY.key, encoded(ENTRY.key, body, 2))):
         state = ClusterState(MemoryStore({key: value}), lambda _: None)
         with pytest.raises(NewerVersion, match="does not support") as caught:
             await state.load()
         assert caught.value.where == key
         assert "Run the version" in caught.value.todo
     with pytest.raises(Corruption):
-        decode("state/mirror/1", sealed("state/mirror/2", body))
+        decode("state/mirror/1", encoded("state/mirror/2", body))
 
 
 def test_records_are_compatible_with_the_previous_build() -> None:

@@ -16,7 +16,7 @@ from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk import identity
 from curve_storage.replica_server.disk.address_book import AddressBook
 from curve_storage.system import mirrored_file
-from curve_storage.system.atomic_file import seal, unseal, write_atomic
+from curve_storage.system.atomic_file import add_checksum, verify_checksum, write_atomic
 from curve_storage.wire.token import Keyring, TokenVerifier
 
 
@@ -98,15 +98,15 @@ def test_data_directory_is_locked_by_one_process(tmp_path: Path) -> None:
 
 
 def test_checksummed_files_are_read_intact_or_rejected(tmp_path: Path) -> None:
-    sealed = seal(b"12345678", b"body")
-    assert unseal(b"12345678", sealed, where="x") == b"body"
-    for position in range(len(sealed)):
-        broken = bytearray(sealed)
+    encoded = add_checksum(b"12345678", b"body")
+    assert verify_checksum(b"12345678", encoded, where="x") == b"body"
+    for position in range(len(encoded)):
+        broken = bytearray(encoded)
         broken[position] ^= 1
         with pytest.raises(Corruption):
-            unseal(b"12345678", bytes(broken), where="x")
+            verify_checksum(b"12345678", bytes(broken), where="x")
         with pytest.raises(Corruption):
-            unseal(b"12345678", sealed[:position], where="x")
+            verify_checksum(b"12345678", encoded[:position], where="x")
     path = tmp_path / "file"
     write_atomic(path, b"one")
     write_atomic(path, b"two")

@@ -200,7 +200,7 @@ class RaftHost:
         self._sync.write_pending()
         await self.in_background(self._sync.stop)
         with contextlib.suppress(CurveError):
-            await self.in_background(self.engine.log.seal_end)
+            await self.in_background(self.engine.log.mark_end)
         self._maintenance.shutdown(wait=True)
         self.engine.log.close()
 
@@ -401,7 +401,7 @@ class RaftHost:
         engine = self.engine
         self._checkpointer.release()
         self._checkpointer.tick(now)
-        if not self.syncing and engine.log.seal_idle():
+        if not self.syncing and engine.log.mark_end_if_idle():
             self._submit()
         self._receiver.expire(now)
         self._sender.unpin(now)

@@ -57,7 +57,7 @@ class SharedLog(RelocatingAppender):
         """Appends that are waiting for space. Each returns False if it still cannot proceed."""
         self._suspended = False
         self._synced = 0
-        self._idle_position = self._sealed_at = (0, 0)
+        self._idle_position = self._marked_at = (0, 0)
 
     # --- start -----------------------------------------------------------------------------------------------------
 
@@ -288,9 +288,9 @@ class SharedLog(RelocatingAppender):
             for live_segment in self.segments:
                 live_segment.last.pop(group, None)
 
-    # --- sealing the end ---------------------------------------------------------------------------------------------
+    # --- marking the end ---------------------------------------------------------------------------------------------
 
-    def seal_idle(self) -> bool:
+    def mark_end_if_idle(self) -> bool:
         """Append an empty batch to an idle WAL, as proof that the batch before it was synced. Return whether it did.
 
         Recovery can distinguish corruption from a torn write only if an intact batch follows, so only the writes just
@@ -298,20 +298,20 @@ class SharedLog(RelocatingAppender):
         The previous batch must be finished.
         """
         position = (self._current.sequence, self._current.tail)
-        if self._waiting or self._batch.parts or position == self._sealed_at:
+        if self._waiting or self._batch.parts or position == self._marked_at:
             return False
         was_idle, self._idle_position = position == self._idle_position, position
         # If the segment is full, the start of the next segment provides the evidence.
         if not was_idle or self._current.tail + 2 * HEADER_SIZE > self._config.segment_size:
             return False
         self._reserve_space(0)
-        self._sealed_at = self._idle_position = (self._current.sequence, self._current.tail)
+        self._marked_at = self._idle_position = (self._current.sequence, self._current.tail)
         return True
 
-    def seal_end(self) -> None:
+    def mark_end(self) -> None:
         """Write an empty batch at shutdown, to prove to recovery that earlier data was synced. Raises DiskFailed."""
         self._idle_position = (self._current.sequence, self._current.tail)
-        if self.seal_idle() and (batch := self.take_batch()) is not None:
+        if self.mark_end_if_idle() and (batch := self.take_batch()) is not None:
             batch.write()
 
     # --- release ---------------------------------------------------------------------------------------------------

@@ -311,7 +311,7 @@ class Filesystem:
                 if await self.admission.admit(file, await file.content.get_inode(), offset, len(data)):
                     self._fail_write_once(handle)
                     await self._stage(file, offset, data)
-                    if (full := file.seal()) is not None:
+                    if (full := file.upload_if_full()) is not None:
                         self.start_flush(file, full)
                     return
             if flags & os.O_DSYNC and handle in self.handles.errors:

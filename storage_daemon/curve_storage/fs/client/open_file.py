@@ -150,7 +150,7 @@ class OpenFile:
         self._current.write(offset, data, time)
         self._current.preallocated += self._preallocated(offset, len(data))
 
-    def seal(self) -> StagingFile | None:
+    def upload_if_full(self) -> StagingFile | None:
         """If the current staging file is full, close it to further writes, start its upload and return it.
 
         Pass the result to `flush` to commit it. Returns None if the staging file is not full.
@@ -211,7 +211,7 @@ class OpenFile:
     async def flush(self, up_to: StagingFile | None = None) -> None:
         """Commit all earlier writes, so that everyone who opens the file afterwards sees them.
 
-        With `up_to`, commit only up to that sealed staging file, and nothing if it has already been attempted. Raises
+        With `up_to`, commit only up to that full staging file, and nothing if it has already been attempted. Raises
         OSError or CurveError if the writes were dropped.
         """
         if not (self.staging_files or self.flushing.locked()):

@@ -182,7 +182,7 @@ class HeartbeatSender:
 
     def _request(self) -> tuple[mds_pb2.HeartbeatRequest, dict[int, tuple[object, ...]]]:
         copysets, changed = self._copysets, self._host.take_changed_statuses()
-        gone = self._sent.keys() - copysets.by_group.keys() - copysets.damaged.keys() - copysets.sealed
+        gone = self._sent.keys() - copysets.by_group.keys() - copysets.damaged.keys() - copysets.newer
         full = self._want_full or bool(gone) or self._beats % self._full_every == 0
         self._beats += 1
         known = {} if full else self._sent
@@ -276,7 +276,7 @@ class HeartbeatSender:
                     epoch=status.membership.epoch,
                 )
                 return
-        elif group not in self._copysets.damaged and group not in self._copysets.sealed:
+        elif group not in self._copysets.damaged and group not in self._copysets.newer:
             return
         self._start(self._removal(group))
 

@@ -15,15 +15,15 @@ from curve_storage.block.chunkserver.copyset import checkpoint
 from curve_storage.block.chunkserver.disk.chunk_file import HEADER_SIZE, ChunkFile
 from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import NewerVersion
-from curve_storage.system.atomic_file import seal, unseal
+from curve_storage.system.atomic_file import add_checksum, verify_checksum
 from curve_storage.units import BLOCK_SIZE
 
 FROZEN = "chunk_0000000000000001_00000002"
 
 
 def newer_meta(data: bytes) -> bytes:
-    state = msgspec.msgpack.decode(unseal(checkpoint.MAGIC, data, where=""), strict=False)
-    return seal(checkpoint.MAGIC, msgspec.msgpack.encode({**state, "version": 77}))
+    state = msgspec.msgpack.decode(verify_checksum(checkpoint.MAGIC, data, where=""), strict=False)
+    return add_checksum(checkpoint.MAGIC, msgspec.msgpack.encode({**state, "version": 77}))
 
 
 def test_chunk_file_of_an_unknown_name_stays(disk: Any) -> None:
@@ -62,7 +62,7 @@ async def test_replica_with_unknown_meta_is_not_damaged(disk: Any, parts: Simple
     before = sorted((path.name, path.read_bytes()) for path in disk.path().iterdir())
     copysets = disk.copysets
     await copysets.load(host)
-    assert not copysets.damaged and copysets.sealed == {group}
+    assert not copysets.damaged and copysets.newer == {group}
     assert group in host.machines and group in host.known_groups(), "it keeps its log and votes"
     assert not copysets.create(group, Membership(voters=(1, 2, 3)), host)
     assert sorted((path.name, path.read_bytes()) for path in disk.path().iterdir()) == before

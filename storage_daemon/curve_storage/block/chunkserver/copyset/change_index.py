@@ -20,7 +20,7 @@ import msgspec
 from curve_storage.block.chunkserver.disk.block_bitmap import extents, mask_of
 from curve_storage.errors import Corruption
 from curve_storage.replica_server.disk.errors import NO_SPACE
-from curve_storage.system.atomic_file import seal, unseal
+from curve_storage.system.atomic_file import add_checksum, verify_checksum
 from curve_storage.units import BLOCK_SIZE
 
 FILE = "changes"
@@ -149,7 +149,7 @@ class ChangeIndex:
             "chunks": array("Q", self.last.keys()).tobytes(),
             "indexes": array("Q", self.last.values()).tobytes(),
         }
-        return seal(_MAGIC, msgspec.msgpack.encode(body))
+        return add_checksum(_MAGIC, msgspec.msgpack.encode(body))
 
 
 def decode(data: bytes, group: int, index: int, term: int, *, where: str) -> ChangeIndex:
@@ -158,7 +158,7 @@ def decode(data: bytes, group: int, index: int, term: int, *, where: str) -> Cha
     Raises:
         Corruption: The file is corrupt, or does not belong to the checkpoint at this group, log index and term.
     """
-    body = unseal(_MAGIC, data, where=where)
+    body = verify_checksum(_MAGIC, data, where=where)
     try:
         state: dict[str, Any] = msgspec.msgpack.decode(body)
         if state["version"] != _VERSION or state["of"] != [group, index, term]:

@@ -15,7 +15,7 @@ import msgspec
 
 from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange
 from curve_storage.errors import Corruption, NewerVersion
-from curve_storage.system.atomic_file import seal, unseal
+from curve_storage.system.atomic_file import add_checksum, verify_checksum
 
 FILE = "meta"
 MAGIC = b"CURVECPM"
@@ -77,12 +77,12 @@ def encode(meta: CopysetMeta) -> bytes:
         "facts": meta.facts,
         "key_records": meta.key_records,
     }
-    return seal(MAGIC, msgspec.msgpack.encode(body))
+    return add_checksum(MAGIC, msgspec.msgpack.encode(body))
 
 
 def decode(data: bytes, *, where: str) -> CopysetMeta:
     """Parse a copyset's checkpoint file. Raise Corruption if it is corrupt, or NewerVersion for a newer format."""
-    body = unseal(MAGIC, data, where=where)
+    body = verify_checksum(MAGIC, data, where=where)
     try:
         state = msgspec.msgpack.decode(body, strict=False)
         if state["version"] != VERSION:

@@ -1,14 +1,14 @@
 """The on-disk format of one cached file, which may be complete or partial.
 
 `<ino>` is a sparse file with the data at its real offsets. `<ino>.sums` starts with a header of u64 values: the
-`ContentStamp`, the seal and the mount ID. The CRC32C of each zero-padded piece follows as a little-endian u32, where 0
-means that the piece is absent.
+`ContentStamp`, the digest and the mount ID. The CRC32C of each zero-padded piece follows as a little-endian u32, where
+0 means that the piece is absent.
 
 Data is written before its checksums, and checksums before the header. If the process is killed, the stamp is therefore
 that of an outdated version, which this mount never requests again.
 
 Nothing is synced, so after a power loss a later mount may find any mixture of old and new pages. It trusts the stamp
-only if the seal, a digest of the stamp and all checksums, matches. It trusts data only where the checksums match.
+only if the digest of the stamp and all checksums matches. It trusts data only where the checksums match.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _HEADER: Final = struct.Struct("<7Q")
 _PAGE: Final = 4096
 """The size in bytes of one page of the checksum file.
 
-Each page has its own digest, so that updating the digest of the whole file (the seal) costs no more for a large file.
+Each page has its own digest, so that updating the digest of the whole file costs no more for a large file.
 """
 _RWF_NOWAIT: Final = 8
 """A flag of preadv2(2). `os` lacks it if Python was built with an old C library."""
@@ -101,7 +101,7 @@ class CachedFile:
         # Truncate, because a power loss can leave stale checksums without a data file.
         self._sums = os.open(f"{path}{CHECKSUM_SUFFIX}", flags | (os.O_TRUNC if new else 0), 0o600)
         header = b"" if new else os.pread(self._sums, _HEADER.size, 0)
-        *stamp, self._seal, mount = _HEADER.unpack(header.ljust(_HEADER.size, b"\0"))
+        *stamp, self._file_digest, mount = _HEADER.unpack(header.ljust(_HEADER.size, b"\0"))
         self.stamp = ContentStamp(*stamp)
         self.foreign = not new and mount != owner.mount
         self._mount = owner.mount
@@ -189,7 +189,7 @@ class CachedFile:
         os.ftruncate(self.descriptor, self._stored_size(stamp.size))
         self._write_header(stamp)
 
-    def seal(self) -> None:
+    def update_digest(self) -> None:
         """Update the header's digest of the version and all checksums, after data of that version has been added.
 
         A later mount uses the cached file only if this digest matches.
@@ -197,11 +197,11 @@ class CachedFile:
         self._write_header(self.stamp)
 
     def _write_header(self, stamp: ContentStamp) -> None:
-        seal = self._seal_of(stamp)
-        _write(self._sums, _HEADER.pack(*stamp, seal, self._mount), 0)
-        self.stamp, self._seal = stamp, seal
+        digest = self._file_digest_of(stamp)
+        _write(self._sums, _HEADER.pack(*stamp, digest, self._mount), 0)
+        self.stamp, self._file_digest = stamp, digest
 
-    def _seal_of(self, stamp: ContentStamp) -> int:
+    def _file_digest_of(self, stamp: ContentStamp) -> int:
         if self._digests is None:
             pages = -((_HEADER.size - os.fstat(self._sums).st_size) // _PAGE)
             self._digests, self._changed, self._total = {}, set(range(pages)), 0
@@ -218,7 +218,7 @@ class CachedFile:
 
         It is usable if it holds the content version `stamp` and its header's digest matches its checksums.
         """
-        if stamp == self.stamp and self._seal == self._seal_of(stamp):
+        if stamp == self.stamp and self._file_digest == self._file_digest_of(stamp):
             # Setting the stamp truncates the file, which may have data of a later version beyond its end.
             self.set_stamp(stamp)
             self.foreign = False

@@ -320,7 +320,7 @@ class DiskCache:
             return False
         file = file or self._create_file(ino, stamp)
         file.put(offset, data)
-        file.seal()
+        file.update_digest()
         self._update_size(ino, file.used)
         return True
 

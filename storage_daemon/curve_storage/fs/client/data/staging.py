@@ -109,8 +109,8 @@ class StagingFile:
     def _read_header(self, at: int) -> tuple[int, ...] | None:
         """Return the fields of the record header at a position, or None if it is corrupt."""
         head = os.pread(self._file, _HEADER_SIZE, at)
-        sealed = len(head) == _HEADER_SIZE and self._with_checksum(head[: _FIELDS.size], at) == head
-        return _FIELDS.unpack_from(head) if sealed else None
+        is_intact = len(head) == _HEADER_SIZE and self._with_checksum(head[: _FIELDS.size], at) == head
+        return _FIELDS.unpack_from(head) if is_intact else None
 
     def _with_checksum(self, fields: bytes, at: int) -> bytes:
         return fields + int(crc32c(fields, at and (self._seed + at) & 0xFFFFFFFF)).to_bytes(4, "little")

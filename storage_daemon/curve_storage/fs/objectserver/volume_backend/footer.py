@@ -1,9 +1,9 @@
 """The footer that ends the blocks of each object, from which the index can be rebuilt. This module performs no I/O.
 
-    | data | padding | description | addresses | seal |
+    | data | padding | description | addresses | tail |
 
 The description holds the object's name and its entry in the index. It may begin in earlier blocks, which need not be
-adjacent, so their addresses follow it. Addresses and seal are always in the last block. The seal is authenticated with
+adjacent, so their addresses follow it. Addresses and tail are always in the last block. The tail is authenticated with
 the store's key and bound to the address of that block: a tenant cannot imitate it with the content of a file.
 """
 
@@ -22,9 +22,9 @@ MAGIC: Final = b"CURVEFTR"
 _FIELDS: Final = struct.Struct("<QQQQII")
 """The namespace, epoch, serial number, size, checksum and name length. The name and the extents follow."""
 _SUMMARY: Final = struct.Struct("<I16s")
-"""The length and digest of the object's description. With the MAC and MAGIC, they end the footer as its seal."""
+"""The length and digest of the object's description. With the MAC and MAGIC, they end the footer as its tail."""
 _MAC_SIZE: Final = 16
-_SEAL_SIZE: Final = _SUMMARY.size + _MAC_SIZE + len(MAGIC)
+_TAIL_SIZE: Final = _SUMMARY.size + _MAC_SIZE + len(MAGIC)
 _ADDRESS_SIZE: Final = 8
 
 
@@ -45,7 +45,7 @@ class Footer(NamedTuple):
 def blocks_needed(size: int, name: str, extent_count: int) -> int:
     """Return how many blocks an object of `size` bytes occupies with its footer."""
     length = _FIELDS.size + len(name.encode()) + extents.ENCODED_SIZE * extent_count
-    return -(-(size + length + _ADDRESS_SIZE * _earlier_blocks(length) + _SEAL_SIZE) // BLOCK_SIZE)
+    return -(-(size + length + _ADDRESS_SIZE * _earlier_blocks(length) + _TAIL_SIZE) // BLOCK_SIZE)
 
 
 def address(entry: IndexEntry) -> int:
@@ -62,8 +62,8 @@ def append(key: bytes, data: bytes | memoryview, footer: Footer) -> bytes:
     runs = extents.slice_extents(entry.extents, count - 1 - earlier, earlier)
     addresses = struct.pack(f"<{earlier}Q", *(block for start, n in runs for block in range(start, start + n)))
     signed = addresses + _SUMMARY.pack(len(description), _digest(description))
-    tail = description + signed + _mac(key, address(entry), signed) + MAGIC
-    return b"".join((data, bytes(count * BLOCK_SIZE - entry.size - len(tail)), tail))
+    footer = description + signed + _mac(key, address(entry), signed) + MAGIC
+    return b"".join((data, bytes(count * BLOCK_SIZE - entry.size - len(footer)), footer))
 
 
 def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
@@ -73,8 +73,8 @@ def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
     """
     if not block.endswith(MAGIC):
         return None
-    earlier = _earlier_blocks(_SUMMARY.unpack_from(block, BLOCK_SIZE - _SEAL_SIZE)[0])
-    first, mac = BLOCK_SIZE - _SEAL_SIZE - _ADDRESS_SIZE * earlier, BLOCK_SIZE - _MAC_SIZE - len(MAGIC)
+    earlier = _earlier_blocks(_SUMMARY.unpack_from(block, BLOCK_SIZE - _TAIL_SIZE)[0])
+    first, mac = BLOCK_SIZE - _TAIL_SIZE - _ADDRESS_SIZE * earlier, BLOCK_SIZE - _MAC_SIZE - len(MAGIC)
     if first < 0 or not _is_authentic(key, at, block[first:mac], block[mac : -len(MAGIC)]):
         return None
     return list(struct.unpack_from(f"<{earlier}Q", block, first))
@@ -85,8 +85,8 @@ def decode(blocks: bytes) -> Footer | None:
 
     `blocks` holds the blocks that `earlier_addresses` has named, followed by the object's last block.
     """
-    length, digest = _SUMMARY.unpack_from(blocks, len(blocks) - _SEAL_SIZE)
-    end = len(blocks) - _SEAL_SIZE - _ADDRESS_SIZE * _earlier_blocks(length)
+    length, digest = _SUMMARY.unpack_from(blocks, len(blocks) - _TAIL_SIZE)
+    end = len(blocks) - _TAIL_SIZE - _ADDRESS_SIZE * _earlier_blocks(length)
     description = blocks[end - length : end]
     if _digest(description) != digest:
         return None
@@ -96,7 +96,7 @@ def decode(blocks: bytes) -> Footer | None:
 
 
 def _earlier_blocks(description_length: int) -> int:
-    return max(0, -(-(description_length + _SEAL_SIZE - BLOCK_SIZE) // (BLOCK_SIZE - _ADDRESS_SIZE)))
+    return max(0, -(-(description_length + _TAIL_SIZE - BLOCK_SIZE) // (BLOCK_SIZE - _ADDRESS_SIZE)))
 
 
 def _digest(description: bytes) -> bytes:
