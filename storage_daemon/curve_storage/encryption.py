@@ -88,7 +88,7 @@ class Sealer:
         return envelope + hashlib.sha256(envelope).digest()
 
     def unseal(self, envelope: bytes, purpose: bytes) -> tuple[bytes, str]:
-        """Return the message in an envelope, and the name of its key, which is empty if it is plain.
+        """Return the message in an envelope, and the present name of its key, which is empty if it is plain.
 
         Raises:
             Corruption: The envelope is damaged or forged, or was made for another purpose.
@@ -102,6 +102,10 @@ class Sealer:
         if version > VERSION:
             raise NewerVersion(f"it has format {version}, which is newer than this release", todo="Upgrade Curve")
         name = padded.rstrip(b"\0").decode(errors="replace")
+        if name and self.keyring:
+            # Merging two keyrings may have renamed the key.
+            names = [each for each, key in self.keyring.keys.items() if _fingerprint(key) == fingerprint]
+            name = names[0] if names and name not in names else name
         master = self._find_key(name)
         if name and fingerprint != _fingerprint(master):
             raise WrongKey(
@@ -133,7 +137,8 @@ class WrappedKey(msgspec.Struct, frozen=True):
 
     Attributes:
         master: The name that the master key had. `fingerprint` identifies that key.
-        previous: The name of the master key before the last rotation, until all copies of this record are replaced.
+        previous: The hexadecimal fingerprint of the master key before the last rotation, until all copies of this
+            record are replaced.
     """
 
     master: str

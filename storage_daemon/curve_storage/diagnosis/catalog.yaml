@@ -365,9 +365,9 @@ keyring_unreadable:
   remedy: Put the keyring back from your copy.
   runbook: CurveKeyMissing
 keyring_outdated:
-  summary: The keyring lacks a key that is needed or was active last.
+  summary: The keyring lacks a key that is needed or was active last, or its active key has been replaced.
   detail: Nothing encrypted can be created, and no rotation begins.
-  remedy: Add the key again, and do not restart the MDS until then. `curve status` says what to do if no copy is left.
+  remedy: Correct the keyring as `curve status` says, and do not restart the MDS until then.
   runbook: CurveKeyMissing
 clock_wrong:
   summary: The clock of a node is wrong.

@@ -6,7 +6,7 @@ copies are replaced. Each step can be repeated by the next leader:
 1. Commit the new record, with the old master key as `WrappedKey.previous`.
 2. Record the facts.
 3. Send the key record to every copyset with a chunk of the volume. Later segments get the new record anyway.
-4. Commit the record without `previous`. Only then can another rotation begin.
+4. Commit the record without `previous`. Only then can another rotation begin, unless the new key is lost.
 
 For a file system, partition 0 has the copy. The MDS never modifies a partition, so the maintenance worker carries out
 step 3 and reports it; see `fs.admin.lifecycle.store_key_record`.
@@ -80,13 +80,12 @@ class KeyRotation:
         async with context.locks.hold(volume):
             if (entry := context.tables.entries.get(volume)) is None or (key := entry.data_key) is None:
                 return None
-            if not key.previous:
-                if not keys.is_outdated(context.tables, key):
-                    return None
-                key = keys.rewrap(key, context.tables.path(entry))
+            if keys.is_outdated(context.tables, key) and (new := keys.rewrap(key, context.tables.path(entry))):
                 # The version must also exceed those that a restore of etcd has forgotten.
-                entry = replace(entry, data_key=key, key_version=context.next_epoch(entry.key_version))
+                entry = replace(entry, data_key=new, key_version=context.next_epoch(entry.key_version))
                 await context.state.commit(entry)
+            elif not key.previous:
+                return None
         # `curve status` reports the copysets that do not answer, and the next run tries again.
         with suppress(Unavailable):
             await self._facts.record(volume, _TIMEOUT_SECONDS)

@@ -6,6 +6,8 @@ for the clients that may use it. A missing master key affects nothing else, so t
 A keyring is outdated if it lacks a key that is needed, or the one that was active last. Nothing is wrapped with its
 active key, which is discarded when the right keyring is put back. If there is none to put back, the administrator
 lists the absent keys in `Keyring.lost`. An MDS that has read them earlier then moves their data keys to the active key.
+
+A keyring is also outdated if its active key has been replaced, because that key may have leaked or been discarded.
 """
 
 from __future__ import annotations
@@ -16,9 +18,11 @@ import random
 from collections.abc import Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from curve_storage import keyring
 from curve_storage.encryption import KeyWrapper, WrappedKey
-from curve_storage.errors import ConfigError, FailedPrecondition
+from curve_storage.errors import ConfigError, Corruption, FailedPrecondition
 from curve_storage.keyring import Keyring
 from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import EntryRecord
@@ -101,12 +105,27 @@ class MasterKeys:
         required |= {key.fingerprint.hex(): repr(key.master) for key in needed}
         absent = required.keys() - {*map(self._fingerprint, self.wrapper.names), *self._keyring.lost}
         if not absent:
-            return None
+            return self._check_active_key(tables, self._keyring)
         return FailedPrecondition(
             f"the keyring lacks the key {min(required[each] for each in absent)}, so it is outdated or wrong",
             todo="Add that key again, and do not restart the MDS until then. Only if no copy of the key is left, add "
             f'"lost": {json.dumps(sorted({*absent, *self._keyring.lost}))} to the keyring',
         )
+
+    def _check_active_key(self, tables: Tables, loaded: Keyring) -> FailedPrecondition | None:
+        activations = _activations(tables)
+        own = activations.get(self._fingerprint(loaded.active))
+        if own is None or all(value <= own or key in ("", *loaded.lost) for key, value in activations.items()):
+            return None
+        return FailedPrecondition(
+            f"the keyring is outdated: its active key {loaded.active!r} was replaced by a rotation",
+            todo="Make the newest key active again, or add a new one with `curve key generate FILE`",
+        )
+
+    def is_lost(self, wrapped: WrappedKey) -> bool:
+        """Return whether the keyring lacks the master key of a data key, and declares it lost."""
+        lost = self._keyring.lost if self._keyring else ()
+        return wrapped.fingerprint.hex() in lost and not self.wrapper.find_master(wrapped)
 
     def activation(self, tables: Tables) -> tuple[str, int] | None:
         """Return the name and the value of the counter that records the active key, unless there is nothing to record.
@@ -128,30 +147,49 @@ class MasterKeys:
 
         That key must be recorded as the active one. The key of an outdated keyring is not, and may be discarded.
         """
-        if self.error is not None or self.wrapper.find_master(wrapped) == self.wrapper.active:
-            return False
-        return wrapped.fingerprint in self._ever_read and self._is_recorded(tables)
+        if self.is_lost(wrapped):
+            # This cannot wait for an unfinished rotation, because the master key ends with this process.
+            is_due = wrapped.fingerprint in self._ever_read
+        else:
+            # Any other removed key may have leaked, and its holder could plant a data key of their choice.
+            is_due = not wrapped.previous and self.wrapper.find_master(wrapped) not in ("", self.wrapper.active)
+        return is_due and self.error is None and self._is_recorded(tables)
 
-    def rewrap(self, wrapped: WrappedKey, where: str) -> WrappedKey:
-        """Return the same data key under the active master key, with the present one as its `previous`."""
-        old = self._ever_read[wrapped.fingerprint]
-        new = self.wrapper.wrap(old.unwrap(wrapped, where))
-        return WrappedKey(new.master, new.fingerprint, new.ciphertext, old.find_master(wrapped))
+    def rewrap(self, wrapped: WrappedKey, where: str) -> WrappedKey | None:
+        """Return the same data key under the active master key, with `previous` set. Return None if it is damaged."""
+        try:
+            new = self.wrapper.wrap(self._ever_read[wrapped.fingerprint].unwrap(wrapped, where))
+        except Corruption as error:
+            log.error("cannot move a data key to the active master key", error=str(error))
+            return None
+        return replace(new, previous=wrapped.previous or wrapped.fingerprint.hex())
 
     def needed_by(self, wrapped: WrappedKey) -> set[str]:
-        """Return the names of the master keys that a data key needs now, or could need after a restore."""
-        return {self.wrapper.find_master(wrapped) or wrapped.master, wrapped.previous} - {""}
+        """Return the names of the master keys that a data key needs now, or could need after a restore.
+
+        A previous key that the keyring lacks is given by its fingerprint.
+        """
+        current = {self.wrapper.find_master(wrapped) or wrapped.master}
+        if not wrapped.previous:
+            return current
+        previous = {name for name in self.wrapper.names if self._fingerprint(name) == wrapped.previous}
+        return current | (previous or {wrapped.previous})
+
+
+def _activations(tables: Tables) -> dict[str, int]:
+    """Return the order in which keys became active, by fingerprint. An empty one stands for a restore."""
+    counters = tables.counters.items()
+    return {name.removeprefix(_ACTIVATION): value for name, value in counters if name.startswith(_ACTIVATION)}
 
 
 def _latest_activation(tables: Tables) -> int:
-    return max((value for name, value in tables.counters.items() if name.startswith(_ACTIVATION)), default=0)
+    return max(_activations(tables).values(), default=0)
 
 
 def _last_active(tables: Tables) -> set[str]:
     """Return the fingerprint of the key that became active last, if it is known. Concurrent records can tie."""
     latest = _latest_activation(tables)
-    names = (name for name, value in tables.counters.items() if value == latest and name.startswith(_ACTIVATION))
-    return {name.removeprefix(_ACTIVATION) for name in names} - {""}
+    return {key for key, value in _activations(tables).items() if key and value == latest}
 
 
 async def forget_active_key(state: ClusterState) -> None:

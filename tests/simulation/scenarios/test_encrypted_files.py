@@ -33,7 +33,7 @@ from tests.simulation.fs.ledger import everything
 from tests.simulation.fs.store import Store
 from tests.simulation.fs.world import FILESYSTEM
 from tests.simulation.runtime.disk import Disk
-from tests.simulation.scenarios.test_encryption import set_keyring
+from tests.simulation.scenarios.test_encryption import lose_active_key, set_keyring
 
 pytestmark = pytest.mark.timeout(600)
 INLINE, IN_OBJECT = b"inline secret " * 20, b"object secret " * 3000
@@ -225,3 +225,13 @@ async def test_every_partition_refuses_plain_data(admin: FilesAdministrator) -> 
             assert ino >> INO_BITS == number
             with pytest.raises(OSError, match="Invalid argument"):
                 await session.metadata.execute(ino, Write(ino, [Slice(0, 5, data=b"plain")], 1))
+
+
+@encrypted
+async def test_backup_from_before_a_rotation_makes_up_for_a_lost_key(admin: FilesAdministrator) -> None:
+    old, backup = admin.world.master_keys, admin.back_up_metadata()
+    admin.worker.process.start()
+    await replace_key(admin)
+    await lose_active_key(admin, old)
+    await admin.restore_metadata(backup)
+    assert await admin.read_files(CLAIM) == admin.files

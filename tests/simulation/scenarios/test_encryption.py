@@ -18,7 +18,7 @@ import pytest
 from curve_csi.block.backend import BlockBackend
 from curve_csi.block.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
-from curve_storage.encryption import Sealer
+from curve_storage.encryption import KeyWrapper, Sealer
 from curve_storage.errors import Aborted, AlreadyExists, FailedPrecondition
 from curve_storage.keyring import Keyring
 from curve_storage.mds.master_keys import RELOAD_SECONDS
@@ -352,3 +352,22 @@ async def test_volume_that_should_be_encrypted_is_never_published_as_plain(admin
     assert not (await backend.get(plain.volume_id)).attached_node
     await publish(secret, like=secret)
     await publish(plain, like=plain)
+
+
+async def lose_active_key(admin: Administrator, old: Keyring) -> None:
+    """Return to an old keyring, declare the active key lost, and restart every MDS so that none remembers it."""
+    new = KeyWrapper(admin.world.master_keys)
+    for each in admin.world.mds:
+        admin.crash(each.process)
+    await set_keyring(admin, Keyring(old.active, old.keys, (new.fingerprint(new.active).hex(),)))
+    assert any(each.missing for each in (await admin.call(admin.mds.admin.ListKeys, mds_pb2.Empty())).keys)
+
+
+@encrypted
+async def test_backup_from_before_a_rotation_makes_up_for_a_lost_key(admin: Administrator) -> None:
+    await admin.create("/v", "v...")
+    old, backup = admin.world.master_keys, admin.back_up_metadata()
+    await replace_key(admin)
+    await lose_active_key(admin, old)
+    await admin.restore_metadata(backup)
+    await admin.expect({"/v": "v..."})

@@ -10,11 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from curve_storage import keyring
-from curve_storage.encryption import WrongKey
+from curve_storage.encryption import KeyWrapper, Sealer, WrongKey
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition
 from curve_storage.keyring import Keyring
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.filesystem_service import build_access
+from curve_storage.mds.master_keys import forget_active_key
 from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.restore.inventory import VolumeTraces
 from curve_storage.mds.restore.volumes import with_latest_key
@@ -179,7 +180,7 @@ async def test_restore_repeats_the_rotation_if_a_copyset_has_an_older_record(poo
     assert with_latest_key(old, VolumeTraces(key_records={key_records.encode(new)})) == new
     mixed = VolumeTraces(key_records={key_records.encode(old), key_records.encode(new)})
     for entry in (old, new):
-        assert with_latest_key(entry, mixed).data_key == replace(new.data_key, previous="k1")
+        assert with_latest_key(entry, mixed).data_key == replace(new.data_key, previous=old.data_key.fingerprint.hex())
 
 
 async def test_leader_with_an_outdated_keyring_does_not_use_a_removed_key(pooled: MiniCluster) -> None:
@@ -192,11 +193,6 @@ async def test_leader_with_an_outdated_keyring_does_not_use_a_removed_key(pooled
     await pooled.term.key_rotation.run_once()
     with pytest.raises(FailedPrecondition, match="outdated"):
         await create(pooled)
-    # A deliberate return to the old key is possible.
-    use_keys(pooled, "k2", "k1")
-    await pooled.term.key_rotation.run_once()
-    use_keys(pooled, "k1")
-    assert await create(pooled)
 
 
 async def test_recreated_mount_gets_the_key_only_on_a_published_node(pooled: MiniCluster) -> None:
@@ -308,3 +304,82 @@ async def test_new_keyring_is_usable_once_the_old_key_is_declared_lost(pooled: M
     assert await create(pooled, "/w") and pooled.words()[1] == ["key_missing"]
     use_keys(pooled, "k1", "k2")
     assert await open_key(pooled) == key
+
+
+async def rotate(cluster: MiniCluster, *names: str) -> None:
+    use_keys(cluster, *names)
+    await cluster.term.key_rotation.run_once()
+
+
+async def test_failover_does_not_move_data_keys_back_to_a_replaced_key(pooled: MiniCluster) -> None:
+    await rotate(pooled, "k2", "k1")
+    await create(pooled)
+    await rotate(pooled, "k1", "k2")
+    # The administrator now discards k1, but the next leader still has the first keyring.
+    await pooled.lead()
+    await pooled.beats(3)
+    await rotate(pooled, "k2", "k1")
+    assert (needed(pooled), pooled.words()[1]) == ({"k2": 1}, ["keyring_outdated"])
+    await rotate(pooled, "k1", "k2", "k3")
+    assert (needed(pooled), pooled.words()[1]) == ({"k3": 1}, [])
+
+
+async def test_restore_does_not_revive_a_replaced_key(pooled: MiniCluster) -> None:
+    await rotate(pooled, "k1")
+    await rotate(pooled, "k1", "k2")
+    await forget_active_key(pooled.term.context.state)
+    await rotate(pooled, "k1")
+    with pytest.raises(FailedPrecondition, match="'k1' was replaced"):
+        await create(pooled)
+    use_keys(pooled, "k2")
+    assert await create(pooled)
+
+
+async def test_holder_of_a_removed_key_cannot_plant_a_data_key(pooled: MiniCluster) -> None:
+    await rotate(pooled, "k1", "k2")
+    use_keys(pooled, "k2")
+    planted = KeyWrapper(Keyring("k1", KEYS)).wrap(bytes(range(64)))
+    await pooled.term.context.state.commit(replace(await create(pooled), data_key=planted))
+    await pooled.term.key_rotation.run_once()
+    with pytest.raises(WrongKey):
+        await open_key(pooled)
+
+
+async def begin_rotation(cluster: MiniCluster) -> bytes:
+    """Leave a volume in an unfinished rotation from k1 to k2, and return its data key."""
+    await rotate(cluster, "k1")
+    await create(cluster)
+    key = await open_key(cluster)
+    for disk in cluster.disks:
+        disk.up = False
+    await rotate(cluster, "k1", "k2")
+    return key
+
+
+async def test_recovery_from_memory_does_not_wait_for_copysets(pooled: MiniCluster) -> None:
+    key = await begin_rotation(pooled)
+    use_keys(pooled, "k1")
+    await declare_lost(pooled, "k1")
+    assert await open_key(pooled) == key
+
+
+async def test_key_that_is_renamed_during_a_rotation_stays_needed(pooled: MiniCluster) -> None:
+    await begin_rotation(pooled)
+    pooled.term.context.master_keys.update(Keyring("k2", {"k1": KEYS["k3"], "old": KEYS["k1"], "k2": KEYS["k2"]}))
+    assert needed(pooled) == {"old": 1, "k2": 1}
+
+
+def test_renamed_key_still_opens_backups() -> None:
+    envelope = Sealer(Keyring("k1", KEYS)).seal(b"message", b"index")
+    merged = Keyring("k1", {"k1": KEYS["k2"], "old": KEYS["k1"]})
+    assert Sealer(merged).unseal(envelope, b"index") == (b"message", "old")
+
+
+async def test_damaged_record_does_not_stop_the_rotation_of_others(pooled: MiniCluster) -> None:
+    use_keys(pooled, "k1")
+    damaged = replace((await create(pooled)).data_key, ciphertext=bytes(40))
+    await pooled.term.context.state.commit(
+        FilesystemRecord(id=9, name="a", store="s3://b", prefix="a", partitions=(), data_key=damaged)
+    )
+    await rotate(pooled, "k1", "k2")
+    assert needed(pooled) == {"k2": 1}

@@ -172,14 +172,16 @@ class FilesystemRegistry:
         return self._context.master_keys.wrapper.unwrap(record.data_key, record.name) if record.data_key else b""
 
     async def rewrap_data_key(self, filesystem_id: int) -> None:
-        """Begin to move a data key to the active master key, unless its last rotation is unfinished."""
+        """Begin to move a data key to the active master key, if that is due."""
         context, keys = self._context, self._context.master_keys
         async with self._lock:
             record = context.tables.filesystems.get(filesystem_id)
-            if record and (key := record.data_key) and not key.previous and keys.is_outdated(context.tables, key):
+            if record is None or (key := record.data_key) is None:
+                return
+            if keys.is_outdated(context.tables, key) and (new := keys.rewrap(key, record.name)):
                 # The version must also exceed those that a restore of etcd has forgotten.
                 version = context.next_epoch(record.key_version)
-                await context.state.commit(replace(record, data_key=keys.rewrap(key, record.name), key_version=version))
+                await context.state.commit(replace(record, data_key=new, key_version=version))
 
     async def confirm_key_record(self, filesystem_id: int, key_record: bytes) -> None:
         """Finish a rotation, if this is the current key record. Partition 0 must have stored it."""

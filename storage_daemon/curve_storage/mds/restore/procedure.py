@@ -19,6 +19,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import chain
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -41,6 +42,7 @@ from curve_storage.mds.state.records import (
     CounterRecord,
     EntryRecord,
     EtcdRecord,
+    FilesystemRecord,
     FindingRecord,
     HomeRecord,
     LevelRecord,
@@ -55,6 +57,7 @@ from curve_storage.mds.volumes.facts import VERSION, VolumeFacts, digest_of
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.units import SEGMENT_SIZE
 
+_RecordT = TypeVar("_RecordT", EntryRecord, FilesystemRecord)
 _POLL_INTERVAL = 0.25
 _CONCURRENT_VOLUMES = 8
 _UNSEEN_IDS = 1000
@@ -300,7 +303,7 @@ class RestoreProcedure:
         context, tables, volume = self._context, self._context.tables, facts.entry.id
         traces, unreached = self._inventory.volumes[volume], self._inventory.unreached
         facts.entry = volumes.with_latest_cut(facts.entry, traces, context.next_epoch)
-        facts.entry = volumes.with_latest_key(facts.entry, traces)
+        facts.entry = self._without_lost_key(volumes.with_latest_key(facts.entry, traces), tables.entries.get(volume))
         if (pending := facts.entry.pending_clone) is not None:
             # The interrupted attempt may have allocated the same chunks in copysets that are given up.
             pending = replace(pending, generation=await chunk_ids.reserve(context))
@@ -340,6 +343,14 @@ class RestoreProcedure:
         await context.state.commit_in_batches([*layout.puts, *(each for each in records if tables.find(each) != each)])
         await self._delete([each for each in recorded if each.key not in kept])
 
+    def _without_lost_key(self, latest: _RecordT, in_backup: _RecordT | None) -> _RecordT:
+        """Return a volume or file system with the backup's copy of its data key, if the latest needs a lost key."""
+        keys, new, old = self._context.master_keys, latest.data_key, in_backup.data_key if in_backup else None
+        if new is None or old is None or not keys.is_lost(new) or not keys.wrapper.find_master(old):
+            return latest
+        version = self._context.next_epoch(latest.key_version)
+        return replace(latest, data_key=replace(old, previous=new.fingerprint.hex()), key_version=version)
+
     async def _assign_path(self, entry: EntryRecord, path: str) -> EntryRecord:
         """Return the volume placed at `path` or, if that is empty or taken, in /lost+found with a finding."""
         lost = restore_findings.LOST_AND_FOUND
@@ -365,6 +376,9 @@ class RestoreProcedure:
     async def _finish(self) -> None:
         context, tables, cluster_inventory = self._context, self._context.tables, self._inventory
         puts, deletes = filesystems.reconcile(tables, cluster_inventory)
+        for index, record in enumerate(puts):
+            if isinstance(record, FilesystemRecord):
+                puts[index] = self._without_lost_key(record, tables.filesystems.get(record.id))
         findings = self._findings()
         # The copysets that an earlier restore has skipped may have answered this one.
         deletes += [each for each in tables.findings.values() if each.kind in restore_findings.SKIPPED]

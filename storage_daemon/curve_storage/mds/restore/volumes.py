@@ -87,7 +87,8 @@ def with_latest_key(entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
     outdated = traces.key_records - {key_records.encode(entry)}
     if entry.data_key is None or not outdated:
         return entry
-    return replace(entry, data_key=replace(entry.data_key, previous=key_records.decode(max(outdated)).master))
+    previous = key_records.decode(max(outdated)).fingerprint.hex()
+    return replace(entry, data_key=replace(entry.data_key, previous=previous))
 
 
 def with_new_epoch(entry: EntryRecord, epoch: int) -> EntryRecord:
