@@ -136,6 +136,13 @@ class MasterKeys:
             return None
         return _ACTIVATION + self._fingerprint(self.wrapper.active), _latest_activation(tables) + 1
 
+    def accepted_key(self, tables: Tables) -> str | None:
+        """Return the fingerprint of the recorded active key, or "". Return None if no keyring is configured."""
+        if self._keyring is None and self.error is None:
+            return None
+        recorded = _last_active(tables)
+        return recorded.pop() if len(recorded) == 1 else ""
+
     def _fingerprint(self, name: str) -> str:
         return self.wrapper.fingerprint(name).hex()
 

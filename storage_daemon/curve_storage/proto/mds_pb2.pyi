@@ -3132,8 +3132,13 @@ class KeyUses(_message.Message):
 
     KEYS_FIELD_NUMBER: _builtins.int
     DOUBT_FIELD_NUMBER: _builtins.int
+    ACCEPTED_KEY_FIELD_NUMBER: _builtins.int
     doubt: _builtins.str
     """Why the counts may be too low, if they may."""
+    accepted_key: _builtins.str
+    """The hexadecimal fingerprint of the only key that may encrypt new backups, or empty if none may at present.
+    Absent if the MDS is configured without a keyring.
+    """
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyUse]:
         """The keys of the keyring, and those that are needed."""
@@ -3143,12 +3148,15 @@ class KeyUses(_message.Message):
         *,
         keys: _abc.Iterable[Global___KeyUse] | None = ...,
         doubt: _builtins.str = ...,
+        accepted_key: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_accepted_key", b"_accepted_key", "accepted_key", b"accepted_key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "keys", b"keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accepted_key", b"_accepted_key", "accepted_key", b"accepted_key", "doubt", b"doubt", "keys", b"keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__accepted_key: _TypeAlias = _typing.Literal["accepted_key"]  # noqa: Y015
+    _WhichOneofArgType__accepted_key: _TypeAlias = _typing.Literal["_accepted_key", b"_accepted_key"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__accepted_key) -> _WhichOneofReturnType__accepted_key | None: ...
 
 Global___KeyUses: _TypeAlias = KeyUses  # noqa: Y015
 

@@ -84,9 +84,10 @@ async def upload(source: Source, run: TaskRun) -> None:
 
 
 async def _write_index(run: TaskRun, index: Index) -> None:
+    sealer = await run.context.get_accepted_sealer()
     # A deposed instance stops here in each attempt. Its late write would bring back a backup that was deleted since.
     await run.save(has_index=True)
-    await run.context.repository.write_index(index)
+    await run.context.repository.write_index(index, sealer)
 
 
 def check_encrypted(source: BackupHeader, repository: Repository) -> None:
@@ -129,7 +130,7 @@ async def _prepare(run: TaskRun, take_turn: Callable[[], Awaitable[None]]) -> Up
     checkpoint = await repository.read_checkpoint(run.task.id)
     if checkpoint is None or bool(checkpoint.header.key) != bool(empty.header.key):
         # The collector learns of a backup from this object too, in case a listing leaves out its index.
-        await repository.write_checkpoint(checkpoint := empty)
+        await run.context.write_checkpoint(checkpoint := empty)
     checkpoint.header = empty.header
     parent = await _read_parent(run, encrypted=bool(empty.header.key)) or empty
     if parent is not empty and parent.header.id not in run.task.parents:

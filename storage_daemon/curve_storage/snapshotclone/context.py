@@ -16,10 +16,12 @@ from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotRead
 from curve_storage.client.backups import RESERVED_LABEL
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.errors import CurveError, NoBackupStore, NotFound
+from curve_storage.encryption import KeyWrapper, Sealer
+from curve_storage.errors import CurveError, NoBackupStore, NotFound, Unavailable
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.backup_reader import PageCache
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
+from curve_storage.snapshotclone.format import Index
 from curve_storage.snapshotclone.repository import Repository
 from curve_storage.snapshotclone.slots import Slots, TransferSlots, TransferState
 from curve_storage.snapshotclone.tasks import Task, TaskError, TaskTable
@@ -94,6 +96,28 @@ class TermContext:
 
     async def get_cluster_id(self) -> str:
         return str((await self.mds.admin.GetStatus(mds_pb2.Empty())).cluster_id)
+
+    async def get_accepted_sealer(self) -> Sealer:
+        """Return the sealer for a new backup. Use it instead of the repository's, which may change at any time.
+
+        Raises:
+            Unavailable: The MDS has not accepted the active key, which may have leaked or may be discarded.
+        """
+        sealer = self.repository.sealer
+        if name := sealer.active_key:
+            uses = await self.mds.admin.ListKeys(mds_pb2.Empty())
+            fingerprint = KeyWrapper(sealer.keyring).fingerprint(name).hex()
+            if uses.HasField("accepted_key") and uses.accepted_key != fingerprint:
+                raise Unavailable(
+                    f"cannot encrypt the backup: the MDS does not accept the service's active key {name!r}",
+                    todo="After a rotation, wait a minute. Otherwise, correct the keyring as `curve status` says, and "
+                    "give the MDS and the snapshotclone service the same one",
+                )
+        return sealer
+
+    async def write_checkpoint(self, index: Index) -> None:
+        """Store a checkpoint. It contains the keys of the backup's data, so this raises as `get_accepted_sealer`."""
+        await self.repository.write_checkpoint(index, await self.get_accepted_sealer())
 
     async def is_orphaned(self, labels: Mapping[str, str]) -> bool:
         """Return whether a snapshot with these labels is a temporary one whose task no longer exists.

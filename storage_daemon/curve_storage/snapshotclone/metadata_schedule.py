@@ -103,7 +103,9 @@ class MetadataSchedule(ScrapeCollector):
                     await metadata_backup.fetch(context.mds, file)
                     keys |= await self._list_needed_keys()
                     await asyncio.to_thread(_verify, file)
-                    self.newest, self.error = await self.store.upload(file, cluster_id, serial, created_ms, keys), None
+                    sealer = await context.get_accepted_sealer()
+                    self.newest = await self.store.upload(file, sealer, cluster_id, serial, created_ms, keys)
+                    self.error = None
             except OSError as error:
                 raise Unavailable(
                     f"cannot buffer the metadata backup: {error.strerror}",

@@ -171,7 +171,13 @@ class MetadataStore:
         file.flush()
 
     async def upload(
-        self, file: IO[bytes], cluster_id: str, serial: int, created_ms: int, master_keys: Iterable[str] = ()
+        self,
+        file: IO[bytes],
+        sealer: Sealer,
+        cluster_id: str,
+        serial: int,
+        created_ms: int,
+        master_keys: Iterable[str] = (),
     ) -> Manifest:
         """Store the etcd snapshot in `file` as a new backup, and check that the store has all of it."""
         name = f"{_tag_of(cluster_id)}-{serial:08d}-{secrets.token_hex(4)}"
@@ -183,8 +189,7 @@ class MetadataStore:
             master_keys=tuple(sorted(master_keys)),
         )
         file.seek(0)
-        # All parts need the key that the manifest shows, even if it is rotated in the meantime.
-        sizes, sealer = {}, self._get_sealer()
+        sizes = {}
         for part in manifest.part_names():
             sizes[part] = await self._write(part, await asyncio.to_thread(file.read, PART_BYTES), sealer)
         if not sizes.items() <= (await self._list(cluster_id)).items():

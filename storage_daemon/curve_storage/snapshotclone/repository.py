@@ -185,14 +185,14 @@ class Repository:
             data = await self._get(name, 0, format.MAX_INDEX_BYTES)
             return await asyncio.to_thread(format.decode_index, data, backup_id, self.sealer, role)
 
-    async def write_index(self, index: Index) -> None:
+    async def write_index(self, index: Index, sealer: Sealer) -> None:
         """Store an index, with which its backup begins to exist."""
-        await self._write_index(index, "index")
+        await self._write_index(index, sealer, "index")
         self.known.add(index.header.id)
         self.known.invalidate(index.header.id)
 
-    async def _write_index(self, index: Index, role: Role) -> None:
-        data = await asyncio.to_thread(format.encode_index, index, self.sealer, role)
+    async def _write_index(self, index: Index, sealer: Sealer, role: Role) -> None:
+        data = await asyncio.to_thread(format.encode_index, index, sealer, role)
         await self._put(_index_path(index.header.id, role), data)
 
     async def delete_index(self, backup_id: str) -> None:
@@ -220,9 +220,9 @@ class Repository:
 
     # ---- Checkpoints
 
-    async def write_checkpoint(self, index: Index) -> None:
+    async def write_checkpoint(self, index: Index, sealer: Sealer) -> None:
         """Store the part of a backup that has been uploaded so far."""
-        await self._write_index(index, "checkpoint")
+        await self._write_index(index, sealer, "checkpoint")
 
     async def read_checkpoint(self, backup_id: str) -> Index | None:
         """Return what earlier attempts of a backup have uploaded, or None if that record is missing or unreadable."""

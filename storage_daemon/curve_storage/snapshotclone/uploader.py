@@ -155,7 +155,7 @@ class Uploader:
                 pages.append(self._add_page(source, [pieces[each] for each in sorted(pieces)], is_complete=False))
             index = await self._flush(pages)
             if self._stores_checkpoints:
-                await self._run.with_retries(self._repository.write_checkpoint, index)
+                await self._run.with_retries(self._run.context.write_checkpoint, index)
             self._recent = {}
 
     async def finish(self) -> Index:

@@ -291,7 +291,7 @@ async def test_forged_backup_creates_nothing_and_leaves_other_directories_alone(
             index.pages.append(format.Page(content, 0, len(data), listing, format.uses_of(pieces)))
         index.packs[pack] = len(builder.data)
         await repository.write_pack(format.series_of(key), pack, builder.data)
-        await repository.write_index(index)
+        await repository.write_index(index, repository.sealer)
         return key
 
     await admin.check_backup(await forge(top, file, extent), {b"f": b"evil"})

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from curve_storage import keyring
 from curve_storage.encryption import KeyWrapper, Sealer, WrongKey
-from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition
+from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Unavailable
 from curve_storage.keyring import Keyring
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.filesystem_service import build_access
@@ -23,9 +23,11 @@ from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import EntryRecord, FilesystemRecord, MountRecord
 from curve_storage.mds.volumes.facts import VolumeFacts
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.snapshotclone import backup_steps
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
 from tests.unit.mds.conftest import MiniCluster
+from tests.unit.snapshotclone.rig import Service, Volume
 
 KEYS = {f"k{number}": bytes([number]) * 32 for number in (1, 2, 3)}
 
@@ -322,6 +324,36 @@ async def test_failover_does_not_move_data_keys_back_to_a_replaced_key(pooled: M
     assert (needed(pooled), pooled.words()[1]) == ({"k2": 1}, ["keyring_outdated"])
     await rotate(pooled, "k1", "k2", "k3")
     assert (needed(pooled), pooled.words()[1]) == ({"k3": 1}, [])
+
+
+@pytest.mark.parametrize("wrong", [{"k1": KEYS["k1"]}, {"k2": bytes(32)}], ids=["reverted", "same-name"])
+async def test_backup_waits_for_a_key_that_the_mds_has_accepted(pooled: MiniCluster, wrong: dict[str, bytes]) -> None:
+    service, volume = Service(), Volume()
+    service.context.mds.admin.ListKeys.side_effect = lambda _: convert.key_uses(pooled.term.context)
+    assert await service.back_up(volume), "an MDS without a keyring accepts any key"
+    await rotate(pooled, "k1")
+    await rotate(pooled, "k1", "k2")
+
+    async def deploy(keys: dict[str, bytes]) -> None:
+        service.repository.sealer = Sealer(loaded := Keyring(max(keys), keys))
+        pooled.term.context.master_keys.update(loaded)
+        await pooled.term.key_rotation.run_once()
+
+    await deploy(wrong)
+    run, before = service.begin(volume), set(service.bucket.objects)
+    with pytest.raises(Unavailable, match="does not accept"):
+        await service.finish(run)
+    assert set(service.bucket.objects) == before
+
+    # The keyring can also change during the upload.
+    await deploy(KEYS)
+    upload = asyncio.create_task(backup_steps.upload(lambda *_: deploy(wrong), run))
+    while not (run.waiting or upload.done()):
+        await asyncio.wait([upload], timeout=0.01)
+    assert not await service.repository.has_index(run.task.id)
+    await deploy(KEYS)
+    await upload
+    assert run.task.source.key == "k3"
 
 
 async def test_restore_does_not_revive_a_replaced_key(pooled: MiniCluster) -> None:

@@ -14,6 +14,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.config import EtcdConfig
 from curve_storage.encryption import Sealer
 from curve_storage.keyring import Keyring
+from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone import backup_steps, format
 from curve_storage.snapshotclone.backup_reader import BackupReader
 from curve_storage.snapshotclone.collector import Collector
@@ -107,6 +108,7 @@ class Service:
 
     def restart(self) -> None:
         admin = SimpleNamespace(GetStatus=AsyncMock(return_value=SimpleNamespace(cluster_id=self.cluster_id)))
+        admin.ListKeys = AsyncMock(return_value=mds_pb2.KeyUses())
         cluster: Any = SimpleNamespace(mds=SimpleNamespace(admin=admin), clock=SystemClock())
         self.repository = Repository(self.bucket, 60, self.sealer)
         self.context = TermContext(self._config, cluster, self.table, self.repository, 1)

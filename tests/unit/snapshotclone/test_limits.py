@@ -71,7 +71,7 @@ async def test_backup_with_a_missing_key_is_read_once_until_the_keyring_or_the_o
     plain.repository.sealer = Sealer(KEYRING, allow_plain=True)
     index, service.repository.sealer = await plain.repository.read_index(backup.id), Sealer(KEYRING)
     assert await state() == pb.STATE_FAILED
-    await plain.repository.write_index(index)
+    await plain.repository.write_index(index, plain.repository.sealer)
     await service.repository.read_index(backup.id)
     assert await state() == pb.STATE_DONE
 

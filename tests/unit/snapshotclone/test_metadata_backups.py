@@ -20,7 +20,7 @@ from curve_storage.snapshotclone.config import MetadataConfig
 from curve_storage.snapshotclone.metadata_schedule import MetadataSchedule
 from curve_storage.snapshotclone.metadata_store import Manifest, MetadataStore
 from tests.support.memory_bucket import MemoryBucket
-from tests.unit.snapshotclone.rig import KEYRING
+from tests.unit.snapshotclone.rig import KEYRING, Service
 
 HOUR = 3600
 NOW = 1_800_000_000.0
@@ -37,7 +37,9 @@ class Site:
 
     def __init__(self, bucket: MemoryBucket, cluster_id: str = "own", sealer: Sealer | None = None) -> None:
         self.cluster_id, self.wall, self.has_pool = cluster_id, NOW, True
-        self.store = MetadataStore(bucket, 60, lambda: sealer or Sealer(KEYRING))
+        self.service = Service(sealer=sealer)
+        self.sealer = self.service.sealer
+        self.store = MetadataStore(bucket, 60, lambda: self.sealer)
         self.key_uses: list[list[dict[str, Any]]] = []
         self.change()
         self.restart()
@@ -67,6 +69,7 @@ class Site:
                 metadata=SimpleNamespace(Backup=get_piece),
             ),
             get_cluster_id=get_cluster_id,
+            get_accepted_sealer=self.service.context.get_accepted_sealer,
         )
         self.schedule = MetadataSchedule(context, self.store)
 
@@ -115,12 +118,12 @@ async def test_forged_backups_are_not_restored_and_displace_none(sealer: Sealer)
     site, forger = Site(bucket), Site(bucket, sealer=sealer)
     first = await site.back_up()
     for serial in (100, 101):
-        forged = await forger.store.upload(io.BytesIO(forger.snapshot), "own", serial, 0)
+        forged = await forger.store.upload(io.BytesIO(forger.snapshot), sealer, "own", serial, 0)
     bucket.objects[first.name.replace("-00000001-", "-00000102-")] = bucket.objects[first.name]
     assert await site.restore() == site.snapshot
     assert [type(each) for each in site.skipped] == [Corruption, WrongKey, WrongKey]
     assert site.skipped[1].where.endswith(forged.name)
-    await forger.store.upload(io.BytesIO(forger.snapshot), "own", 10**18 - 1, 0)
+    await forger.store.upload(io.BytesIO(forger.snapshot), sealer, "own", 10**18 - 1, 0)
     await site.back_up()
     assert first.name in bucket.objects
     assert await site.restore() == site.snapshot
@@ -158,7 +161,7 @@ async def test_invalid_plain_manifest_affects_only_its_own_backup(created_ms: in
     site = Site(MemoryBucket(), sealer=Sealer())
     await site.back_up()
     with pytest.raises(Corruption, match="not a valid manifest"):
-        await site.store.upload(io.BytesIO(b"forged"), "own", 9, created_ms)
+        await site.store.upload(io.BytesIO(b"forged"), site.sealer, "own", 9, created_ms)
     assert await site.restore() == site.snapshot and len(site.skipped) == 1
 
 
@@ -213,7 +216,7 @@ async def test_plain_manifest_that_uses_up_the_serial_numbers_is_named_and_can_b
     bucket = MemoryBucket()
     site = Site(bucket, sealer=Sealer())
     await site.back_up()
-    await site.store.upload(io.BytesIO(b"forged"), "own", 10**18 - 1 - left, 0)
+    await site.store.upload(io.BytesIO(b"forged"), site.sealer, "own", 10**18 - 1 - left, 0)
     for _ in range(left):
         await site.back_up()
     before = set(bucket.objects)
@@ -224,6 +227,14 @@ async def test_plain_manifest_that_uses_up_the_serial_numbers_is_named_and_can_b
         del bucket.objects[name]
     await site.back_up()
     assert await site.restore() == site.snapshot
+
+
+async def test_nothing_is_stored_under_a_key_that_the_mds_does_not_accept() -> None:
+    site = Site(bucket := MemoryBucket())
+    site.service.context.mds.admin.ListKeys.return_value = mds_pb2.KeyUses(accepted_key="")
+    with pytest.raises(Unavailable, match="does not accept"):
+        await site.back_up()
+    assert not bucket.objects
 
 
 async def test_manifest_names_the_master_keys_of_volumes_from_before_and_after_the_snapshot() -> None:

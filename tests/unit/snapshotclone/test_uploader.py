@@ -127,7 +127,9 @@ async def test_forged_plain_backup_does_not_poison_the_next_one() -> None:
     pieces = [forge((await service.repository.read_page(index, page))[0], b"!" * PIECE_BYTES)]
     page = replace(page, listing=forge(page.listing, format.encode_pieces(pieces)), uses=format.uses_of(pieces))
     await service.repository.write_pack(format.series_of(index.header.id), pack, builder.data)
-    await service.repository.write_index(Index(index.header, index.keys, {pack: len(builder.data)}, [page]))
+    await service.repository.write_index(
+        Index(index.header, index.keys, {pack: len(builder.data)}, [page]), service.sealer
+    )
     assert await service.restores_to(index.header, {0: b"!" * PIECE_BYTES})
     assert await service.restores_to(await service.back_up(volume), volume.pieces())
 

@@ -120,7 +120,7 @@ def key_uses(context: MdsContext) -> pb.KeyUses:
             uses.setdefault(name, pb.KeyUse(key=name)).filesystems += 1
         if not keys.wrapper.find_master(wrapped):
             uses[wrapped.master].missing = True
-    reply = pb.KeyUses(keys=[uses[name] for name in sorted(uses)])
+    reply = pb.KeyUses(keys=[uses[name] for name in sorted(uses)], accepted_key=keys.accepted_key(tables))
     if not tables.pools:
         reply.doubt = "the MDS has no pool: either the cluster is new, or etcd has lost the volumes that need keys"
     elif restore_findings.has_skipped(tables) or any(each.lacks_key for each in tables.findings.values()):
