@@ -73,6 +73,8 @@ class Checker:
 
     def start(self, volume: BlockVolume) -> None:
         self._stop = asyncio.Event()
+        # Reset the count before the task runs, because `progress` may read it first.
+        self.stalls = Stalls()
         self.task = asyncio.ensure_future(self._load(volume, self._stop))
 
     async def progress(self, count: int, seconds: float) -> None:
@@ -97,7 +99,6 @@ class Checker:
         await asyncio.gather(self.task, return_exceptions=True)
 
     async def _load(self, volume: BlockVolume, stop: asyncio.Event, workers: int = 8) -> None:
-        self.stalls = Stalls()
         tasks = [asyncio.ensure_future(self._work(volume, stop)) for _ in range(workers)]
         try:
             await asyncio.gather(*tasks)

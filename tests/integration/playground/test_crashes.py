@@ -16,7 +16,6 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.integration.playground.checker import Checker
-from tests.support.waiting import WaitTimeout
 
 ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "10"))
 UP_TIMEOUT = 180.0
@@ -38,10 +37,9 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
     cluster = Cluster(config)
     await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/crash", size=2 * GiB), timeout=30)
     volume = await BlockVolume.open(cluster, path="/crash")
-    acknowledged = 0
     for crash in range(rounds):
         checker.start(volume)
-        await checker.progress(20, 60)
+        await checker.progress(50, 60)
         await asyncio.sleep(rng.uniform(0.3, 3.0))
         # One large write to unwritten space is acknowledged just before the crash, and another is under way.
         unwritten = 80 * per_chunk + crash * 2 * LARGE_BLOCKS
@@ -49,7 +47,6 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
         large = asyncio.ensure_future(checker.write_unwritten(volume, unwritten + LARGE_BLOCKS, LARGE_BLOCKS))
         await asyncio.sleep(rng.uniform(0.0, 0.01))
         killed = playground.kill_all()
-        acknowledged += checker.stalls.count
         started = time.monotonic()
         keep_client = rng.random() < 0.5
         if not keep_client:
@@ -74,7 +71,5 @@ async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: 
             f"round {crash + 1}: {killed} processes killed, client {'kept' if keep_client else 'killed'}, "
             f"up again in {up:.1f} s, {compared} blocks as they should be"
         )
-    if acknowledged <= 50 * rounds:
-        raise WaitTimeout(f"only {acknowledged} writes were acknowledged in the time of the load")
     await volume.close()
     await cluster.close()
