@@ -17,7 +17,7 @@ from typing import IO, Annotated, Final
 
 import msgspec
 
-from curve_storage.encryption import Sealer
+from curve_storage.encryption import KeyWrapper, Sealer
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NotFound, Unavailable
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.snapshotclone import format
@@ -41,7 +41,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         size: The size of the etcd snapshot, in bytes.
         key: The name of the key that its objects need, which is taken from the manifest's envelope.
-        master_keys: The names of the keys that the data keys in it need.
+        master_keys: The keys that the data keys in it need. They are stored by fingerprint, because a key can be
+            renamed. `MetadataStore.read_manifest` returns their present names, if the keyring has them.
     """
 
     name: str
@@ -57,6 +58,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def part_names(self) -> list[str]:
         return [f"{self.name}.{number}" for number in range(-(-self.size // PART_BYTES))]
+
+
+def _fingerprints(sealer: Sealer) -> dict[str, str]:
+    wrapper = KeyWrapper(sealer.keyring)
+    return {name: wrapper.fingerprint(name).hex() for name in wrapper.names}
 
 
 def _tag_of(cluster_id: str) -> str:
@@ -159,7 +165,9 @@ class MetadataStore:
             raise self._unusable(Corruption, name, "it is not a valid manifest") from error
         if (manifest.name, _tag_of(manifest.cluster_id)) != (name, match["cluster"]):
             raise self._unusable(Corruption, name, "it describes another backup")
-        return msgspec.structs.replace(manifest, key=key)
+        names = {fingerprint: each for each, fingerprint in _fingerprints(self._get_sealer()).items()}
+        master_keys = tuple(names.get(each, each) for each in manifest.master_keys)
+        return msgspec.structs.replace(manifest, key=key, master_keys=master_keys)
 
     async def download(self, manifest: Manifest, file: IO[bytes]) -> None:
         """Write a backup's etcd snapshot to `file`. Raise one of UNREADABLE, naming the object, or OSError."""
@@ -186,7 +194,7 @@ class MetadataStore:
             cluster_id=cluster_id,
             created_ms=created_ms,
             size=file.seek(0, 2),
-            master_keys=tuple(sorted(master_keys)),
+            master_keys=tuple(_fingerprints(sealer).get(each, each) for each in sorted(master_keys)),
         )
         file.seek(0)
         sizes = {}

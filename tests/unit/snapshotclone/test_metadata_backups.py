@@ -241,3 +241,12 @@ async def test_manifest_names_the_master_keys_of_volumes_from_before_and_after_t
     site = Site(MemoryBucket())
     site.key_uses = [[{"key": "unused"}, {"key": "old", "deleted_volumes": 1}], [{"key": "new", "volumes": 1}]]
     assert (await site.back_up()).master_keys == ("new", "old")
+
+
+async def test_backup_still_needs_a_master_key_after_it_was_renamed() -> None:
+    old, new = os.urandom(32), os.urandom(32)
+    site = Site(MemoryBucket(), sealer=Sealer(Keyring("new", {"old": old, "new": new})))
+    site.key_uses = [[{"key": "old", "volumes": 1}]]
+    backup = await site.back_up()
+    site.sealer = Sealer(Keyring("new", {"renamed": old, "old": os.urandom(32), "new": new}))
+    assert (await site.store.read_manifest(backup.name)).master_keys == ("renamed",)
