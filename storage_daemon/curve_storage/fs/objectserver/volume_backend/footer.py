@@ -62,8 +62,8 @@ def append(key: bytes, data: bytes | memoryview, footer: Footer) -> bytes:
     runs = extents.slice_extents(entry.extents, count - 1 - earlier, earlier)
     addresses = struct.pack(f"<{earlier}Q", *(block for start, n in runs for block in range(start, start + n)))
     signed = addresses + _SUMMARY.pack(len(description), _digest(description))
-    footer = description + signed + _mac(key, address(entry), signed) + MAGIC
-    return b"".join((data, bytes(count * BLOCK_SIZE - entry.size - len(footer)), footer))
+    encoded = description + signed + _mac(key, address(entry), signed) + MAGIC
+    return b"".join((data, bytes(count * BLOCK_SIZE - entry.size - len(encoded)), encoded))
 
 
 def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
