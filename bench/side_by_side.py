@@ -2,7 +2,7 @@
 
 All systems run in one sandbox and are measured alternately, so that changes in the machine's speed affect them equally.
 `curve` has the default configuration on Kubernetes: mutual TLS, tokens, loop devices, and file data on a replicated
-volume. `baseline` is an earlier commit in the same configuration. `curve-plain` has no TLS and runs only the jobs with
+volume. `baseline` is an earlier commit in the same configuration. `curve-no-tls` runs only the jobs with
 large requests. `curve-encrypted` has an encrypted file system, and `curve-s3` keeps file data on an S3 server. These
 two and the other systems run only the file jobs.
 
@@ -50,7 +50,7 @@ _PEERS: dict[str, type[ceph.Ceph | gluster.Gluster | seaweed.Seaweed]] = {
     "gluster": gluster.Gluster,
     "seaweedfs": seaweed.Seaweed,
 }
-SYSTEMS = ("baseline", "curve", "curve-plain", "curve-encrypted", "curve-s3", *_PEERS)
+SYSTEMS = ("baseline", "curve", "curve-no-tls", "curve-encrypted", "curve-s3", *_PEERS)
 JOBS = (*two_mount_jobs.JOBS, *volume_jobs.JOBS)
 _GROUPS = {
     "files": tuple(two_mount_jobs.DEFAULT_JOBS),
@@ -126,7 +126,7 @@ def _start_s3(directory: Path) -> None:
 
 
 def _jobs_of(name: str, selected: list[str]) -> list[str]:
-    if name == "curve-plain":
+    if name == "curve-no-tls":
         return [job for job in selected if job in _GROUPS["large"]]
     return [job for job in selected if name in ("baseline", "curve") or job in two_mount_jobs.JOBS]
 
@@ -150,7 +150,7 @@ def _start_curve(name: str, options: argparse.Namespace, stack: ExitStack) -> Sy
             pool_size=store_size + volumes.size + _POOL_RESERVE,
             metaservers=3 if has_files else 0,
             log_size=log_size,
-            tls=name != "curve-plain",
+            tls=name != "curve-no-tls",
             encryption_keys=keys,
             environment=environment,
             suffix=f"-{name}",
@@ -261,7 +261,7 @@ def goals_table(rows: list[Row]) -> Table:
     for row in (row for row in rows if row.step.writes_new_data):
         writes = [each["replica writes"] for each in row.rounds.get("curve", ())]
         add("Replica writes per byte", row, writes, goals.MAX_DISK_WRITES, at_most=True)
-    for other, goal in ("curve-plain", goals.MIN_SHARE_WITH_TLS), ("cephfs", 1), ("gluster", 1):
+    for other, goal in ("curve-no-tls", goals.MIN_SHARE_WITH_TLS), ("cephfs", 1), ("gluster", 1):
         for row in (row for row in rows if row.step.is_large):
             add(f"Rate relative to {other}", row, row.ratios(other), goal)
     for row in rows:
