@@ -237,11 +237,17 @@ class ChaosEnvironment:
                 return f"{mount.filesystem}: {mount.message or 'no data process, or the keeper does not hold it'}"
         return None
 
+    async def activate_disks(self) -> None:
+        """Declare all disks healthy, as `curve chunkserver activate` does."""
+        reply = await self.mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=_STARTUP_TIMEOUT)
+        for server in reply.chunkservers:
+            request = mds_pb2.SetChunkServerStateRequest(chunkserver_id=server.id, admin=mds_pb2.ADMIN_STATE_READWRITE)
+            await self.mds.topology.SetChunkServerState(request, timeout=_STARTUP_TIMEOUT)
+
     async def healthy(self) -> str | None:
         status = await self.mds.admin.GetStatus(mds_pb2.Empty(), timeout=_PROBE_TIMEOUT)
-        # A long run injects enough I/O errors for the MDS to suspect the disks. Their replicas must recover anyway.
-        if reasons := [reason.message for reason in status.reasons if reason.code != "disk_error"]:
-            return "; ".join(reasons)
+        if status.reasons:
+            return "; ".join(reason.message for reason in status.reasons)
         return await self.replicas_ready() or await self.node_ready()
 
     async def attachments(self) -> list[volumehost_pb2.Attachment]:

@@ -158,6 +158,8 @@ class Run:
         return found
 
     async def _heal(self) -> None:
+        # After repeated I/O errors, the MDS tries to drain a disk until an administrator declares it healthy.
+        await self.world.activate_disks()
         await self.world.wait_until("the cluster to be healthy", _HEALTHY_TIMEOUT, self.world.healthy)
         self.report.log("healthy")
 
