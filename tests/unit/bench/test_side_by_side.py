@@ -30,7 +30,7 @@ def rates(*values: float) -> list[dict[str, float]]:
 
 def test_goals_use_the_median_of_the_ratios_within_each_round() -> None:
     step = Step("1 MiB writes", 1, print, goal=2.0, writes_new_data=True)
-    found = verdicts(step, curve=rates(200, 30, 90), baseline=rates(100, 10, 90), curve_plain=rates(400, 40, 150))
+    found = verdicts(step, curve=rates(200, 30, 90), baseline=rates(100, 10, 90), curve_no_tls=rates(400, 40, 150))
     assert found == [["2.00", "met"], ["3.60", "MISSED"], ["0.60", "MISSED"]]
 
 
