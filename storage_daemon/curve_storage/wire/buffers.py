@@ -13,7 +13,6 @@ from sys import getrefcount
 from curve_storage.units import MAX_OBJECT_SIZE, KiB, MiB
 
 _MIN_BUFFER_SIZE = 64 * KiB
-_MAX_BUFFER_SIZE = MAX_OBJECT_SIZE
 # An unused buffer has two references: the pool's list and the argument of getrefcount.
 _UNUSED_REFCOUNT = 2
 
@@ -36,9 +35,9 @@ class BufferPool:
 
     def take(self, size: int) -> memoryview:
         """Return a writable, page-aligned view of exactly `size` bytes, with unspecified content."""
-        if size > _MAX_BUFFER_SIZE:
+        if size > MAX_OBJECT_SIZE:
             return memoryview(_allocate(size))[:size]
-        capacity = _MIN_BUFFER_SIZE if size <= _MIN_BUFFER_SIZE else min(1 << (size - 1).bit_length(), _MAX_BUFFER_SIZE)
+        capacity = _MIN_BUFFER_SIZE if size <= _MIN_BUFFER_SIZE else min(1 << (size - 1).bit_length(), MAX_OBJECT_SIZE)
         pool = self._classes.setdefault(capacity, [])
         for position in range(len(pool)):
             if getrefcount(pool[position]) == _UNUSED_REFCOUNT:

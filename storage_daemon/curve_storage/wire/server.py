@@ -59,7 +59,7 @@ _MAX_REPLY_BYTES_PER_CONNECTION: Final = 64 * MiB
 GUARANTEED_REPLY_BYTES = 8 * MiB
 """The pending replies that every connection may have, so that slow readers cannot starve other clients."""
 _HARD_MAX_REPLY_BYTES: Final = 512 * MiB
-"""The pending replies of a server at which that guarantee ends, because one client can open many connections."""
+"""The pending replies of a server at which it disconnects slow readers, because a client can connect many times."""
 
 log: Final = logs.get("wire.server")
 
@@ -220,6 +220,13 @@ class ServerConnection(FrameConnection):
             self._measure_unsent()
             if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
                 limit = MAX_REPLY_BYTES
+        if limit == _HARD_MAX_REPLY_BYTES and server.has_more_pending_than(limit - size):
+            # Clients that leave more replies unread than this one give way, or they could block all reads.
+            for other in list(server._connections):
+                unsent = other._measure_unsent()
+                if other.transport is not None and unsent > self.unsent and server.pending_bound + size > limit:
+                    server.pending_bound -= unsent
+                    other.transport.abort()
         if self._pending_bound + size > _MAX_REPLY_BYTES_PER_CONNECTION or server.has_more_pending_than(limit - size):
             server.refused += 1
             raise Overloaded(

@@ -110,6 +110,8 @@ class _TlsTransport(asyncio.BufferedProtocol):
         self._inner.close()
 
     def abort(self) -> None:
+        self._queue.clear()
+        self._queued_bytes = 0
         self._inner.abort()
 
     def _pass_on(self) -> None:

@@ -136,6 +136,27 @@ async def test_many_connections_cannot_multiply_the_memory_for_replies(site: Sit
     await call
 
 
+async def test_connections_with_unread_replies_give_way_to_another_client(site: Site) -> None:
+    def read(request: Request) -> None:
+        request.reserve_reply(MiB)
+        request.reply(b"", DATA)
+
+    site.server.handle(READ, read, scope="any")
+    writers = []
+    # The kernel's buffers take a few MiB of each connection, so this leaves more than 512 MiB unread.
+    for _ in range(160):
+        _, writer = await site.connect()
+        writer.transport.pause_reading()
+        writers.append(writer)
+        served = site.server.requests()[READ]
+        writer.write(read_requests(16))
+        await until(lambda served=served: site.server.requests()[READ] > served)
+    assert site.server.has_more_pending_than(448 * MiB) and not site.server.has_more_pending_than(513 * MiB)
+    await asyncio.gather(*(site.channel.call(READ, b"", timeout=30) for _ in range(4)))
+    for writer in writers:
+        writer.transport.abort()
+
+
 async def test_request_that_was_received_before_a_pause_is_served_after_it(site: Site) -> None:
     def flood(request: Request) -> None:
         for number in range(32):
