@@ -56,9 +56,9 @@ class KeyRotation:
         context, tables, keys = self._context, self._context.tables, self._context.master_keys
         await self.record_active_key()
         for record in list(tables.filesystems.values()):
-            if record.data_key is not None and keys.is_outdated(tables, record.data_key):
+            if record.data_key is not None and keys.needs_rewrap(tables, record.data_key):
                 await self._filesystems.rewrap_data_key(record.id)
-        due = [entry.id for entry, key in encrypted_volumes(tables) if key.previous or keys.is_outdated(tables, key)]
+        due = [entry.id for entry, key in encrypted_volumes(tables) if key.previous or keys.needs_rewrap(tables, key)]
         # A random order keeps the volumes that fail from holding up the others.
         chosen = context.rng.sample(due, min(len(due), _VOLUMES_PER_RUN))
         rewrapped: list[EntryRecord] = []
@@ -80,7 +80,7 @@ class KeyRotation:
         async with context.locks.hold(volume):
             if (entry := context.tables.entries.get(volume)) is None or (key := entry.data_key) is None:
                 return None
-            if keys.is_outdated(context.tables, key) and (new := keys.rewrap(key, context.tables.path(entry))):
+            if keys.needs_rewrap(context.tables, key) and (new := keys.rewrap(key, context.tables.path(entry))):
                 # The version must also exceed those that a restore of etcd has forgotten.
                 entry = replace(entry, data_key=new, key_version=context.next_epoch(entry.key_version))
                 await context.state.commit(entry)

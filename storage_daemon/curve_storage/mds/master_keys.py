@@ -149,7 +149,7 @@ class MasterKeys:
     def _is_recorded(self, tables: Tables) -> bool:
         return _last_active(tables) == {self._fingerprint(self.wrapper.active)}
 
-    def is_outdated(self, tables: Tables, wrapped: WrappedKey) -> bool:
+    def needs_rewrap(self, tables: Tables, wrapped: WrappedKey) -> bool:
         """Return whether a data key can be wrapped again with a newer master key.
 
         That key must be recorded as the active one. The key of an outdated keyring is not, and may be discarded.

@@ -178,7 +178,7 @@ class FilesystemRegistry:
             record = context.tables.filesystems.get(filesystem_id)
             if record is None or (key := record.data_key) is None:
                 return
-            if keys.is_outdated(context.tables, key) and (new := keys.rewrap(key, record.name)):
+            if keys.needs_rewrap(context.tables, key) and (new := keys.rewrap(key, record.name)):
                 # The version must also exceed those that a restore of etcd has forgotten.
                 version = context.next_epoch(record.key_version)
                 await context.state.commit(replace(record, data_key=new, key_version=version))

@@ -21,7 +21,7 @@ from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import MiB
 
 _MIN_FREE_BYTES: Final = 256 * MiB
-"""The free space that a write requires, or 0.5% of a small file system. That is a quarter of the pool's margin."""
+"""The space that must remain free after a write, but at most 0.5% of the file system."""
 
 
 class ChunkPayloadWrite:
