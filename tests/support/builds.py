@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "a262920c1fe60eb3a1a5190a23ad484239eeff68"
+PREVIOUS_COMMIT = "fd191a315e4189722d041899dd568ba48fb27e0b"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
