@@ -127,7 +127,7 @@ def read(file: Path) -> list[dict[str, Any]]:
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench.harness.history",
-        description="Show the recorded runs: NBD throughput, relative to the raw disk and to the minimal replicator.",
+        description="Show the recorded runs: a loop device's rates, relative to the raw disk and minimal replication.",
     )
     parser.add_argument("--last", type=int, default=20, help="how many runs")
     return parser.parse_args(argv)
@@ -136,16 +136,16 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
 def main() -> None:
     for line in read(HISTORY)[-parse_arguments().last :]:
         jobs = ", ".join(
-            f"{job} {values['nbd']:,.0f}{_shares(line['ratios'].get(job, {}))}"
+            f"{job} {values['fuse']:,.0f}{_shares(line['ratios'].get(job, {}))}"
             for job, values in line["values"].items()
-            if "nbd" in values
+            if "fuse" in values
         )
         changed = "+" if line["changed"] else ""
         print(f"{line['time']}  {line['commit'][:9]}{changed}  {line['machine']['cores']} cores  {jobs}")
 
 
 def _shares(ratios: Mapping[str, float]) -> str:
-    kinds = (("nbd/raw", ""), ("nbd/bare", " of bare"), ("fuse/nbd", " of it through FUSE"))
+    kinds = (("fuse/raw", ""), ("fuse/bare", " of bare"), ("nbd/raw", " over NBD"), ("nbd/bare", " of bare over NBD"))
     found = [f"{100 * ratios[key]:.0f} %{of}" for key, of in kinds if key in ratios]
     return f" ({', '.join(found)})" if found else ""
 
