@@ -90,9 +90,9 @@ def test_plaintext_is_on_no_disk_unless_the_file_system_is_plain(
             file.write(contents["staged"])
             keep(layout.host_root, "staged", tmp_path)
         settle(mounted.one)
-        files.curve("fs", "compact", name)
-        # If the worker compacted the file during the writes, the last of them may remain separate slices.
-        assert max(each["length"] for each in files.data("fs", "records", name, "compacted")) > 8 * KiB
+        # The worker may have compacted the file during the writes, and left fewer slices than the default threshold.
+        files.curve("fs", "compact", name, "/compacted", "--threshold", "1")
+        assert len(files.data("fs", "records", name, "compacted")) == 1
         with (mounted.other / "large").open("rb", buffering=0) as file:
             for at in (5 * MiB + 1, 4 * MiB - 9, sizes["large"] - 3, 16 * KiB - 1):
                 assert os.pread(file.fileno(), 4096, at) == contents["large"][at : at + 4096]
