@@ -155,7 +155,7 @@ class MasterKeys:
         That key must be recorded as the active one. The key of an outdated keyring is not, and may be discarded.
         """
         if self.is_lost(wrapped):
-            # This cannot wait for an unfinished rotation, because the master key ends with this process.
+            # This cannot wait for an unfinished rotation, because only this process still has the master key.
             is_due = wrapped.fingerprint in self._ever_read
         else:
             # Any other removed key may have leaked, and its holder could plant a data key of their choice.
@@ -194,7 +194,10 @@ def _latest_activation(tables: Tables) -> int:
 
 
 def _last_active(tables: Tables) -> set[str]:
-    """Return the fingerprint of the key that became active last, if it is known. Concurrent records can tie."""
+    """Return the fingerprints of the most recently activated master keys.
+
+    There is normally one. There is none in a new or restored cluster, and several if they were activated concurrently.
+    """
     latest = _latest_activation(tables)
     return {key for key, value in _activations(tables).items() if key and value == latest}
 

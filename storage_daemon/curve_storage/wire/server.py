@@ -54,12 +54,12 @@ _SWEEP_INTERVAL: Final = 2.5
 _REVERIFY_INTERVAL_SECONDS: Final = 1.0
 """Minimum seconds between attempts to verify a rejected token again."""
 MAX_REPLY_BYTES = 128 * MiB
-"""The limit on a server's pending replies, which are those that are being prepared or not yet sent."""
+"""The total size of pending (not yet sent) replies above which each connection gets only GUARANTEED_REPLY_BYTES."""
 _MAX_REPLY_BYTES_PER_CONNECTION: Final = 64 * MiB
 GUARANTEED_REPLY_BYTES = 8 * MiB
 """The pending replies that every connection may have, so that slow readers cannot starve other clients."""
 _HARD_MAX_REPLY_BYTES: Final = 512 * MiB
-"""The pending replies of a server at which it disconnects slow readers, because a client can connect many times."""
+"""The total size of pending replies at which the server closes connections that have unread replies."""
 
 log: Final = logs.get("wire.server")
 
@@ -214,7 +214,7 @@ class ServerConnection(FrameConnection):
         return 0 if self.transport is None else self.transport.get_write_buffer_size()
 
     def reserve_reply(self, size: int) -> None:
-        """Count `size` bytes for a reply that is being prepared, or raise Overloaded."""
+        """Reserve `size` bytes of memory for a reply, or raise Overloaded. This may close other connections."""
         server, limit = self.server, _HARD_MAX_REPLY_BYTES
         if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
             self._measure_unsent()
@@ -561,7 +561,7 @@ class Server:
             self._server = None
 
     def has_more_pending_than(self, limit: int) -> bool:
-        """Return whether the replies to reads that are being prepared or not yet sent exceed `limit` bytes."""
+        """Return whether the pending replies on all connections exceed `limit` bytes. This may flush them."""
         if self.pending_bound > limit:
             unsent = sum([each._measure_unsent() for each in list(self._connections)])
             self.pending_bound = self.preparing_bytes + unsent

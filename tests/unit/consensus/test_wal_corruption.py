@@ -43,7 +43,7 @@ def promise(log: SharedLog, group: int) -> Promise:
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Write two segments with every kind of record, marked at the end like an idle WAL."""
+    """Create a WAL of two segments that has every kind of record, in the state that an idle server leaves."""
     path = tmp_path_factory.mktemp("log")
     log = opened(path)
     for group in GROUPS:

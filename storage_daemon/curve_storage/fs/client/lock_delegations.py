@@ -51,7 +51,7 @@ MIN_REQUESTS_PER_SECOND = 16
 CONTENDED_SECONDS = 30.0
 """Seconds without a delegation after another mount has needed the file's locks."""
 _RECALL_WAIT_SECONDS: Final = 2.0
-"""Seconds after the start of a recall from which requests no longer wait for it, and fail as if the file was locked."""
+"""Seconds that lock requests wait for a recall, counted from its start. The file then counts as locked."""
 _RETRY_SECONDS: Final = 1.0
 _DELEGATED: Final = (errno.EBUSY, errno.EALREADY)
 _HEADER: Final = Struct("<II")

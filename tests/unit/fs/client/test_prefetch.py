@@ -1,4 +1,4 @@
-"""Test when a mount prefetches small files."""
+"""Test that a mount stops prefetching small files if the application does not read them."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import MiB
 
 _MIN_FREE_BYTES: Final = 256 * MiB
-"""The space that must remain free after a write, but at most 0.5% of the file system."""
+"""A write bypasses the WAL only if it leaves this many bytes free, or 0.5% of the file system if that is less."""
 
 
 class ChunkPayloadWrite:

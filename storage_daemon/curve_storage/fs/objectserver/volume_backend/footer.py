@@ -22,7 +22,7 @@ MAGIC: Final = b"CURVEFTR"
 _FIELDS: Final = struct.Struct("<QQQQII")
 """The namespace, epoch, serial number, size, checksum and name length. The name and the extents follow."""
 _SUMMARY: Final = struct.Struct("<I16s")
-"""The length and digest of the object's description. With the MAC and MAGIC, they end the footer as its tail."""
+"""The length and digest of the object's description. The footer's tail consists of these, the MAC and MAGIC."""
 _MAC_SIZE: Final = 16
 _TAIL_SIZE: Final = _SUMMARY.size + _MAC_SIZE + len(MAGIC)
 _ADDRESS_SIZE: Final = 8
